@@ -162,6 +162,7 @@ fn lock_kind(kind: LockKind) -> u8 {
     match kind {
         LockKind::Posix => 0,
         LockKind::Flock => 1,
+        LockKind::Execution => 2,
     }
 }
 

@@ -252,14 +252,19 @@ impl Extent {
     }
 }
 
-/// flock or fcntl. Locks of the two kinds never conflict with each other.
+/// Locks of different kinds never conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockKind {
     /// fcntl byte-range locks (and open-file-description locks).
     Posix,
     /// flock locks, always on the whole file.
     Flock,
+    /// A node runs the file as a program. Always shared, and only from [`EXECUTION_LOCKS_LEVEL`] on.
+    Execution,
 }
+
+/// From this feature level on, all nodes can decode [`LockKind::Execution`].
+pub const EXECUTION_LOCKS_LEVEL: u32 = 4;
 
 /// The holder of a lock. The kernel's token is unique on one node while the session lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
