@@ -363,6 +363,20 @@ pub struct SwarmRemoveRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwarmRemoveResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeContainersRequest {
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeContainersResponse {
+    /// Names of the containers that run, are paused or restart.
+    #[prost(string, repeated, tag = "1")]
+    pub active: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the other containers.
+    #[prost(string, repeated, tag = "2")]
+    pub stopped: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {
     #[prost(string, tag = "1")]
     pub token_secret: ::prost::alloc::string::String,
@@ -2951,6 +2965,31 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "SwarmRemove"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the containers on the callee's machine that have a volume. Fails if Docker does not answer there.
+        pub async fn volume_containers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VolumeContainersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VolumeContainersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/VolumeContainers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "VolumeContainers"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Makes the callee start the installed program, if that is not the one that runs. Its mount goes on.
         pub async fn start_new_program(
             &mut self,
@@ -3059,6 +3098,14 @@ pub mod cluster_server {
             request: tonic::Request<super::SwarmRemoveRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SwarmRemoveResponse>,
+            tonic::Status,
+        >;
+        /// Lists the containers on the callee's machine that have a volume. Fails if Docker does not answer there.
+        async fn volume_containers(
+            &self,
+            request: tonic::Request<super::VolumeContainersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VolumeContainersResponse>,
             tonic::Status,
         >;
         /// Makes the callee start the installed program, if that is not the one that runs. Its mount goes on.
@@ -3529,6 +3576,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SwarmRemoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Cluster/VolumeContainers" => {
+                    #[allow(non_camel_case_types)]
+                    struct VolumeContainersSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::VolumeContainersRequest>
+                    for VolumeContainersSvc<T> {
+                        type Response = super::VolumeContainersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VolumeContainersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::volume_containers(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VolumeContainersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -4,23 +4,10 @@
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper::header::HOST;
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
 
 use super::socket::docker_socket;
-use crate::swarm::{is_service_stopped, pid_file};
+use crate::swarm::{DockerSocket, is_service_stopped, pid_file};
 
-/// Long enough for Docker to ask all its volume plugins.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest answer that is accepted, bytes.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// After this many failures, the node gives up on a Docker daemon.
 const ATTEMPTS_MAX: u32 = 60;
 
@@ -84,16 +71,15 @@ impl Announcer {
         if failed >= ATTEMPTS_MAX {
             return true;
         }
-        let failed = match tokio::time::timeout(ANSWER_TIMEOUT, ask(&self.socket)).await {
-            Ok(Ok(())) => {
+        let failed = match DockerSocket::new(&self.socket, true).ask_plugins().await {
+            Ok(()) => {
                 tracing::info!(docker = %self.socket.display(), "Docker has discovered the volume plugin");
                 0
             }
-            Ok(Err(error)) => {
+            Err(error) => {
                 tracing::debug!(%error, "Docker does not answer yet");
                 failed + 1
             }
-            Err(_) => failed + 1,
         };
         if failed == ATTEMPTS_MAX {
             tracing::warn!(
@@ -110,35 +96,4 @@ impl Announcer {
 fn identity(path: &Path) -> io::Result<FileIdentity> {
     let found = std::fs::metadata(path)?;
     Ok((found.dev(), found.ino(), found.ctime(), found.ctime_nsec()))
-}
-
-/// Sends the same request as `docker volume ls`.
-async fn ask(socket: &Path) -> io::Result<()> {
-    let stream = UnixStream::connect(socket).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(io::Error::other)?;
-    let request = Request::get("/volumes")
-        .header(HOST, "docker")
-        .body(Empty::<Bytes>::new())
-        .map_err(io::Error::other)?;
-    let talk = async {
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
-        let status = response.status();
-        // The answer is read to its end, because Docker has asked all plugins only then.
-        Limited::new(response.into_body(), ANSWER_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(io::Error::other)?;
-        match status {
-            StatusCode::OK => Ok(()),
-            other => Err(io::Error::other(format!("Docker answers {other}"))),
-        }
-    };
-    tokio::pin!(talk);
-    tokio::select! {
-        answer = &mut talk => answer,
-        // The connection may close together with the answer.
-        _ = connection => talk.await,
-    }
 }

@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::swarm::{Container, DockerSocket};
+use crate::swarm::{Container, Docker as _, DockerError, DockerSocket};
 
 /// The daemon mounts the filesystem after this time, even if Docker has not answered.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two containers, so that a small machine can start each one.
 const RESTART_INTERVAL: Duration = Duration::from_secs(3);
-/// Name of Bramble's volume driver in Docker.
-const DRIVER: &str = "bramble";
 
 /// The names of the containers that still have to be restarted, for `status`.
 #[derive(Debug, Default)]
@@ -54,10 +52,7 @@ pub async fn find(docker: &DockerSocket, mount: &Path) -> Vec<Container> {
             return Vec::new();
         }
     };
-    let uses = |container: &Container| {
-        let mut mounts = container.mounts.iter();
-        mounts.any(|used| used.driver == DRIVER || Path::new(&used.source).starts_with(mount))
-    };
+    let uses = |container: &Container| container.is_active() && container.uses_filesystem(mount);
     containers.into_iter().filter(uses).collect()
 }
 
@@ -70,14 +65,27 @@ pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Ar
             container = name,
             "restarting a container that has lost the filesystem"
         );
-        match docker.restart_container(&container.id).await {
+        match restart_one(&docker, &container).await {
             Ok(()) => shown.0.lock().retain(|other| *other != name),
             Err(error) => tracing::error!(
                 container = name,
                 %error,
-                "cannot restart a container: run `docker restart {name}`"
+                "cannot restart a container: run `docker {} {name}`", if container.is_task() { "kill" } else { "restart" }
             ),
         }
         tokio::time::sleep(RESTART_INTERVAL).await;
+    }
+}
+
+async fn restart_one(docker: &DockerSocket, container: &Container) -> Result<(), DockerError> {
+    let listed = docker.containers().await?;
+    if !listed.iter().any(|now| now.id == container.id && now.is_active()) {
+        // A person or Swarm has stopped it in the meantime.
+        Ok(())
+    } else if container.is_task() {
+        // Swarm replaces a task whose container ends. A restarted container would run beside its replacement.
+        docker.kill_container(&container.id).await
+    } else {
+        docker.restart_container(&container.id).await
     }
 }

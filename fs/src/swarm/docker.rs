@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 
+use super::containers::Container;
+
 /// A machine's state in Swarm, as Docker names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SwarmState {
@@ -115,6 +117,8 @@ pub enum DockerError {
 pub trait Docker: Send + Sync {
     /// Returns what Docker knows about this machine.
     async fn own(&self) -> Result<OwnSwarm, DockerError>;
+    /// Returns the containers on this machine, including the stopped ones. Never starts a stopped Docker.
+    async fn containers(&self) -> Result<Vec<Container>, DockerError>;
     /// Returns all nodes. Only for managers.
     async fn nodes(&self) -> Result<Vec<SwarmNode>, DockerError>;
     /// Returns the join tokens. Only for managers.

@@ -10,21 +10,24 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
+use super::containers::Container;
 use super::docker::{Docker, DockerError, JoinTokens, OwnSwarm, SwarmNode, SwarmState};
 
 /// Docker itself gives up joining a Swarm after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longest accepted answer, bytes.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// How often a machine reports to the managers of a new Swarm. They give it up after three missing reports, and start
 /// its tasks elsewhere. Docker's own value is 5 s.
 const HEARTBEAT_NS: u64 = 2_000_000_000;
+/// The newest version of Docker's API that this program asks for: that of Docker 29.
+const API_VERSION_MAX: (u32, u32) = (1, 52);
 /// Where Swarm's managers listen.
 const LISTEN: &str = "0.0.0.0:2377";
 
@@ -76,9 +79,9 @@ impl DockerSocket {
         pid_file(&self.socket).exists()
     }
 
-    /// Returns the running containers.
-    pub async fn containers(&self) -> Result<Vec<Container>, DockerError> {
-        self.get("/containers/json").await
+    /// Makes Docker ask all its volume plugins, as `docker volume ls` does.
+    pub async fn ask_plugins(&self) -> Result<(), DockerError> {
+        self.call(Method::GET, "/volumes", None).await.map(drop)
     }
 
     /// Returns the names of the volumes on this machine's own disk.
@@ -97,6 +100,12 @@ impl DockerSocket {
         self.call(Method::POST, &path, None).await.map(drop)
     }
 
+    pub async fn kill_container(&self, id: &str) -> Result<(), DockerError> {
+        self.call(Method::POST, &format!("/containers/{id}/kill"), None)
+            .await
+            .map(drop)
+    }
+
     fn silent(&self, why: impl std::fmt::Display) -> DockerError {
         DockerError::ProbeError(self.socket.display().to_string(), why.to_string())
     }
@@ -105,10 +114,25 @@ impl DockerSocket {
         if !self.installed && !self.socket.exists() {
             return Err(DockerError::Absent);
         }
-        match tokio::time::timeout(TIMEOUT, self.send_request(method, path, body)).await {
+        let exchange = async {
+            let path = format!("{}{path}", self.version_prefix().await?);
+            parse_answer(&self.send_request(method, &path, body).await?)
+        };
+        match tokio::time::timeout(TIMEOUT, exchange).await {
             Ok(answer) => answer,
             Err(_) => Err(self.silent(format!("no answer within {} s", TIMEOUT.as_secs()))),
         }
+    }
+
+    /// Negotiates the version of the API. No version suits both Docker 20.10 and 29, and Docker can be upgraded between
+    /// two requests. A proxy that hides the version gets paths without one.
+    async fn version_prefix(&self) -> Result<String, DockerError> {
+        let answer = self.send_request(Method::GET, "/_ping", None).await?;
+        let version = answer.headers().get("api-version").and_then(|version| {
+            let (major, minor) = version.to_str().ok()?.split_once('.')?;
+            Some(API_VERSION_MAX.min((major.parse().ok()?, minor.parse().ok()?)))
+        });
+        Ok(version.map_or_else(String::new, |(major, minor)| format!("/v{major}.{minor}")))
     }
 
     async fn send_request(
@@ -116,7 +140,7 @@ impl DockerSocket {
         method: Method,
         path: &str,
         body: Option<Value>,
-    ) -> Result<Value, DockerError> {
+    ) -> Result<Response<Bytes>, DockerError> {
         let stream = UnixStream::connect(&self.socket).await;
         let stream = stream.map_err(|error| self.silent(error))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
@@ -133,21 +157,10 @@ impl DockerSocket {
         let exchange = async {
             let response = sender.send_request(request).await;
             let response = response.map_err(|error| self.silent(error))?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-            let body = body
-                .collect()
-                .await
-                .map_err(|error| self.silent(error))?
-                .to_bytes();
-            let answer = serde_json::from_slice(&body).unwrap_or(Value::Null);
-            if status.is_success() {
-                return Ok(answer);
-            }
-            let message = answer.get("message").and_then(Value::as_str);
-            Err(DockerError::Refused(
-                message.map_or_else(|| status.to_string(), str::to_owned),
-            ))
+            let (head, body) = response.into_parts();
+            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| self.silent(error))?;
+            Ok(Response::from_parts(head, body.to_bytes()))
         };
         tokio::pin!(exchange);
         tokio::select! {
@@ -163,6 +176,17 @@ impl DockerSocket {
     }
 }
 
+fn parse_answer(response: &Response<Bytes>) -> Result<Value, DockerError> {
+    let answer = serde_json::from_slice(response.body()).unwrap_or(Value::Null);
+    if response.status().is_success() {
+        return Ok(answer);
+    }
+    let message = answer.get("message").and_then(Value::as_str);
+    Err(DockerError::Refused(
+        message.map_or_else(|| response.status().to_string(), str::to_owned),
+    ))
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct VolumeAnswer {
@@ -173,34 +197,6 @@ struct VolumeAnswer {
 #[serde(rename_all = "PascalCase")]
 struct VolumeName {
     name: String,
-}
-
-/// A running container.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Container {
-    pub id: String,
-    /// The first one is the container's own name, with a leading slash.
-    names: Vec<String>,
-    pub mounts: Vec<ContainerMount>,
-}
-
-impl Container {
-    #[must_use]
-    pub fn name(&self) -> String {
-        let name = self.names.first().unwrap_or(&self.id);
-        name.trim_start_matches('/').to_owned()
-    }
-}
-
-/// What a container has mounted.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ContainerMount {
-    /// Path on the machine.
-    pub source: String,
-    /// The volume's driver. Empty for a bind mount.
-    pub driver: String,
 }
 
 #[derive(Deserialize)]
@@ -314,6 +310,14 @@ impl Docker for DockerSocket {
         self.get::<Info>("/info").await.map(OwnSwarm::from)
     }
 
+    async fn containers(&self) -> Result<Vec<Container>, DockerError> {
+        // A connection to systemd's socket would start a stopped Docker.
+        if !self.is_running() {
+            return Err(self.silent("it is stopped"));
+        }
+        self.get("/containers/json?all=true").await
+    }
+
     async fn nodes(&self) -> Result<Vec<SwarmNode>, DockerError> {
         let nodes: Vec<DockerNode> = self.get("/nodes").await?;
         Ok(nodes.into_iter().map(SwarmNode::from).collect())
@@ -397,8 +401,35 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// Answers one request with `status` and `body`, and returns the request.
+    /// Answers one call like Docker 20.10, and returns its request.
     async fn serve(listener: &tokio::net::UnixListener, status: &str, body: &str) -> String {
+        answer(listener, "200 OK\r\nApi-Version: 1.41", "OK").await;
+        answer(listener, status, body).await
+    }
+
+    #[tokio::test]
+    async fn paths_have_a_version_that_docker_accepts() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+        let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
+        for (offered, prefix) in [
+            ("1.41", "/v1.41"),
+            ("1.52", "/v1.52"),
+            ("1.100", "/v1.52"),
+            ("x", ""),
+        ] {
+            let (done, asked) = tokio::join!(docker.ask_plugins(), async {
+                let ping = answer(&listener, &format!("200 OK\r\nApi-Version: {offered}"), "OK").await;
+                assert!(ping.starts_with("GET /_ping "), "{ping}");
+                answer(&listener, "200 OK", "{}").await
+            });
+            done.unwrap();
+            assert!(asked.starts_with(&format!("GET {prefix}/volumes ")), "{asked}");
+        }
+    }
+
+    /// Answers one request with `status` and `body`, and returns the request.
+    async fn answer(listener: &tokio::net::UnixListener, status: &str, body: &str) -> String {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = vec![0; 4096];
         let len = stream.read(&mut request).await.unwrap();
@@ -464,7 +495,8 @@ mod tests {
         );
         joined.unwrap();
         assert!(
-            asked.starts_with("POST /swarm/join ") && asked.contains(r#""RemoteAddrs":["192.0.2.1:2377"]"#),
+            asked.starts_with("POST /v1.41/swarm/join ")
+                && asked.contains(r#""RemoteAddrs":["192.0.2.1:2377"]"#),
             "{asked}"
         );
         // An invalid id never gets into a path.

@@ -6,6 +6,7 @@
 //! report about their machines ([`SwarmPeers`]). A [`SwarmRegister`] in the filesystem makes sure that there
 //! is one Swarm, whichever machine starts first.
 
+mod containers;
 pub mod docker;
 mod enroll;
 mod http;
@@ -13,7 +14,8 @@ pub mod rules;
 #[cfg(test)]
 mod tests;
 
+pub use containers::Container;
 pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
 pub use enroll::{Enroll, EnrollLock, SwarmPeers, SwarmRegister};
-pub use http::{Container, DockerSocket, is_service_stopped, pid_file};
+pub use http::{DockerSocket, is_service_stopped, pid_file};
 pub use rules::{NodeSwarmReport, SwarmReport};

@@ -156,6 +156,10 @@ impl EnrollLock for Turn {}
 
 #[async_trait]
 impl Docker for SimulatedMachine {
+    async fn containers(&self) -> Result<Vec<Container>, DockerError> {
+        Ok(Vec::new())
+    }
+
     async fn own(&self) -> Result<OwnSwarm, DockerError> {
         tokio::task::yield_now().await;
         let state = self.world.state();

@@ -10,7 +10,7 @@ use bramble_proto::{
     JoinRequest, JoinResponse, Member, MembersRequest, MembersResponse, RejoinRequest, RejoinResponse,
     RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse,
     StartNewProgramRequest, StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
-    SwarmRemoveResponse,
+    SwarmRemoveResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::meta::{MetaError, MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL};
@@ -503,6 +503,16 @@ impl Cluster for ClusterService {
     ) -> Result<Response<SwarmLookResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(self.swarm.report(request.get_ref().tokens).await))
+    }
+
+    async fn volume_containers(
+        &self,
+        request: Request<VolumeContainersRequest>,
+    ) -> Result<Response<VolumeContainersResponse>, Status> {
+        self.auth.caller(&request)?;
+        Ok(Response::new(
+            self.swarm.volume_containers(&request.get_ref().volume).await?,
+        ))
     }
 
     async fn swarm_remove(

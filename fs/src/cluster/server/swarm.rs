@@ -1,4 +1,4 @@
-//! Answers other nodes' questions about Docker Swarm on this machine, and removes dead machines for them.
+//! Answers other nodes' questions about Docker on this machine, and removes dead machines from its Swarm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,12 +6,15 @@ use std::time::Duration;
 use bramble_proto as proto;
 
 use crate::cluster::client::wire::WireError;
-use crate::swarm::{Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, rules};
+use crate::swarm::{Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, rules};
 
 /// Attempts to remove a machine that was demoted. It leaves the managers' own consensus in the background.
 const REMOVALS_MAX: u32 = 20;
 /// Time between two attempts.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Most containers in one answer.
+const CONTAINERS_MAX: usize = 64;
 
 /// Represents Docker on this machine.
 #[derive(Clone)]
@@ -68,6 +71,31 @@ impl SwarmHost {
             }
         }
         response
+    }
+
+    /// Lists the containers on this machine that have `volume`.
+    ///
+    /// # Errors
+    /// If Docker does not run or does not answer.
+    pub async fn volume_containers(
+        &self,
+        volume: &str,
+    ) -> Result<proto::VolumeContainersResponse, WireError> {
+        let listed = match &self.docker {
+            Some(docker) => docker.containers().await,
+            None => Err(DockerError::Absent),
+        };
+        let containers = listed.map_err(|error| WireError::NotNow(error.to_string()))?;
+        let names = |is_active: bool| {
+            let users = containers
+                .iter()
+                .filter(|container| container.has_volume(volume) && container.is_active() == is_active);
+            users.take(CONTAINERS_MAX).map(Container::name).collect()
+        };
+        Ok(proto::VolumeContainersResponse {
+            active: names(true),
+            stopped: names(false),
+        })
     }
 
     /// Removes a machine from the Swarm that this machine manages, if it is down and the Swarm can do without
@@ -167,6 +195,10 @@ mod tests {
 
     #[async_trait]
     impl Docker for Manager {
+        async fn containers(&self) -> Result<Vec<Container>, DockerError> {
+            Ok(Vec::new())
+        }
+
         async fn own(&self) -> Result<OwnSwarm, DockerError> {
             unreachable!("not asked")
         }

@@ -156,7 +156,12 @@ fn fake_docker(host: &TestPlugin, failures: u32) -> (Arc<AtomicU32>, tokio::task
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = [0; 4096];
             let len = stream.read(&mut request).await.unwrap();
-            assert!(request[..len].starts_with(b"GET /volumes HTTP/1.1"));
+            if request.starts_with(b"GET /_ping ") {
+                let answer = b"HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nContent-Length: 0\r\n\r\n";
+                stream.write_all(answer).await.unwrap();
+                continue;
+            }
+            assert!(request[..len].starts_with(b"GET /v1.41/volumes HTTP/1.1"));
             let status = if count.fetch_add(1, Ordering::Relaxed) < failures {
                 500
             } else {
