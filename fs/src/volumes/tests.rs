@@ -154,7 +154,7 @@ async fn volumes_are_made_where_they_belong_and_listed() {
     let list = bench.volumes.list().await.unwrap();
     let text = list.to_text();
     let line = text.lines().find(|line| line.starts_with("web")).unwrap();
-    for part in ["4.9 KiB", "20 MiB", "node3 is down", "volumes/web"] {
+    for part in ["5.1 KiB", "20 MiB", "node3 is down", "volumes/web"] {
         assert!(line.contains(part), "{text}");
     }
     assert_eq!(list.volumes.len(), 2);
@@ -170,7 +170,7 @@ async fn snapshots_clones_and_restores_follow_each_other() {
     let taken = bench.volumes.snapshot("v", "s1").await.unwrap();
     assert_eq!(
         (taken.path.as_str(), taken.bytes, taken.inodes),
-        (".snapshots/v/s1", 1000, 2)
+        (".snapshots/v/s1", 1202, 2)
     );
     bench.write("volumes/v", "second", 10).await;
     let source = TreeSource::Snapshot {
@@ -187,7 +187,7 @@ async fn snapshots_clones_and_restores_follow_each_other() {
         )
         .await
         .unwrap();
-    assert_eq!((clone.used_bytes, clone.inodes), (1000, 2));
+    assert_eq!((clone.used_bytes, clone.inodes), (1202, 2));
     bench.write("volumes/c", "third", 10).await;
     let restored = bench.volumes.restore("v", "s1", false).await.unwrap();
     assert_eq!(restored.snapshots, [taken]);
@@ -240,7 +240,7 @@ async fn volumes_can_keep_their_directories() {
     bench.volumes.remove("v", None, false).await.unwrap();
     assert!(bench.ino("volumes/v/file").await.is_some());
     let again = bench.create("v", &[]).await.unwrap();
-    assert_eq!((again.used_bytes, again.inodes), (10, 2));
+    assert_eq!((again.used_bytes, again.inodes), (210, 2));
     bench.volumes.remove("v", Some(true), false).await.unwrap();
     assert!(bench.ino("volumes/v/file").await.is_some());
     let limits = raftstore::meta::ProjectLimits {
@@ -249,6 +249,6 @@ async fn volumes_can_keep_their_directories() {
     };
     bench.volumes.set_quota("/volumes/v", limits).await.unwrap();
     bench.create("v", &[]).await.unwrap();
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench.volumes.remove("v", Some(false), false).await.unwrap();
     assert!(bench.ino("volumes/v").await.is_none());
 }

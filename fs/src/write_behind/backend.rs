@@ -15,6 +15,7 @@ use raftstore::meta::{
 use tokio::sync::{Notify, watch};
 
 use super::WriteBehindOptions;
+use super::freed_space::OpenOrphans;
 use super::guards::{AwaitedLeases, InodeGate, PinGuard};
 use super::pending::Files;
 use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
@@ -31,6 +32,8 @@ use crate::task;
 const RESERVED_INODES: u32 = 4096;
 /// How often a write close to a quota's limit waits for a flush, at most.
 const QUOTA_FLUSHES_MAX: u32 = 8;
+/// How often a change that a quota refuses waits for the space of removed files, at most.
+const QUOTA_WAITS_MAX: u32 = 8;
 /// A waiting call tries again after this time, even if no change of the state has woken it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,6 +53,7 @@ pub(super) struct WriteBehindShared {
     pub(super) changed: Notify,
     /// Wakes the flusher.
     pub(super) wake_flusher: Notify,
+    pub(super) open_orphans: OpenOrphans,
     reader: Reader,
     reserving_inodes: tokio::sync::Mutex<()>,
     pub(super) kernel_cache: OnceLock<Weak<dyn KernelCache>>,
@@ -252,11 +256,33 @@ impl WriteBehindShared {
         if let Some(reply) = self.log.earlier_answer(&op) {
             return Ok(reply);
         }
+        let mut waits_left = QUOTA_WAITS_MAX;
+        loop {
+            match self
+                .submit_once(required_session, &op, &payload, writes_back)
+                .await
+            {
+                Err(BackendError::Meta(MetaError::Refused(Refusal::QuotaExceeded))) if waits_left > 0 => {
+                    let may_free_more = Box::pin(self.wait_for_freed_space(&op)).await?;
+                    waits_left = if may_free_more { waits_left - 1 } else { 0 };
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn submit_once(
+        self: &Arc<Self>,
+        required_session: Option<SessionId>,
+        op: &Op,
+        payload: &Bytes,
+        writes_back: bool,
+    ) -> Result<Reply, BackendError> {
         let done = self.attempt(|state, pinned| {
             let attempt = state.attempt(&RequestedChange {
                 required_session,
-                op: &op,
-                payload: &payload,
+                op,
+                payload,
                 writes_back,
                 pinned,
                 time: self.clock.wall(),
@@ -291,9 +317,19 @@ impl WriteBehindShared {
                     shared: Arc::clone(self),
                     pinned,
                 };
-                task::outlive_caller(Arc::clone(self).propose_direct(gate, session, op, payload)).await
+                task::outlive_caller(Arc::clone(self).propose_direct(
+                    gate,
+                    session,
+                    op.clone(),
+                    payload.clone(),
+                ))
+                .await
             }
-            _ => self.inner.submit_within(required_session, op, payload).await,
+            _ => {
+                self.inner
+                    .submit_within(required_session, op.clone(), payload.clone())
+                    .await
+            }
         }
     }
 
@@ -381,6 +417,7 @@ impl LeasedBackend {
                 log,
                 changed: Notify::new(),
                 wake_flusher: Notify::new(),
+                open_orphans: OpenOrphans::default(),
                 reserving_inodes: tokio::sync::Mutex::default(),
                 kernel_cache: OnceLock::new(),
             }),

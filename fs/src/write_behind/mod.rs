@@ -20,6 +20,7 @@ mod dirty;
 mod dirty_file;
 mod flush_requests;
 mod flusher;
+mod freed_space;
 mod guards;
 mod memory_budget;
 mod options;

@@ -2,6 +2,7 @@
 //! acknowledged, the overlay that shows their effect, and the written bytes of each file.
 
 mod batch;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use raftstore::meta::{
 
 pub(super) use self::batch::{Batch, Entry, StoreJob, WaitingName};
 
+use self::usage::PendingUsage;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use crate::backend::Unflushed;
 use crate::mount_log::MountLog;
@@ -28,8 +30,8 @@ const INVERSE_SEARCH_MAX: usize = 64;
 #[derive(Debug)]
 struct Queued {
     number: u64,
-    /// The project in which the change created an inode, or [`NO_PROJECT`].
-    made_in: ProjectId,
+    /// The project whose use the change affects, and the most that it adds.
+    effect: Option<(ProjectId, Usage)>,
     /// When the change was made, on the monotonic clock.
     at: Duration,
     /// The inodes whose records the change modifies.
@@ -72,7 +74,7 @@ pub(super) struct Pending {
     /// Number of the last batch or store operation.
     batches: u64,
     /// How much each project's usage can grow once everything is committed, at most.
-    projects: BTreeMap<ProjectId, Usage>,
+    projects: BTreeMap<ProjectId, PendingUsage>,
     /// Number of the newest change.
     number: u64,
     /// All changes up to this number are committed, except for written bytes.
@@ -248,12 +250,10 @@ impl Pending {
             Err(error) => return Ok(Err(error)),
         };
         self.number = number;
-        let made_in = match (&proposal.op, &reply) {
-            (Op::Create { .. }, Reply::Inode(inode)) => inode.project,
-            _ => NO_PROJECT,
-        };
-        if made_in != NO_PROJECT {
-            self.projects.entry(made_in).or_default().inodes += 1;
+        // This reads only rows that the change has just put into the overlay.
+        let effect = usage::effect_of(&proposal.op, &reply, &self.overlay.reader())?;
+        if let Some((project, added)) = effect {
+            self.projects.entry(project).or_default().enqueue(added);
         }
         if reply == Reply::Done && self.cancel_lock_change(&proposal.op) {
             return Ok(Ok((reply, events)));
@@ -263,7 +263,7 @@ impl Pending {
             self.touched.extend(inodes.iter().map(|ino| (*ino, number)));
             self.queue.push_back(Queued {
                 number,
-                made_in,
+                effect,
                 at: now,
                 inodes,
                 item: BatchItem {
@@ -421,8 +421,7 @@ impl Pending {
         self.sizes = self.sizes.with(before, after);
         if file.project() != NO_PROJECT {
             let usage = self.projects.entry(file.project()).or_default();
-            let bytes = usage.allocated_bytes + as_u64(after.written_bytes);
-            usage.allocated_bytes = bytes.saturating_sub(as_u64(before.written_bytes));
+            usage.files = usage.files.with(before, after);
         }
         if file.is_clean() {
             self.dirty.remove(&ino);
@@ -431,20 +430,26 @@ impl Pending {
         Some(done)
     }
 
-    /// How much a project's usage can grow once everything is committed, at most. Bytes that replace others
-    /// count, too.
+    /// The inodes and bytes of a project that are not committed yet. Bytes that replace others count, too.
     pub(super) fn project_usage(&self, project: ProjectId) -> Usage {
-        self.projects.get(&project).copied().unwrap_or_default()
+        let PendingUsage { files, queued, .. } = self.projects.get(&project).copied().unwrap_or_default();
+        Usage {
+            allocated_bytes: queued.allocated_bytes + as_u64(files.written_bytes),
+            ..queued
+        }
     }
 
-    /// Bytes of attributes and link targets in the queue, for all projects.
-    pub(super) fn queued_metadata_bytes(&self) -> u64 {
-        let bytes = self.queue.iter().map(|queued| match &queued.item.op {
-            Op::Create { new, .. } => new.target.len(),
-            Op::SetXattr { name, value, .. } => name.len() + value.len(),
-            _ => 0,
-        });
-        as_u64(bytes.sum())
+    /// The bytes of [`Pending::project_usage`], and the charges for the extents that they can become.
+    pub(super) fn growth_bytes_max(&self, project: ProjectId) -> u64 {
+        self.projects.get(&project).map_or(0, |usage| {
+            usage.queued.allocated_bytes + as_u64(usage.files.cost_bytes)
+        })
+    }
+
+    /// Whether a pending change can affect the use of a project.
+    pub(super) fn affects(&self, project: ProjectId) -> bool {
+        self.projects.get(&project).is_some_and(|usage| usage.changes > 0)
+            || self.dirty.values().any(|file| file.project() == project)
     }
 
     /// The projects with changes that are in no batch yet, each with the time of its oldest one.
@@ -452,7 +457,7 @@ impl Pending {
         let written = self.dirty.values();
         let written = written.filter_map(|file| Some((file.project(), file.waiting_since()?)));
         let waiting = self.queue.iter().skip(self.batched);
-        let made = waiting.map(|queued| (queued.made_in, queued.at));
+        let made = waiting.filter_map(|queued| Some((queued.effect?.0, queued.at)));
         let mut since: BTreeMap<ProjectId, Duration> = BTreeMap::new();
         for (project, at) in written.chain(made).filter(|(project, _)| *project != NO_PROJECT) {
             let oldest = since.entry(project).or_insert(at);
@@ -515,8 +520,8 @@ impl Pending {
             let Some(queued) = self.queue.pop_front() else {
                 break;
             };
-            if let Some(usage) = self.projects.get_mut(&queued.made_in) {
-                usage.inodes = usage.inodes.saturating_sub(1);
+            if let Some((project, added)) = queued.effect {
+                self.projects.entry(project).or_default().dequeue(added);
             }
             self.remove_touched(&queued);
             self.batched = self.batched.saturating_sub(1);
@@ -559,21 +564,23 @@ impl Pending {
     /// Computes all totals from scratch, after many dirty files have changed.
     fn recount(&mut self) {
         let (projects, log, next) = (&mut self.projects, &self.log, self.number + 1);
-        projects.values_mut().for_each(|usage| usage.allocated_bytes = 0);
+        projects
+            .values_mut()
+            .for_each(|usage| usage.files = Sizes::default());
         let mut sizes = Sizes::default();
         self.dirty.retain(|ino, file| {
             let file_sizes = file.sizes();
             sizes = sizes.with(Sizes::default(), file_sizes);
             if file.project() != NO_PROJECT {
                 let usage = projects.entry(file.project()).or_default();
-                usage.allocated_bytes += as_u64(file_sizes.written_bytes);
+                usage.files = usage.files.with(Sizes::default(), file_sizes);
             }
             if file.is_clean() {
                 log.file_committed(*ino, next);
             }
             !file.is_clean()
         });
-        projects.retain(|_, usage| *usage != Usage::default());
+        projects.retain(|_, usage| *usage != PendingUsage::default());
         self.sizes = sizes;
         self.update_stored();
     }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId, Reader, Refusal, Usage, WriteAt,
+    CHARGED_ROWS_LEVEL, EXTENT_CHARGE_BYTES, Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId,
+    Reader, Refusal, Usage, WriteAt, name_charge_bytes,
 };
 
 use super::state::{Attempt, RequestedChange, WriteBehindState};
@@ -22,6 +23,8 @@ const CLOSE_AGE_MAX: Duration = Duration::from_millis(250);
 /// Extents that are read to find out how much new space a write takes. If the range has more of them, it
 /// counts as new as a whole.
 const EXTENTS_MAX: usize = 256;
+/// Writes of whole sectors split a file into so few extents that they can always replace existing bytes.
+const SECTOR_BYTES: u64 = 512;
 
 impl WriteBehindState {
     /// Checks whether a quota forbids the change. `None` if it does not.
@@ -44,18 +47,35 @@ impl WriteBehindState {
             Op::Create {
                 parent, name, new, ..
             } => {
-                let Some((_, project)) = self.limited_project(*parent)? else {
+                let Some(project) = self.project_of_new_name(*parent, name)? else {
                     return Ok(None);
                 };
-                if self.reader_ref().lookup(*parent, name)?.is_some() {
-                    return Ok(None);
-                }
                 let pending = self.pending.project_usage(project.id).inodes;
                 let limit = project.limits.inodes;
                 if limit > 0 && project.usage.inodes.saturating_add(pending) >= limit {
                     return Ok(Some(self.quota_exceeded(project.id, pending > 0)));
                 }
-                Ok(self.check_metadata(&project, new.target.len()))
+                let more = self.row_charge(name_charge_bytes(name))? + new.target.len();
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
+            }
+            Op::Link { parent, name, .. } => {
+                let Some(project) = self.project_of_new_name(*parent, name)? else {
+                    return Ok(None);
+                };
+                let more = self.row_charge(name_charge_bytes(name))?;
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
+            }
+            Op::Rename {
+                name,
+                new_parent,
+                new_name,
+                ..
+            } if new_name.len() > name.len() => {
+                let Some(project) = self.project_of_new_name(*new_parent, new_name)? else {
+                    return Ok(None);
+                };
+                let more = self.row_charge(name_charge_bytes(new_name) - name_charge_bytes(name))?;
+                Ok(self.check_growth(&project, more as u64, project.limits.rewrite_bytes_max()))
             }
             Op::SetXattr { ino, name, value, .. } => {
                 let Some((_, project)) = self.limited_project(*ino)? else {
@@ -64,35 +84,36 @@ impl WriteBehindState {
                 let old = self.reader_ref().xattr(*ino, name)?;
                 let old_bytes = old.map_or(0, |old| name.len() + old.len());
                 let more = (name.len() + value.len()).saturating_sub(old_bytes);
-                Ok(self.check_metadata(&project, more))
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
             }
             _ => Ok(None),
         }
     }
 
-    /// For a change that adds `bytes` of attributes or of a link target. They are summed over the whole
-    /// queue, which is short.
-    fn check_metadata(&self, project: &Project, bytes: usize) -> Option<Attempt> {
-        let (limit, used) = (project.limits.bytes, project.usage.allocated_bytes);
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        if limit == 0 || bytes == 0 {
-            return None;
-        }
-        let queued = self.pending.queued_metadata_bytes();
-        let pending = self
-            .pending
-            .project_usage(project.id)
-            .allocated_bytes
-            .saturating_add(queued);
-        if used.saturating_add(pending).saturating_add(bytes) <= limit {
-            return None;
-        }
-        let fits_without_pending = used.saturating_add(bytes) <= limit;
-        Some(self.quota_exceeded(project.id, pending > 0 && fits_without_pending))
+    /// `bytes` if the cluster charges for names and extents, and otherwise 0.
+    fn row_charge(&self, bytes: usize) -> Result<usize, KvError> {
+        let is_charged = self.reader_ref().feature_level()? >= CHARGED_ROWS_LEVEL;
+        Ok(if is_charged { bytes } else { 0 })
+    }
+
+    /// Checks that `bytes` more stay within `limit`. A limit of 0 allows everything.
+    fn check_growth(&self, project: &Project, bytes: u64, limit: u64) -> Option<Attempt> {
+        let without_pending = project.usage.allocated_bytes.saturating_add(bytes);
+        let with_pending = without_pending.saturating_add(self.pending.growth_bytes_max(project.id));
+        (limit > 0 && bytes > 0 && with_pending > limit)
+            .then(|| self.quota_exceeded(project.id, without_pending <= limit))
+    }
+
+    /// The project of `parent`, if it has a limit and `name` does not exist yet.
+    fn project_of_new_name(&self, parent: Ino, name: &[u8]) -> Result<Option<Project>, KvError> {
+        Ok(match self.limited_project(parent)? {
+            Some((_, project)) if self.reader_ref().lookup(parent, name)?.is_none() => Some(project),
+            _ => None,
+        })
     }
 
     /// The inode and its project, if the project has a limit.
-    fn limited_project(&self, ino: Ino) -> Result<Option<(Inode, Project)>, KvError> {
+    pub(super) fn limited_project(&self, ino: Ino) -> Result<Option<(Inode, Project)>, KvError> {
         let reader = self.reader_ref();
         let Some(inode) = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT) else {
             return Ok(None);
@@ -109,23 +130,18 @@ impl WriteBehindState {
         offset: u64,
         len: u64,
     ) -> Result<Option<Attempt>, KvError> {
-        let limit = project.limits.bytes;
-        let pending = self.pending.project_usage(project.id).allocated_bytes;
-        let used = project.usage.allocated_bytes;
-        if limit == 0 || used.saturating_add(pending).saturating_add(len) <= limit {
+        if self.check_growth(project, len, project.limits.bytes).is_none() {
             return Ok(None);
         }
         // Bytes that replace others take no more space. Most writes of a database do that.
         let end = offset.saturating_add(len);
         let written = self.pending.unflushed(inode.ino, offset, end);
         let more = new_bytes(self.reader_ref(), inode.ino, (offset, end), written.written())?;
-        if more == 0 || used.saturating_add(pending).saturating_add(more) <= limit {
-            return Ok(None);
+        if more > 0 || offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) {
+            return Ok(self.check_growth(project, more, project.limits.bytes));
         }
-        let fits_without_pending = used.saturating_add(more) <= limit;
-        Ok(Some(
-            self.quota_exceeded(project.id, pending > 0 && fits_without_pending),
-        ))
+        let split = self.row_charge(2 * EXTENT_CHARGE_BYTES)?;
+        Ok(self.check_growth(project, split as u64, project.limits.rewrite_bytes_max()))
     }
 
     /// The change would exceed the limit. If that is only so because pending changes count with their upper

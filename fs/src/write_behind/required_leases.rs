@@ -178,7 +178,8 @@ impl LeaseList {
             | VolumeOp::Hold { .. }
             | VolumeOp::Release { .. }
             | VolumeOp::ReleaseAll { .. }
-            | VolumeOp::Prune { .. } => return Ok(Route::Unleased),
+            | VolumeOp::Prune { .. }
+            | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)
     }

@@ -51,6 +51,8 @@ pub(crate) enum Counter {
     /// The first inode whose attributes and link target count for its project's bytes. Older inodes were
     /// never charged for them.
     FirstCharged = 0x06,
+    /// The list of unfinished [`super::volume_tables::Recount`]s.
+    Recounts = 0x07,
 }
 
 /// Builds a key.

@@ -227,6 +227,17 @@ impl Reader {
         volume_tables::holds(self.kv.as_ref(), volume)
     }
 
+    /// The path of a volume. `None` if it does not lead to the volume's directory.
+    pub fn volume_path(&self, volume: &Volume) -> Result<Option<String>, KvError> {
+        let directories = volume_tables::volume_directories(self.kv.as_ref(), volume)?;
+        Ok(directories.map(|_| volume.options.path_for(&volume.name)))
+    }
+
+    /// Whether [`VolumeOp::Recount`] has work to do.
+    pub fn has_recounts(&self) -> Result<bool, KvError> {
+        Ok(!volume_tables::recounts(self.kv.as_ref())?.is_empty())
+    }
+
     /// Whether directory trees are being removed.
     pub fn has_doomed(&self) -> Result<bool, KvError> {
         Ok(!volume_tables::doomed(self.kv.as_ref(), 0, 1)?.is_empty())

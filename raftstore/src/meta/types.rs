@@ -25,7 +25,17 @@ pub const ROOT_INO: Ino = 1;
 /// - 1: limits for each log entry, and the operations from [`super::Op::SetFeatureLevel`] on.
 /// - 2: an operation changes at most 4,096 extents or locks, instead of 16,384.
 /// - 3: temporary nodes.
-pub const FEATURE_LEVEL: u32 = 3;
+/// - 4: the rules of each constant below that has this value.
+pub const FEATURE_LEVEL: u32 = 4;
+
+/// From this feature level on, names and extents count for the size of their project.
+pub const CHARGED_ROWS_LEVEL: u32 = 4;
+
+/// From this feature level on, a directory that existed before its volume stays when the volume is removed.
+pub const KEPT_DIRECTORIES_LEVEL: u32 = 4;
+
+/// From this feature level on, the directories above a volume cannot be renamed.
+pub const FIXED_VOLUME_PATHS_LEVEL: u32 = 4;
 
 /// From this feature level on, a node whose device has failed may add a [temporary node](NodeInfo::owner).
 pub const TEMPORARY_NODES_LEVEL: u32 = 3;

@@ -37,6 +37,18 @@ pub const TREE_BYTES_MAX: usize = 8 << 20;
 /// Most names that one [`VolumeOp::Prune`] removes.
 pub const PRUNE_ENTRIES_MAX: u32 = 4096;
 
+/// Most rows that one [`VolumeOp::Recount`] reads.
+pub const RECOUNT_ROWS_MAX: u32 = 4096;
+
+/// The bytes that an extent adds to the use of its project: about the size of its row and its chunk reference.
+pub const EXTENT_CHARGE_BYTES: usize = 64;
+
+/// The bytes that a name adds to the use of its directory's project: about the size of its two rows and an inode.
+#[must_use]
+pub const fn name_charge_bytes(name: &[u8]) -> usize {
+    128 + 2 * name.len()
+}
+
 /// Directory of the snapshots, in the root directory.
 pub const SNAPSHOTS_DIRECTORY: &[u8] = b".snapshots";
 
@@ -73,7 +85,7 @@ pub enum ProjectKind {
 /// Limits on what a project may use. 0 means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProjectLimits {
-    /// Bytes covered by extents, and those of attributes and symlink targets.
+    /// Bytes of file data, attributes and symlink targets, and the charges for names and extents.
     pub bytes: u64,
     /// Number of inodes.
     pub inodes: u64,
@@ -84,6 +96,13 @@ impl ProjectLimits {
     #[must_use]
     pub fn any(&self) -> bool {
         self.bytes > 0 || self.inodes > 0
+    }
+
+    /// The limit for changes that add neither data nor names, but split an extent or lengthen a name. Programs
+    /// expect that they can overwrite and rename files on a full disk.
+    #[must_use]
+    pub fn rewrite_bytes_max(&self) -> u64 {
+        self.bytes.saturating_mul(2)
     }
 }
 
@@ -128,8 +147,19 @@ pub struct VolumeOptions {
     pub replicas: Option<u32>,
     /// Path of its directory, without a slash at either end. Empty for the default path.
     pub path: String,
-    /// Keep the directory when the volume is removed.
+    /// Keep the directory when the volume is removed. `apply` sets it if the directory existed before the volume.
     pub keep: bool,
+}
+
+impl VolumeOptions {
+    /// The path of the directory of a volume with these options, relative to the root directory.
+    #[must_use]
+    pub fn path_for(&self, name: &str) -> String {
+        match self.path.as_str() {
+            "" => format!("{VOLUMES_DIRECTORY}/{name}"),
+            path => path.to_owned(),
+        }
+    }
 }
 
 /// A volume: a named directory that is a project.
@@ -304,6 +334,12 @@ pub enum VolumeOp {
     Prune {
         /// Most names to remove, up to [`PRUNE_ENTRIES_MAX`].
         entries_max: u32,
+    },
+    /// Charges projects for some of the names and extents that they had before they were counted. Answers
+    /// [`super::Reply::Done`]. Needs [`CHARGED_ROWS_LEVEL`].
+    Recount {
+        /// Most rows to read, up to [`RECOUNT_ROWS_MAX`].
+        rows_max: u32,
     },
 }
 

@@ -1,8 +1,10 @@
 //! Typed reads of projects, volumes, snapshots and holds.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
-use super::keys::{self, Table};
+use serde::{Deserialize, Serialize};
+
+use super::keys::{self, Counter, Table};
 use super::tables::{get, number, prefixed};
 use super::types::*;
 use super::value;
@@ -68,4 +70,37 @@ pub(crate) fn doomed(kv: &dyn Read, after: Ino, inodes_max: usize) -> Result<Vec
         .take(inodes_max)
         .map(|pair| number("a doomed directory", &pair?.0, 1))
         .collect()
+}
+
+/// Projects whose use does not contain all of their names and extents yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recount {
+    pub(crate) projects: Range<ProjectId>,
+    /// The use contains the rows with lower keys.
+    pub(crate) next_key: Vec<u8>,
+}
+
+impl Recount {
+    /// Whether this recount will still reach a row of `project`.
+    pub(crate) fn awaits(&self, project: ProjectId, key: &[u8]) -> bool {
+        self.projects.contains(&project) && *key >= *self.next_key
+    }
+}
+
+/// The unfinished recounts, oldest first. A project is in at most one of them.
+pub(crate) fn recounts(kv: &dyn Read) -> Result<Vec<Recount>, KvError> {
+    Ok(get(kv, "the recounts", &keys::counter(Counter::Recounts))?.unwrap_or_default())
+}
+
+/// The directories on the path of a volume, with its own as the last. `None` if the path leads elsewhere.
+pub(crate) fn volume_directories(kv: &dyn Read, volume: &Volume) -> Result<Option<Vec<Ino>>, KvError> {
+    let (mut at, mut directories) = (ROOT_INO, Vec::new());
+    for name in volume.options.path_for(&volume.name).split('/') {
+        let Some(entry) = super::tables::entry(kv, at, name.as_bytes())? else {
+            return Ok(None);
+        };
+        at = entry.ino;
+        directories.push(at);
+    }
+    Ok((at == volume.root).then_some(directories))
 }

@@ -46,6 +46,8 @@ const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// proposals in one round.
 const PRUNE_ENTRIES: u32 = 1024;
 const PRUNES_PER_ROUND: usize = 4;
+/// Names and extents that one round counts.
+const RECOUNT_ROWS: u32 = 2048;
 /// Log entries of one round that free locks of expired sessions.
 const RELEASES_PER_ROUND: usize = 16;
 /// A new leader that has not caught up tries again after this time.
@@ -177,6 +179,7 @@ impl Reconciler {
         self.change_membership(&nodes).await?;
         self.place(&nodes).await?;
         self.prune().await?;
+        self.recount().await?;
         self.reap().await
     }
 
@@ -189,6 +192,17 @@ impl Reconciler {
             }
             let entries_max = PRUNE_ENTRIES;
             let op = Op::Volume(VolumeOp::Prune { entries_max });
+            self.leadership.propose_system(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Charges projects for some of the names and extents that their use does not contain yet.
+    async fn recount(&self) -> Result<(), RoundError> {
+        if self.meta.reader().has_recounts()? {
+            let op = Op::Volume(VolumeOp::Recount {
+                rows_max: RECOUNT_ROWS,
+            });
             self.leadership.propose_system(op).await?;
         }
         Ok(())

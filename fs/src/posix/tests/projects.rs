@@ -1,8 +1,10 @@
 //! Volumes as programs see them: quotas, separate filesystems, snapshots.
 
+use std::time::Duration;
+
 use raftstore::meta::{
-    AttrChange, Op, ProjectLimits, RenameMode, Reply, Volume, VolumeChange, VolumeOp, VolumeOptions,
-    XattrMode,
+    AttrChange, EXTENT_CHARGE_BYTES, Op, ProjectLimits, RenameMode, Reply, Volume, VolumeChange, VolumeOp,
+    VolumeOptions, XattrMode,
 };
 
 use super::*;
@@ -46,6 +48,24 @@ async fn try_write(vfs: &Vfs, ino: Ino, offset: u64, len: usize) -> Result<(), F
     Ok(())
 }
 
+/// Appends to a file until the quota refuses a single byte. Returns the size of the file.
+async fn fill(vfs: &Vfs, ino: Ino) -> u64 {
+    for len in [256, 1] {
+        while try_write(vfs, ino, stat(vfs, ino).await.size, len).await.is_ok() {}
+    }
+    stat(vfs, ino).await.size
+}
+
+fn used_bytes(cluster: &LocalCluster, volume: &Volume) -> u64 {
+    cluster
+        .reader()
+        .project(volume.project)
+        .unwrap()
+        .unwrap()
+        .usage
+        .allocated_bytes
+}
+
 #[tokio::test]
 async fn a_quota_is_kept_whatever_is_not_pushed_yet() {
     let (cluster, one, _) = two_nodes();
@@ -53,16 +73,19 @@ async fn a_quota_is_kept_whatever_is_not_pushed_yet() {
     let file = file_in(&one, volume.root, "file").await;
     try_write(&one, file, 0, 6000).await.unwrap();
     refused(try_write(&one, file, 6000, 5000).await, libc::EDQUOT);
-    let size = stat(&one, file).await.size;
-    assert!((6000..=10_000).contains(&size), "{size}");
-    try_write(&one, file, 6000, 4000).await.unwrap();
-    // Overwriting existing bytes is always possible.
+    let size = fill(&one, file).await;
+    commit_all(&one).await;
+    assert!(used_bytes(&cluster, &volume).abs_diff(10_000) <= EXTENT_CHARGE_BYTES as u64);
+    // Overwriting existing bytes and renaming are still possible.
     for _ in 0..3 {
-        try_write(&one, file, 100, 9000).await.unwrap();
+        try_write(&one, file, 100, 7000).await.unwrap();
         commit_all(&one).await;
     }
-    try_write(&one, file, 0, 10_000).await.unwrap();
-    refused(try_write(&one, file, 10_000, 1).await, libc::EDQUOT);
+    one.rename(volume.root, b"file", volume.root, b"file.1", RenameMode::Replace)
+        .await
+        .unwrap();
+    refused(try_write(&one, file, size, 1000).await, libc::EDQUOT);
+    fill(&one, file).await;
     // A hole uses no space.
     let grow = AttrChange {
         size: Some(1 << 30),
@@ -75,11 +98,8 @@ async fn a_quota_is_kept_whatever_is_not_pushed_yet() {
         ..AttrChange::default()
     };
     one.setattr(file, cut).await.unwrap();
-    commit_all(&one).await;
-    try_write(&one, file, 4000, 6000).await.unwrap();
-    commit_all(&one).await;
-    let project = cluster.reader().project(volume.project).unwrap().unwrap();
-    assert_eq!(project.usage.allocated_bytes, 10_000);
+    try_write(&one, file, 4000, 3000).await.unwrap();
+    fill(&one, file).await;
     refused(
         one.fallocate(
             file,
@@ -102,10 +122,10 @@ async fn what_is_rewritten_does_not_count_twice() {
     try_write(&one, file, 0, 6000).await.unwrap();
     commit_all(&one).await;
     try_write(&one, file, 0, 6000).await.unwrap();
-    try_write(&one, file, 6000, 3000).await.unwrap();
-    try_write(&one, file, 0, 9000).await.unwrap();
-    try_write(&one, file, 9000, 1000).await.unwrap();
-    refused(try_write(&one, file, 10_000, 1).await, libc::EDQUOT);
+    try_write(&one, file, 6000, 1000).await.unwrap();
+    try_write(&one, file, 0, 7000).await.unwrap();
+    try_write(&one, file, 7000, 500).await.unwrap();
+    refused(try_write(&one, file, 7500, 2500).await, libc::EDQUOT);
 }
 
 #[tokio::test]
@@ -118,20 +138,21 @@ async fn a_quota_counts_what_other_nodes_have_written() {
     commit_all(&one).await;
     let yours = file_in(&other, volume.root, "yours").await;
     refused(try_write(&other, yours, 0, 5000).await, libc::EDQUOT);
-    try_write(&other, yours, 0, 4000).await.unwrap();
+    fill(&other, yours).await;
     commit_all(&other).await;
     refused(try_write(&one, mine, 6000, 1).await, libc::EDQUOT);
     other.unlink(volume.root, b"mine").await.unwrap();
     commit_all(&other).await;
     cluster.system(Op::Reap { inodes: vec![mine] }).unwrap();
-    try_write(&one, yours, 4000, 6000).await.unwrap();
+    try_write(&one, yours, 4000, 5000).await.unwrap();
+    fill(&one, yours).await;
     let change = VolumeChange {
         bytes: Some(20_000),
         ..VolumeChange::default()
     };
     let name = "v".into();
     submit(&other, VolumeOp::Change { name, change }).await.unwrap();
-    try_write(&one, yours, 10_000, 1).await.unwrap();
+    try_write(&one, yours, 15_000, 1).await.unwrap();
 }
 
 #[tokio::test]
@@ -187,7 +208,9 @@ async fn a_volume_is_a_filesystem_of_its_own() {
         let space = one.statfs(ino).await.unwrap();
         let block = u64::from(space.block_bytes);
         assert_eq!(space.blocks * block, 1 << 20);
-        assert_eq!(space.blocks_free, ((1 << 20) - 300_000) / block);
+        // Each piece of 256 bytes can be an extent.
+        let used = (space.blocks - space.blocks_free) * block;
+        assert!((300_000..380_000).contains(&used), "{used}");
         assert_eq!((space.inodes, space.inodes_free), (2, 98));
     }
     let whole = one.statfs(ROOT_INO).await.unwrap();
@@ -284,4 +307,75 @@ async fn attributes_and_link_targets_are_limited_too() {
     commit_all(&one).await;
     let project = cluster.reader().project(volume.project).unwrap().unwrap();
     assert!((190_000..=200_000).contains(&project.usage.allocated_bytes));
+}
+
+#[tokio::test]
+async fn names_and_extents_are_limited_too() {
+    let (cluster, one, _) = two_nodes();
+    for (how, limit) in [("links", 10_000), ("bytes", 10_000), ("rewrites", 20_000)] {
+        let volume = volume(&one, how, 10_000, 0).await;
+        let file = file_in(&one, volume.root, "file").await;
+        try_write(&one, file, 0, 2000).await.unwrap();
+        commit_all(&one).await;
+        let changes = async {
+            for n in 0..1000 {
+                match how {
+                    "links" => drop(one.link(file, volume.root, n.to_string().as_bytes()).await?),
+                    "bytes" => try_write(&one, file, 2000 + 2 * n, 1).await?,
+                    _ => try_write(&one, file, 2 * n, 1).await?,
+                }
+            }
+            Ok(())
+        };
+        refused(changes.await, libc::EDQUOT);
+        commit_all(&one).await;
+        let used = used_bytes(&cluster, &volume);
+        assert!(used.abs_diff(limit) < 140, "{how}: {used}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_space_of_a_removed_file_can_be_used_at_once() {
+    let cluster = cluster();
+    let leader = leases::LocalLeader::new(cluster.store());
+    let one = leases::leased_vfs(&cluster, &leader, small_limits());
+    let volume = volume(&one, "v", 10_000, 0).await;
+    let mut files = Vec::new();
+    for name in ["a", "b", "c", "d"] {
+        files.push(file_in(&one, volume.root, name).await);
+    }
+    for (at, name) in [b"a", b"b"].into_iter().enumerate() {
+        fill(&one, files[at]).await;
+        one.unlink(volume.root, name).await.unwrap();
+        let reuse = async {
+            match at {
+                0 => try_write(&one, files[1], 0, 5000).await,
+                _ => {
+                    one.fallocate(
+                        files[2],
+                        crate::posix::space::FallocateMode::Allocate,
+                        0,
+                        5000,
+                        USER,
+                    )
+                    .await
+                }
+            }
+        };
+        let reap = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            cluster
+                .system(Op::Reap {
+                    inodes: vec![files[at]],
+                })
+                .unwrap();
+        };
+        tokio::join!(reuse, reap).0.unwrap();
+    }
+    // A removed file that stays open delays only the first refusal.
+    one.unlink(volume.root, b"c").await.unwrap();
+    let size = fill(&one, files[3]).await;
+    let start = tokio::time::Instant::now();
+    refused(try_write(&one, files[3], size, 1).await, libc::EDQUOT);
+    assert!(start.elapsed() < Duration::from_secs(1));
 }

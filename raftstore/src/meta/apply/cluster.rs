@@ -6,7 +6,7 @@ use crate::meta::{Event, MetaError, NO_PROJECT, Refusal, Reply, tables, value};
 
 use super::namespace::FIRST_INO;
 use super::step::{Fail, Step, malformed};
-use super::volumes;
+use super::{row_charges, volume_directories, volumes};
 
 /// Longest name or address of a node, bytes.
 const NODE_TEXT_BYTES_MAX: usize = 255;
@@ -130,6 +130,12 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         let key = keys::counter(Counter::FirstCharged);
         step.txn.put(key.into(), value::encode(&next)?);
         volumes::hide_directories(step)?;
+    }
+    if old < CHARGED_ROWS_LEVEL && level >= CHARGED_ROWS_LEVEL {
+        row_charges::recount_all(step)?;
+    }
+    if old < KEPT_DIRECTORIES_LEVEL && level >= KEPT_DIRECTORIES_LEVEL {
+        volume_directories::keep_adopted(step)?;
     }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);

@@ -18,15 +18,17 @@ fn signed(bytes: u64) -> i64 {
 impl Step<'_, '_> {
     fn put_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
         let Extent { len, source, .. } = extent;
-        self.txn.put(
-            keys::extent(ino, extent.end()).into(),
-            value::encode(&ExtentValue { len, source })?,
-        );
+        let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
+        self.charge_row(project, &key, 1)?;
+        self.txn
+            .put(key.into(), value::encode(&ExtentValue { len, source })?);
         self.count_extent(ino, extent, signed(len))
     }
 
     fn remove_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
-        self.txn.delete(keys::extent(ino, extent.end()).into());
+        let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
+        self.charge_row(project, &key, -1)?;
+        self.txn.delete(key.into());
         self.count_extent(ino, extent, -signed(extent.len))
     }
 

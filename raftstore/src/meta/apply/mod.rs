@@ -16,6 +16,7 @@ mod quota;
 mod reap;
 mod refs;
 mod rename;
+mod row_charges;
 mod sessions;
 mod step;
 mod temporary;
@@ -23,6 +24,7 @@ mod temporary;
 mod tests;
 mod tree;
 mod tree_page;
+mod volume_directories;
 mod volumes;
 mod xattr;
 

@@ -80,6 +80,8 @@ impl Step<'_, '_> {
         let cookie = directory.next_cookie;
         directory.next_cookie = add("a directory's next cookie", cookie, 1)?;
         directory.size = directory.size.saturating_add(1);
+        let project = directory.project;
+        self.charge_row(project, &keys::entry_by_name(parent, name), 1)?;
         self.put_entry(parent, name, Dirent { ino, kind, cookie })
     }
 
@@ -107,6 +109,8 @@ impl Step<'_, '_> {
             .delete(keys::entry_by_cookie(parent, entry.cookie).into());
         let directory = self.edit(parent)?;
         directory.size = directory.size.saturating_sub(1);
+        let project = directory.project;
+        self.charge_row(project, &keys::entry_by_name(parent, name), -1)?;
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),

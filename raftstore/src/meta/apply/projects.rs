@@ -19,6 +19,9 @@ struct PendingProject {
     edited: bool,
     inodes: i64,
     bytes: i64,
+    names: i64,
+    /// The part of `bytes` that is charged for names and extents.
+    row_bytes: i64,
 }
 
 impl Projects {
@@ -45,6 +48,14 @@ impl Projects {
         }
     }
 
+    /// Adds the charge for rows to a project's use. `names` of these rows are names.
+    pub(super) fn charge_rows(&mut self, id: ProjectId, names: i64, bytes: i64) {
+        self.charge(id, 0, bytes);
+        let pending = self.0.entry(id).or_default();
+        pending.names += names;
+        pending.row_bytes += bytes;
+    }
+
     /// Writes the collected changes. With `enforced`, refuses changes after which a project exceeds its
     /// limits.
     pub(super) fn finish(mut self, txn: &mut Txn<'_>, enforced: bool) -> Result<(), Fail> {
@@ -62,7 +73,13 @@ impl Projects {
             usage.allocated_bytes = add_to_total("bytes of a project", usage.allocated_bytes, pending.bytes);
             let limits = project.limits;
             let too_many = pending.inodes > 0 && limits.inodes > 0 && usage.inodes > limits.inodes;
-            let too_much = pending.bytes > 0 && limits.bytes > 0 && usage.allocated_bytes > limits.bytes;
+            let is_rewrite = pending.bytes <= pending.row_bytes && pending.names <= 0;
+            let bytes_max = if is_rewrite {
+                limits.rewrite_bytes_max()
+            } else {
+                limits.bytes
+            };
+            let too_much = pending.bytes > 0 && bytes_max > 0 && usage.allocated_bytes > bytes_max;
             if enforced && (too_many || too_much) {
                 return Err(Refusal::QuotaExceeded.into());
             }

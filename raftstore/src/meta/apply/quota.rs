@@ -71,6 +71,9 @@ impl Step<'_, '_> {
         // The directory may already use more than the limit.
         self.context.enforced = false;
         tree::assign_to_project(self, inode.ino, id)?;
+        if self.context.level >= CHARGED_ROWS_LEVEL && inode.size > 0 {
+            self.begin_recount(id..id.saturating_add(1))?;
+        }
         Ok(id)
     }
 }

@@ -39,8 +39,12 @@ pub(super) fn rename(
     step.check_writable(&new_directory)?;
     check_same_project(&old_directory, &new_directory)?;
     step.check_no_volume(moved, &old_directory)?;
+    step.check_above_no_volume(&old_directory, from.1, moved)?;
     if let Some(found) = found {
         step.check_no_volume(found, &new_directory)?;
+        if mode == RenameMode::Exchange {
+            step.check_above_no_volume(&new_directory, to.1, found)?;
+        }
     }
     if from.0 != to.0 {
         check_no_loop(step, moved, to.0)?;

@@ -6,6 +6,7 @@ use crate::clock::Timestamp;
 use crate::kv::KvError;
 use crate::meta::keys::{self, Counter};
 use crate::meta::types::*;
+use crate::meta::volume_tables::Recount;
 use crate::meta::{Event, FileState, MetaError, ProjectId, Proposal, Refusal, Txn, tables, value};
 
 use super::projects::Projects;
@@ -134,6 +135,8 @@ pub(super) struct Step<'a, 'b> {
     pub(super) events: Vec<Event>,
     pub(super) refs: RefChanges,
     pub(super) projects: Projects,
+    /// The unfinished recounts, once the operation has read them.
+    pub(super) recounts: Option<Vec<Recount>>,
     /// Extents and locks that the operation may still change.
     pub(super) budget: usize,
     inodes: BTreeMap<Ino, LoadedInode>,
@@ -151,6 +154,7 @@ impl<'a, 'b> Step<'a, 'b> {
             events: Vec::new(),
             refs: RefChanges::default(),
             projects: Projects::default(),
+            recounts: None,
             budget: if context.is_limited() {
                 context.budget()
             } else {

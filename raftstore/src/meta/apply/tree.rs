@@ -193,8 +193,10 @@ impl Copier<'_, '_, '_> {
                     }
                 };
                 let by_name = value::encode(&Dirent { ino, kind, cookie })?;
+                let key = keys::entry_by_name(to, &item.name);
+                self.step.charge_row(self.project, &key, 1)?;
                 let txn = &mut *self.step.txn;
-                txn.put(keys::entry_by_name(to, &item.name).into(), by_name);
+                txn.put(key.into(), by_name);
                 let name = item.name;
                 let by_cookie = value::encode(&NamedEntry { name, ino, kind })?;
                 txn.put(keys::entry_by_cookie(to, cookie).into(), by_cookie);
@@ -231,7 +233,9 @@ impl Copier<'_, '_, '_> {
                 *bytes = bytes.saturating_add(len);
             }
             let end = keys::u64_at(&key, 9).unwrap_or(0);
-            self.step.txn.put(keys::extent(to, end).into(), coded);
+            let key = keys::extent(to, end);
+            self.step.charge_row(self.project, &key, 1)?;
+            self.step.txn.put(key.into(), coded);
         }
         for (id, bytes) in shown {
             let key = keys::chunk_ref(id, to).into();

@@ -12,7 +12,7 @@ use crate::meta::*;
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
 use super::step::{Fail, Step};
-use super::{prune, tree};
+use super::{prune, row_charges, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
@@ -51,6 +51,7 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
         }
         VolumeOp::SetQuota { directory, limits } => quota::set(step, *directory, *limits),
         VolumeOp::Prune { entries_max } => prune::prune(step, *entries_max),
+        VolumeOp::Recount { rows_max } => row_charges::recount(step, *rows_max),
     }
 }
 
@@ -95,7 +96,7 @@ impl Step<'_, '_> {
         found.ok_or_else(|| VolumeError::Unknown(name.into()).into())
     }
 
-    fn put_volume(&mut self, volume: &Volume) -> Result<(), Fail> {
+    pub(super) fn put_volume(&mut self, volume: &Volume) -> Result<(), Fail> {
         self.txn
             .put(keys::volume(&volume.name).into(), value::encode(volume)?);
         Ok(())
@@ -218,11 +219,20 @@ fn create(
     (options, labels): (&VolumeOptions, &BTreeMap<String, String>),
     source: Option<&TreeSource>,
 ) -> Result<Reply, Fail> {
+    let keeps_adopted = step.context.level >= KEPT_DIRECTORIES_LEVEL;
     if let Some(volume) = volume_tables::volume(step.txn, name)? {
         if source.is_some() {
             return Err(VolumeError::Exists(format!("volume {name}")).into());
         }
-        check_same(&volume, options)?;
+        // The volume may have got `keep` without a request for it.
+        let keep = options.keep || keeps_adopted && volume.options.keep;
+        check_same(
+            &volume,
+            &VolumeOptions {
+                keep,
+                ..options.clone()
+            },
+        )?;
         return Ok(Reply::Volume(volume));
     }
     check_options(step, options)?;
@@ -272,7 +282,10 @@ fn create(
         root,
         entry: entry.clone(),
         project,
-        options: options.clone(),
+        options: VolumeOptions {
+            keep: options.keep || keeps_adopted && found.is_some(),
+            ..options.clone()
+        },
         labels: labels.clone(),
         created: step.time(),
     };
@@ -437,6 +450,10 @@ fn restore(step: &mut Step<'_, '_>, name: &str, snapshot: &str, force: bool) -> 
     step.check_not_in_use(name, force)?;
     let parent = step.inode(volume.root)?.parent;
     let old = step.entry(parent, &volume.entry)?.ok_or(Refusal::NotFound)?;
+    if step.context.level >= CHARGED_ROWS_LEVEL {
+        // The snapshot of a full volume can exceed the limit.
+        step.context.enforced = false;
+    }
     // The copy needs its own project, since the old contents are counted until they are removed.
     let project = step.new_project(ProjectKind::Volume, volume.options.limits)?;
     let root = tree::copy(step, snapshot.root, parent, project)?;

@@ -10,8 +10,8 @@ use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
-    ChunkId, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId, ProjectKind, ROOT_INO, Reader, SessionId,
-    Source, Usage, VolumeHold, value,
+    CHARGED_ROWS_LEVEL, ChunkId, EXTENT_CHARGE_BYTES, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId,
+    ProjectKind, ROOT_INO, Reader, SessionId, Source, Usage, VolumeHold, name_charge_bytes, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -40,6 +40,29 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
     check.projects()?;
     check.volumes()?;
     Ok(check.broken)
+}
+
+/// The charges for names and extents that the use of each project must contain.
+pub(crate) fn row_charges(kv: &dyn Read) -> Result<BTreeMap<ProjectId, u64>, KvError> {
+    let mut charges = BTreeMap::new();
+    if tables::feature_level(kv)? < CHARGED_ROWS_LEVEL {
+        return Ok(charges);
+    }
+    let recounts = volume_tables::recounts(kv)?;
+    for table in [Table::EntryByName, Table::Extent] {
+        for pair in kv.scan(prefix_range(&keys::table(table)), false) {
+            let (key, _) = pair?;
+            let project = tables::inode(kv, part(&key, 1))?.map_or(NO_PROJECT, |owner| owner.project);
+            if project != NO_PROJECT && !recounts.iter().any(|recount| recount.awaits(project, &key)) {
+                let bytes = match table {
+                    Table::Extent => EXTENT_CHARGE_BYTES,
+                    _ => name_charge_bytes(&key[9..]),
+                };
+                *charges.entry(project).or_default() += bytes as u64;
+            }
+        }
+    }
+    Ok(charges)
 }
 
 fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<Vec<(Bytes, T)>, KvError> {
@@ -307,6 +330,12 @@ impl Check<'_> {
             }
         }
         let projects = volume_tables::projects(self.kv)?;
+        if !projects.is_empty() {
+            for (project, bytes) in row_charges(self.kv)? {
+                let usage = used.entry(project).or_default();
+                usage.allocated_bytes = usage.allocated_bytes.saturating_add(bytes);
+            }
+        }
         let roots: BTreeMap<ProjectId, Ino> = projects
             .iter()
             .map(|project| (project.id, project.root))

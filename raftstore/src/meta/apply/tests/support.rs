@@ -36,6 +36,35 @@ impl Bench {
         Self { local, events }
     }
 
+    /// A cluster whose nodes support only this feature level.
+    pub(super) fn at_level(level: u32) -> Self {
+        let bench = Self::new();
+        let key = keys::counter(keys::Counter::FeatureLevel);
+        bench
+            .local
+            .poke([(key, value::encode(&u64::from(level)).unwrap())])
+            .unwrap();
+        bench
+    }
+
+    /// Raises the cluster to the newest feature level.
+    pub(super) fn upgrade(&self) {
+        let level = FEATURE_LEVEL;
+        self.local
+            .system(Op::SetFeatureLevel { level })
+            .unwrap()
+            .1
+            .unwrap();
+    }
+
+    /// Finishes all recounts, as the leader does.
+    pub(super) fn recount_all(&self) {
+        while self.reader().has_recounts().unwrap() {
+            self.volume(VolumeOp::Recount { rows_max: 7 }).unwrap();
+        }
+        self.check();
+    }
+
     /// Runs `act`. Returns its result and the events that it causes.
     pub(super) fn listen<T>(&self, act: impl FnOnce() -> T) -> (T, Vec<Event>) {
         self.events.0.lock().clear();

@@ -12,9 +12,11 @@ fn bytes(limit: u64) -> ProjectLimits {
     }
 }
 
+/// Inodes and bytes of a project, without the charges for names and extents.
 fn used(bench: &Bench, root: Ino) -> (u64, u64) {
-    let usage = bench.project(root).usage;
-    (usage.inodes, usage.allocated_bytes)
+    let Project { id, usage, .. } = bench.project(root);
+    let rows = testing::row_charges(bench.reader().kv()).unwrap();
+    (usage.inodes, usage.allocated_bytes - rows.get(&id).unwrap_or(&0))
 }
 
 fn write(bench: &Bench, ino: Ino, offset: u64, len: usize) -> Answer {
@@ -47,7 +49,8 @@ fn remove(name: &str) -> VolumeOp {
 #[test]
 fn what_is_in_a_volume_is_counted_and_limited() {
     let bench = Bench::new();
-    let volume = bench.mkvolume("v", bytes(1000));
+    let rows = name_charge_bytes(b"dir") + name_charge_bytes(b"file") + EXTENT_CHARGE_BYTES;
+    let volume = bench.mkvolume("v", bytes(1000 + rows as u64));
     assert_eq!(used(&bench, volume.root), (1, 0));
     let dir = bench.mkdir(volume.root, "dir");
     let file = bench.mkfile(dir, "file");
@@ -239,7 +242,12 @@ fn a_directory_becomes_a_volume_and_remains() {
     bench.check();
     assert_eq!(bench.mkvolume("v", bytes(0)).root, dir);
     write(&bench, file, 500, 1000).unwrap();
-    bench.volume(remove("v")).unwrap();
+    let purge = VolumeOp::Remove {
+        name: "v".into(),
+        keep: Some(false),
+        force: false,
+    };
+    bench.volume(purge).unwrap();
     assert_eq!(bench.lookup(ROOT_INO, "v"), None);
     bench.prune_all();
     assert_eq!(bench.reader().usage().unwrap().inodes, 1);
@@ -256,7 +264,7 @@ fn directories_can_have_quotas() {
             limits: bytes(limit),
         })
     };
-    quota(dir, 100).unwrap();
+    quota(dir, 300).unwrap();
     let file = bench.mkfile(dir, "file");
     assert_eq!(write(&bench, file, 0, 101), refused(Refusal::QuotaExceeded));
     quota(dir, 0).unwrap();
@@ -413,7 +421,7 @@ fn clones_are_volumes_of_their_own() {
 #[test]
 fn a_snapshot_takes_the_place_of_the_volume() {
     let bench = Bench::new();
-    let volume = bench.mkvolume("v", bytes(1000));
+    let volume = bench.mkvolume("v", bytes(1200));
     let file = bench.mkfile(volume.root, "file");
     write(&bench, file, 0, 600).unwrap();
     let taken = snapshot(&bench, "v", "s");
@@ -647,7 +655,7 @@ fn a_snapshot_of_too_many_bytes_of_attributes_is_refused() {
 
 #[test]
 fn only_root_may_enter_the_directories_of_volumes_and_snapshots() {
-    let bench = Bench::new();
+    let bench = Bench::at_level(1);
     let top = |name: &str| bench.lookup(ROOT_INO, name).unwrap();
     bench.mkvolume("v", ProjectLimits::default());
     let taken = bench.volume(VolumeOp::Snapshot {

@@ -185,6 +185,10 @@ impl Random {
     }
 
     fn step(&mut self) {
+        if self.rng.random_ratio(1, 4) {
+            let rows_max = self.rng.random_range(0..3);
+            self.bench.volume(VolumeOp::Recount { rows_max }).unwrap();
+        }
         if self.rng.random_ratio(1, 20) {
             let entries_max = self.rng.random_range(0..4);
             let prune = Op::Volume(VolumeOp::Prune { entries_max });
@@ -257,17 +261,21 @@ fn counters_stay_exact_and_snapshots_stay_what_they_were() {
         let _seed = Seed(seed);
         let mut random = Random {
             rng: StdRng::seed_from_u64(seed),
-            bench: Bench::new(),
+            bench: Bench::at_level(CHARGED_ROWS_LEVEL - 1),
             inodes: vec![ROOT_INO],
             snapshots: BTreeMap::new(),
             refusals: BTreeMap::new(),
         };
         for step in 0..250 {
+            if step == seed % 3 * 80 {
+                random.bench.upgrade();
+            }
             random.step();
             if step % 10 == 0 {
                 random.check();
             }
         }
+        random.bench.recount_all();
         random.check();
         snapshots += random.snapshots.len();
         for (kind, count) in random.refusals {

@@ -1,0 +1,112 @@
+//! Charges projects for the rows of their names and extents, which every node stores.
+//!
+//! A project can have more rows than one log entry may read when it is first charged. A [`Recount`] then walks
+//! through both tables in the order of their keys. Operations charge only for rows that it has passed, so each row
+//! counts exactly once.
+
+use std::ops::{Bound, Range};
+
+use crate::kv::{Pair, prefix_range};
+use crate::meta::keys::{self, Counter, Table};
+use crate::meta::volume_tables::Recount;
+use crate::meta::*;
+
+use super::step::{Fail, Step, signed};
+
+/// Most unfinished recounts.
+const RECOUNTS_MAX: usize = VOLUMES_MAX;
+
+/// The charge for the row of a name or an extent.
+fn row_bytes(key: &[u8]) -> i64 {
+    signed(name_in(key).map_or(EXTENT_CHARGE_BYTES, name_charge_bytes))
+}
+
+/// The name in the key of a directory entry. `None` for the key of an extent.
+fn name_in(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(&[Table::EntryByName as u8])?
+        .get(size_of::<Ino>()..)
+}
+
+impl Step<'_, '_> {
+    /// Charges `project` for the row of a name or an extent. `rows` is 1 for a new row, and -1 for a deleted one.
+    pub(super) fn charge_row(&mut self, project: ProjectId, key: &[u8], rows: i64) -> Result<(), Fail> {
+        if project == NO_PROJECT || self.context.speculative || self.context.level < CHARGED_ROWS_LEVEL {
+            return Ok(());
+        }
+        let recounts = match &self.recounts {
+            Some(recounts) => recounts,
+            None => self.recounts.insert(volume_tables::recounts(self.txn)?),
+        };
+        if !recounts.iter().any(|recount| recount.awaits(project, key)) {
+            let names = name_in(key).map_or(0, |_| rows);
+            self.projects.charge_rows(project, names, rows * row_bytes(key));
+        }
+        Ok(())
+    }
+
+    /// Begins a recount of projects that were never charged for their rows.
+    pub(super) fn begin_recount(&mut self, projects: Range<ProjectId>) -> Result<(), Fail> {
+        let mut recounts = volume_tables::recounts(self.txn)?;
+        if recounts.len() >= RECOUNTS_MAX {
+            return Err(Refusal::Busy.into());
+        }
+        let next_key = keys::table(Table::EntryByName);
+        recounts.push(Recount { projects, next_key });
+        self.put_recounts(recounts)
+    }
+
+    fn put_recounts(&mut self, recounts: Vec<Recount>) -> Result<(), Fail> {
+        let key = keys::counter(Counter::Recounts).into();
+        if recounts.is_empty() {
+            self.txn.delete(key);
+        } else {
+            self.txn.put(key, value::encode(&recounts)?);
+        }
+        self.recounts = Some(recounts);
+        Ok(())
+    }
+}
+
+/// Begins the recount of all projects, when the cluster reaches [`CHARGED_ROWS_LEVEL`].
+pub(super) fn recount_all(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    match tables::counter(step.txn, Counter::NextProject)? {
+        Some(next) => step.begin_recount(1..ProjectId::try_from(next).unwrap_or(ProjectId::MAX)),
+        None => Ok(()),
+    }
+}
+
+/// Continues the oldest recount.
+pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
+    let mut recounts = volume_tables::recounts(step.txn)?;
+    let Some(recount) = recounts.first_mut() else {
+        return Ok(Reply::Done);
+    };
+    // The rows exist already, even if they exceed a limit.
+    step.context.enforced = false;
+    let rows_max = usize::try_from(rows_max.min(RECOUNT_ROWS_MAX)).unwrap_or(0);
+    let extents = keys::table(Table::Extent);
+    let is_at_names = recount.next_key < extents;
+    let table = if is_at_names {
+        Table::EntryByName
+    } else {
+        Table::Extent
+    };
+    let (_, end) = prefix_range(&keys::table(table));
+    let scan = step
+        .txn
+        .scan((Bound::Included(recount.next_key.clone()), end), false);
+    let rows: Vec<Pair> = scan.take(rows_max + 1).collect::<Result<_, _>>()?;
+    for (key, _) in rows.iter().take(rows_max) {
+        let owner = step.find(tables::number("a name or an extent", key, 1)?)?;
+        if let Some(owner) = owner.filter(|owner| recount.projects.contains(&owner.project)) {
+            step.projects.charge_rows(owner.project, 0, row_bytes(key));
+        }
+    }
+    match rows.get(rows_max) {
+        Some((key, _)) => recount.next_key = key.to_vec(),
+        None if is_at_names => recount.next_key = extents,
+        None => drop(recounts.remove(0)),
+    }
+    step.put_recounts(recounts)?;
+    Ok(Reply::Done)
+}
