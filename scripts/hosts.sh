@@ -103,8 +103,7 @@ host_kill() {
 # host_wipe NAME: kills the host and deletes its disk.
 host_wipe() {
     host_kill "$1"
-    # Do not delete files of filesystems that are still mounted there.
-    rm -rf --one-file-system "$(host_dir "$1")"
+    remove_tree "$(host_dir "$1")"
 }
 
 # Creates a Docker image that contains only busybox.
@@ -132,5 +131,5 @@ hosts_clear() {
         [ -n "$(find /sys/fs/cgroup -type d -path "*/$hosts_tag-*" 2>/dev/null)" ] || break
         sleep 0.2
     done
-    rm -rf --one-file-system "$hosts_dir"
+    remove_tree "$hosts_dir"
 }

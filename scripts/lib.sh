@@ -139,3 +139,11 @@ need_cross() {
     emulator="qemu-${gnu%%-*}-static"
     export "${variable}_LINKER=$gnu-gcc" "${variable}_RUNNER=$emulator"
 }
+
+# remove_tree DIR: removes a directory with mount points, which daemons make immutable. Leaves the files of filesystems
+# that are still mounted there.
+remove_tree() {
+    rm -rf --one-file-system "$1" 2>/dev/null && return
+    find "$1" -xdev -type d -exec chattr -i {} + 2>/dev/null || true
+    rm -rf --one-file-system "$1"
+}

@@ -43,5 +43,9 @@ while [ $tries -lt 100 ] && [ -n "$(groups)" ]; do
     groups | while read -r group; do rmdir "$group"; done 2>/dev/null
     tries=$((tries + 1))
 done
-rm -rf --one-file-system "$dir"
+rm -rf --one-file-system "$dir" 2>/dev/null || {
+    # Daemons make their mount points immutable.
+    find "$dir" -xdev -type d -exec chattr -i {} + 2>/dev/null
+    rm -rf --one-file-system "$dir"
+}
 exit 0

@@ -28,5 +28,9 @@ done
 for object in $(lines kernel-directories); do
     [ ! -d "$object" ] || rmdir "$object"
 done
-rm -rf --one-file-system "$dir"
+rm -rf --one-file-system "$dir" 2>/dev/null || {
+    # Daemons make their mount points immutable.
+    find "$dir" -xdev -type d -exec chattr -i {} + 2>/dev/null
+    rm -rf --one-file-system "$dir"
+}
 exit 0

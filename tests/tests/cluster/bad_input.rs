@@ -194,6 +194,7 @@ fn mount_points_that_are_missing_or_busy() {
     let cluster = one_node("mount_point");
     let node = cluster.node(0);
     node.stop();
+    sh(&node.mount, "chattr -i .");
     fs::remove_dir(&node.mount).unwrap();
     run_refused(node, &[node.mount.to_str().unwrap(), "mkdir"]);
     fs::write(&node.mount, "a file").unwrap();
