@@ -208,6 +208,10 @@ impl WriteBehindState {
         if self.session.is_none() || self.failed.is_some() {
             return None;
         }
+        // If the caller of a direct change is killed, the kernel does not learn when the change takes effect.
+        if answer.read_set().inodes().any(|ino| self.gated.contains(&ino)) {
+            return None;
+        }
         let longest = if is_recorded {
             self.options.cache_ttl_max
         } else {
