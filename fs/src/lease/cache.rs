@@ -46,7 +46,7 @@ struct HeldLease {
     /// No other node has wanted the lease since then, on the monotonic clock.
     uncontended_since: Duration,
     kernel: KernelUse,
-    /// This node has created the inode, and no other node has ever had a lease of it.
+    /// This node has created the inode.
     is_created_here: bool,
 }
 
@@ -150,6 +150,9 @@ pub(crate) struct LeaseCache {
     kernel_answers: KernelAnswers,
     /// How many leases have arrived so far.
     grants: u64,
+    /// Value of `grants` when this node last gave up an exclusive lease. Other nodes may know the names of inodes
+    /// that it created before.
+    revealed_grants: u64,
 }
 
 impl LeaseCache {
@@ -389,10 +392,12 @@ impl LeaseCache {
         }
     }
 
-    /// Whether this node has created the inode and no other node has ever had a lease of it. Then no other
-    /// node can have opened it.
+    /// Whether this node has created the inode and no other node can have found it. Then no other node has it
+    /// open, or is about to open it.
     pub(crate) fn is_created_here(&self, ino: Ino) -> bool {
-        self.held.get(&ino).is_some_and(|held| held.is_created_here)
+        self.held
+            .get(&ino)
+            .is_some_and(|held| held.is_created_here && held.grant > self.revealed_grants)
     }
 
     /// The message that reports new inodes to the leader. It must be sent before another node can find them.
@@ -545,7 +550,13 @@ impl LeaseCache {
 
     fn remove(&mut self, ino: Ino) {
         self.log.lease_gone(ino);
-        self.held.remove(&ino);
+        if self
+            .held
+            .remove(&ino)
+            .is_some_and(|held| held.mode == LeaseMode::Exclusive)
+        {
+            self.revealed_grants = self.grants;
+        }
         self.kernel_answers.take(ino, Duration::MAX);
     }
 
@@ -557,7 +568,7 @@ impl LeaseCache {
         match keep {
             Some(mode) => {
                 held.mode = mode;
-                held.is_created_here = false;
+                self.revealed_grants = self.grants;
                 self.log.lease(ino, mode == LeaseMode::Exclusive);
             }
             None => self.remove(ino),
