@@ -6,7 +6,7 @@ use fuser::{FileAttr, FileType, FopenFlags, INodeNo, RenameFlags, TimeOrNow};
 use raftstore::clock::Timestamp;
 use raftstore::meta::{Fallocate, FileKind, Inode, RenameMode, SetTime, XattrMode};
 
-use crate::posix::{LockRange, OpenFlags};
+use crate::posix::{LockRange, OpenCache, OpenFlags};
 
 /// The preferred size of I/O that stat reports.
 const PREFERRED_IO_BYTES: u32 = 4096;
@@ -141,23 +141,34 @@ pub(super) fn open_flags(flags: i32, kill_suid_sgid: bool) -> OpenFlags {
     }
 }
 
-/// A directory with more entries is not cached: after a listing from its cache, the kernel asks for the attributes
-/// of each entry alone.
-const CACHED_ENTRIES_MAX: u64 = 64;
+/// Whether execve opens the file. The kernel passes its own flag `__FMODE_EXEC` on.
+pub(super) fn is_execution(flags: i32) -> bool {
+    flags & 0x20 != 0
+}
 
-/// How the kernel opens a directory. Before it uses a cached listing, it compares the directory's mtime.
-pub(super) fn directory_flags(directory: &Inode) -> FopenFlags {
-    if directory.size <= CACHED_ENTRIES_MAX {
-        FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE
-    } else {
-        FopenFlags::empty()
+/// How the kernel opens a directory.
+pub(super) fn directory_flags(cache: OpenCache) -> FopenFlags {
+    match cache {
+        OpenCache::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
+        OpenCache::Renew => FopenFlags::FOPEN_CACHE_DIR,
+        OpenCache::Bypass => FopenFlags::empty(),
     }
 }
 
-/// Whether the kernel may cache an inode's attributes. It does not notice when a write clears setuid or
-/// setgid.
-pub(super) fn may_cache(inode: &Inode) -> bool {
-    inode.kind == FileKind::Directory || inode.mode & 0o6000 == 0
+/// Makes the kernel drop a file's pages at the open, unless it may keep them.
+pub(super) fn with_cache(flags: FopenFlags, cache: OpenCache) -> FopenFlags {
+    match cache {
+        OpenCache::Keep => flags,
+        OpenCache::Renew | OpenCache::Bypass => flags - FopenFlags::FOPEN_KEEP_CACHE,
+    }
+}
+
+/// For an entry of a listing whose attributes the kernel does not get.
+pub(super) fn only_kind(kind: FileKind) -> FileAttr {
+    FileAttr {
+        kind: file_type(kind),
+        ..no_entry()
+    }
 }
 
 /// An inode number that tells the kernel that the name does not exist.
@@ -186,9 +197,9 @@ pub(super) fn no_entry() -> FileAttr {
 
 /// How the kernel must treat an open file.
 ///
-/// A file that is opened for reading only uses the kernel's page cache. The kernel compares size and mtime
-/// whenever it requests the attributes. It does not report the close of such a descriptor: no written bytes
-/// can be lost, and `release` releases its locks. That saves one request for each small file that is read.
+/// A file that is opened for reading only uses the kernel's page cache. The kernel does not report the close
+/// of such a descriptor: no written bytes can be lost, and its locks end with `release` or with their process.
+/// That saves one request for each small file that is read.
 ///
 /// With `direct`, files that are opened for writing bypass the cache. Otherwise, the kernel would trust its
 /// own idea of a file's end, and it would drop all pages of the file after each write anyway. Mappings still

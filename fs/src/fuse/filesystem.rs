@@ -17,18 +17,17 @@ use fuser::{
     StatxMask, TimeOrNow, WriteFlags,
 };
 use futures::TryFutureExt as _;
-use raftstore::meta::{AttrChange, FileKind, Ino, Inode, LockKind, NewInode, Refusal};
+use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::calling_thread::CallingThread;
 use super::convert;
+use super::lock_processes::LockProcesses;
 use super::reply::Refuse;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
-use crate::backend::{CachePermit, CachedAnswer};
 use crate::mount_log::MountLog;
-use crate::posix::{
-    Caller, DirEntry, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest, XATTR_LIST_BYTES_MAX,
-};
+use crate::posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest, XATTR_LIST_BYTES_MAX};
 
 /// The kernel must not cache attributes that a change returns.
 const TTL: Duration = Duration::ZERO;
@@ -40,9 +39,11 @@ const WRITE_BYTES_MAX: u32 = 1 << 20;
 const BACKGROUND_MAX: u16 = 24;
 /// Directory entries that one request keeps in memory.
 const DIR_ENTRIES_MAX: usize = 512;
+/// The smallest entry with attributes in the kernel's buffer.
+const PLUS_ENTRY_BYTES_MIN: usize = 160;
 
 /// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 15] = [
+const CAPABILITIES: [InitFlags; 17] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
@@ -51,6 +52,8 @@ const CAPABILITIES: [InitFlags; 15] = [
     InitFlags::FUSE_BIG_WRITES,
     InitFlags::FUSE_DONT_MASK,
     InitFlags::FUSE_AUTO_INVAL_DATA,
+    InitFlags::FUSE_DO_READDIRPLUS,
+    InitFlags::FUSE_READDIRPLUS_AUTO,
     InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_POSIX_ACL,
@@ -69,20 +72,23 @@ pub(super) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
 pub(super) struct BrambleFilesystem {
     vfs: Arc<Vfs>,
     tasks: Tasks,
+    lock_processes: Arc<LockProcesses>,
     /// Whether files that are opened for writing bypass the kernel's page cache.
     direct: bool,
 }
 
 impl BrambleFilesystem {
     pub(super) fn new(vfs: Arc<Vfs>, runtime: Handle, log: Arc<MountLog>, direct: bool) -> Self {
+        let _context = runtime.enter();
         Self {
+            lock_processes: LockProcesses::new(vfs.clone()),
             vfs,
-            tasks: Tasks::new(runtime, log),
+            tasks: Tasks::new(runtime.clone(), log),
             direct,
         }
     }
 
-    /// Serves a request that a signal can end only if it takes unusually long.
+    /// Serves a request that only a fatal signal ends.
     fn serve<R, T, F>(
         &self,
         req: &Request,
@@ -94,9 +100,10 @@ impl BrambleFilesystem {
         T: Send + 'static,
         F: Future<Output = Result<T, FsError>> + Send + 'static,
     {
-        let work = work(self.vfs.clone());
-        self.tasks
-            .serve(req.unique().0, InterruptPolicy::AfterDelay, reply, work, answer);
+        let (vfs, thread) = (self.vfs.clone(), req.pid());
+        let work = work(self.vfs.clone()).inspect_err(move |error| vfs.note_failure(thread, error));
+        let policy = InterruptPolicy::IfKilled(CallingThread(thread));
+        self.tasks.serve(req.unique().0, policy, reply, work, answer);
     }
 
     /// Serves a request that returns the inode of a new name.
@@ -104,15 +111,11 @@ impl BrambleFilesystem {
     where
         F: Future<Output = Result<Inode, FsError>> + Send + 'static,
     {
-        let work = after_invalidations(self.vfs.clone(), work(self.vfs.clone()), |inode| vec![inode.ino]);
-        self.tasks.serve(
-            req.unique().0,
-            InterruptPolicy::AfterDelay,
+        self.serve(
+            req,
             reply,
-            work,
-            move |reply, inode| {
-                reply.entry(&TTL, &convert::attributes(&inode), GENERATION);
-            },
+            |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
+            |reply, inode| reply.entry(&TTL, &convert::attributes(&inode), GENERATION),
         );
     }
 
@@ -124,20 +127,6 @@ impl BrambleFilesystem {
             |vfs| async move { vfs.make(parent.0, &name, new).await },
         );
     }
-}
-
-/// A reply with attributes shows the kernel the changes of other nodes. The kernel must first drop the pages
-/// that these changes made stale. Otherwise, a program could see a new mtime and, through a mapping, old
-/// bytes.
-fn after_invalidations<T>(
-    vfs: Arc<Vfs>,
-    work: impl Future<Output = Result<T, FsError>>,
-    inodes_of: impl Fn(&T) -> Vec<Ino>,
-) -> impl Future<Output = Result<T, FsError>> {
-    work.and_then(|answer| async move {
-        vfs.invalidations().wait_delivered(&inodes_of(&answer)).await;
-        Ok(answer)
-    })
 }
 
 fn owned(name: &OsStr) -> Bytes {
@@ -207,27 +196,12 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let name = owned(name);
+        let (name, thread) = (owned(name), req.pid());
+        let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
             req,
             reply,
-            |vfs| async move {
-                let stamp = vfs.stamp();
-                match after_invalidations(vfs.clone(), vfs.lookup(parent.0, &name), |inode| vec![inode.ino])
-                    .await
-                {
-                    Ok(inode) if convert::may_cache(&inode) => {
-                        let permit = vfs.cache_permit(CachedAnswer::name(parent.0, name, inode.ino), stamp);
-                        Ok((Some(inode), permit))
-                    }
-                    Ok(inode) => Ok((Some(inode), CachePermit::none())),
-                    Err(FsError::Refused(Refusal::NotFound)) => Ok((
-                        None,
-                        vfs.cache_permit(CachedAnswer::missing(parent.0, name), stamp),
-                    )),
-                    Err(error) => Err(error),
-                }
-            },
+            |vfs| async move { vfs.answer_lookup(thread, parent.0, name, is_renaming).await },
             |reply, (inode, permit)| {
                 let attributes = inode.map_or_else(convert::no_entry, |inode| convert::attributes(&inode));
                 reply.entry(&permit.time, &attributes, GENERATION);
@@ -236,19 +210,11 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let thread = req.pid();
         self.serve(
             req,
             reply,
-            |vfs| async move {
-                let stamp = vfs.stamp();
-                let inode = after_invalidations(vfs.clone(), vfs.getattr(ino.0), |_| vec![ino.0]).await?;
-                let permit = if convert::may_cache(&inode) {
-                    vfs.cache_permit(CachedAnswer::attributes(ino.0), stamp)
-                } else {
-                    CachePermit::none()
-                };
-                Ok((inode, permit))
-            },
+            |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
             |reply, (inode, permit)| reply.attr(&permit.time, &convert::attributes(&inode)),
         );
     }
@@ -389,6 +355,7 @@ impl Filesystem for BrambleFilesystem {
             return reply.error(Errno::EINVAL);
         };
         let (name, new_name) = (owned(name), owned(new_name));
+        self.vfs.end_path_walk(req.pid());
         let work =
             |vfs: Arc<Vfs>| async move { vfs.rename(parent.0, &name, new_parent.0, &new_name, mode).await };
         self.serve(req, reply, work, |reply, ()| reply.ok());
@@ -406,17 +373,23 @@ impl Filesystem for BrambleFilesystem {
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, kill_suid_sgid: bool, reply: ReplyOpen) {
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         let fopen_flags = convert::fopen_flags(flags.0, self.direct);
+        let thread = req.pid();
+        // Without its top bit, the number stays the same if the kernel repeats the request for the next daemon.
+        let execution = convert::is_execution(flags.0).then(|| req.unique().0 << 1);
         self.serve(
             req,
             reply,
-            |vfs| {
-                after_invalidations(
-                    vfs.clone(),
-                    async move { vfs.open(ino.0, open_flags).await },
-                    move |_| vec![ino.0],
+            |vfs| async move {
+                let file = vfs.open_for(ino.0, open_flags, execution).await?;
+                vfs.end_path_walk(thread);
+                Ok(file)
+            },
+            move |reply, file| {
+                reply.opened(
+                    FileHandle(file.handle),
+                    convert::with_cache(fopen_flags, file.cache),
                 )
             },
-            move |reply, file| reply.opened(FileHandle(file.handle), fopen_flags),
         );
     }
 
@@ -446,7 +419,7 @@ impl Filesystem for BrambleFilesystem {
                     &convert::attributes(&file.inode),
                     GENERATION,
                     FileHandle(file.handle),
-                    fopen_flags,
+                    convert::with_cache(fopen_flags, file.cache),
                 );
             },
         );
@@ -577,7 +550,7 @@ impl Filesystem for BrambleFilesystem {
             req,
             reply,
             |vfs| async move { vfs.open_dir(ino.0).await },
-            |reply, dir| reply.opened(FileHandle(dir.handle), convert::directory_flags(&dir.inode)),
+            |reply, dir| reply.opened(FileHandle(dir.handle), convert::directory_flags(dir.cache)),
         );
     }
 
@@ -607,38 +580,19 @@ impl Filesystem for BrambleFilesystem {
         cookie: u64,
         reply: ReplyDirectoryPlus,
     ) {
+        let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
         self.serve(
             req,
             reply,
-            |vfs| async move {
-                let stamp = vfs.stamp();
-                let read = vfs.read_dir_plus(ino.0, cookie, DIR_ENTRIES_MAX);
-                let entries = after_invalidations(vfs.clone(), read, |entries: &Vec<(DirEntry, Inode)>| {
-                    entries.iter().map(|(_, inode)| inode.ino).collect()
-                })
-                .await?;
-                let cache_permit = |(entry, inode): &(DirEntry, Inode)| {
-                    if convert::may_cache(inode) {
-                        vfs.cache_permit(CachedAnswer::name(ino.0, entry.name.clone(), inode.ino), stamp)
-                    } else {
-                        CachePermit::none()
-                    }
-                };
-                let permits: Vec<CachePermit> = entries.iter().map(cache_permit).collect();
-                Ok((entries, permits))
-            },
-            |mut reply, (entries, permits)| {
-                for ((entry, inode), permit) in entries.iter().zip(&permits) {
+            |vfs| async move { vfs.answer_listing(ino.0, cookie, entries_max).await },
+            |mut reply, entries| {
+                for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);
-                    let attr = convert::attributes(inode);
-                    if reply.add(
-                        INodeNo(entry.ino),
-                        entry.cookie,
-                        name,
-                        &permit.time,
-                        &attr,
-                        GENERATION,
-                    ) {
+                    let (attr, time) = match cached {
+                        Some((inode, permit)) => (convert::attributes(inode), permit.time),
+                        None => (convert::only_kind(entry.kind), TTL),
+                    };
+                    if reply.add(INodeNo(entry.ino), entry.cookie, name, &time, &attr, GENERATION) {
                         break;
                     }
                 }
@@ -821,17 +775,15 @@ impl Filesystem for BrambleFilesystem {
             exclusive: typ == libc::F_WRLCK,
             range: convert::lock_range(start, end),
         };
-        let vfs = self.vfs.clone();
-        let interrupt = Arc::new(Notify::new());
-        let policy = if sleep {
-            InterruptPolicy::Notify(interrupt.clone())
-        } else {
-            InterruptPolicy::AfterDelay
-        };
+        let (vfs, processes) = (self.vfs.clone(), self.lock_processes.clone());
+        let (thread, interrupt) = (CallingThread(req.pid()), Arc::new(Notify::new()));
+        let policy = InterruptPolicy::Notify(thread, interrupt.clone());
         let work = async move {
             if typ == libc::F_UNLCK {
-                vfs.unlock(&request).await
-            } else if sleep {
+                return vfs.unlock(&request).await;
+            }
+            let request = processes.prepare(request, thread).await;
+            if sleep {
                 vfs.lock_until(request, interrupt.notified()).await
             } else {
                 vfs.lock(request, false).await

@@ -4,8 +4,10 @@
 //! tokio task, so that it delays no other request. Invalidations of the kernel's cache have threads of their
 //! own: see [`crate::posix::Invalidations`].
 
+mod calling_thread;
 mod convert;
 mod filesystem;
+mod lock_processes;
 mod mount;
 pub mod mount_point;
 mod notifier;

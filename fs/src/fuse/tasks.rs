@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
+use super::calling_thread::CallingThread;
 use super::reply::Refuse;
 use crate::mount_log::{MountLog, for_request};
 use crate::posix::FsError;
@@ -31,20 +32,21 @@ const PART_BYTES: usize = 64 << 10;
 /// When a signal ends a request.
 #[derive(Debug, Clone)]
 pub(super) enum InterruptPolicy {
-    /// Notifies the request, which ends itself at once if it waits for a lock of another owner. If it is
-    /// still running after [`INTERRUPT_DELAY`], it is ended. An example is a change that cannot commit
-    /// without a quorum.
-    Notify(Arc<Notify>),
-    /// Ends the request only if it has lasted longer than [`INTERRUPT_DELAY`], for example without a quorum.
-    /// Programs do not expect EINTR from a file on a disk, and it would be wrong for a change that is being
-    /// committed.
-    AfterDelay,
+    /// Ends the request only if the signal ends the thread's process. Programs do not expect EINTR from a file
+    /// on a disk.
+    IfKilled(CallingThread),
+    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another owner.
+    Notify(CallingThread, Arc<Notify>),
     /// Never: nobody sees the reply.
     Never,
 }
 
-/// A request that lasts longer than this can be interrupted.
-const INTERRUPT_DELAY: Duration = Duration::from_secs(2);
+/// The kernel reports only the first signal of a request. So the daemon checks for a fatal one at this interval.
+const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// If /proc does not show the caller, any signal ends a request that has lasted this long. That is longer than
+/// the failure of a node delays a call.
+const UNKNOWN_CALLER_DELAY: Duration = Duration::from_secs(30);
 
 /// If this daemon is about to end, it ends within this time.
 const END_TIMEOUT: Duration = Duration::from_secs(20);
@@ -88,32 +90,27 @@ impl Tasks {
         // than the work.
         let _context = self.runtime.enter();
         let mut work = Box::pin(for_request(unique, work));
-        if let Some((outcome, has_changed)) = work.as_mut().now_or_never() {
-            if is_for_successor(&self.log, &outcome) {
-                let log = self.log.clone();
-                task::spawn(async move {
-                    tokio::time::sleep(END_TIMEOUT).await;
-                    finish(reply, outcome, answer);
-                    if has_changed {
-                        log.answered(unique);
-                    }
-                });
+        let done = match work.as_mut().now_or_never() {
+            Some((outcome, has_changed)) if !is_for_successor(&self.log, &outcome) => {
+                finish(reply, outcome, answer);
+                if has_changed {
+                    self.log.answered(unique);
+                }
                 return;
             }
-            finish(reply, outcome, answer);
-            if has_changed {
-                self.log.answered(unique);
-            }
-            return;
-        }
+            done => done,
+        };
         let (interrupt, interrupted) = oneshot::channel();
         lock(&self.running).insert(unique, Some(interrupt));
         let (running, log) = (self.running.clone(), self.log.clone());
         task::spawn(async move {
-            let (outcome, has_changed) = tokio::select! {
-                biased;
-                done = work => done,
-                () = wait_for_interrupt(interrupted, policy) => (Err(FsError::Interrupted), true),
+            let (outcome, has_changed) = match done {
+                Some(done) => done,
+                None => tokio::select! {
+                    biased;
+                    done = work => done,
+                    () = wait_for_interrupt(interrupted, policy) => (Err(FsError::Interrupted), true),
+                },
             };
             if is_for_successor(&log, &outcome) {
                 tokio::time::sleep(END_TIMEOUT).await;
@@ -254,13 +251,23 @@ async fn wait_for_interrupt(interrupted: oneshot::Receiver<()>, policy: Interrup
     if interrupted.await.is_err() {
         return std::future::pending().await;
     }
-    match policy {
-        InterruptPolicy::Notify(told) => {
-            told.notify_one();
-            tokio::time::sleep(INTERRUPT_DELAY).await;
+    let thread = match policy {
+        InterruptPolicy::IfKilled(thread) => thread,
+        InterruptPolicy::Notify(thread, request) => {
+            request.notify_one();
+            thread
         }
-        InterruptPolicy::AfterDelay => tokio::time::sleep_until(start + INTERRUPT_DELAY).await,
-        InterruptPolicy::Never => std::future::pending().await,
+        InterruptPolicy::Never => return std::future::pending().await,
+    };
+    loop {
+        // The pause comes first: most requests end within it, and then their outcome is known.
+        tokio::time::sleep(KILL_CHECK_INTERVAL).await;
+        if thread
+            .is_killed()
+            .unwrap_or_else(|| start.elapsed() >= UNKNOWN_CALLER_DELAY)
+        {
+            return;
+        }
     }
 }
 
@@ -298,7 +305,7 @@ mod tests {
         tokio::time::pause();
         tasks.serve(
             7,
-            InterruptPolicy::AfterDelay,
+            InterruptPolicy::IfKilled(CallingThread(0)),
             TestReply(answer),
             work,
             |_, ()| {},
@@ -307,17 +314,17 @@ mod tests {
         assert_eq!(answered.await, Ok(libc::EINTR));
         assert_eq!(tasks.waiting_bytes.available_permits(), WAITING_BYTES_MAX);
         drop(all);
-        // A request that waits for a lock is notified of the signal, and has time to end by itself.
+        // A request that waits for a lock is notified of the signal. Its process lives, so it decides itself.
         let (answer, answered) = oneshot::channel();
         let heard = told.clone();
         let work = async move {
             heard.notified().await;
-            tokio::time::sleep(INTERRUPT_DELAY / 2).await;
+            tokio::time::sleep(UNKNOWN_CALLER_DELAY * 2).await;
             Err::<(), _>(FsError::WouldBlock)
         };
         tasks.serve(
             8,
-            InterruptPolicy::Notify(told),
+            InterruptPolicy::Notify(CallingThread(std::process::id()), told),
             TestReply(answer),
             work,
             |_, ()| {},

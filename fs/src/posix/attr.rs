@@ -9,10 +9,12 @@ use super::vfs::present;
 use super::{FileSystemSpace, FsError, Vfs};
 use crate::backend::ReadSet;
 
-/// Unit in which statfs counts.
+/// Smallest unit in which statfs counts.
 const BLOCK_BYTES: u32 = 4096;
-/// Free inodes that statfs reports. There is no table of inodes that could fill up.
-const INODES_FREE: u64 = u32::MAX as u64;
+const BLOCK_BYTES_MAX: u32 = 1 << 20;
+/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit programs get EOVERFLOW for
+/// more than fit their fields.
+const INODES_TOTAL: u64 = i32::MAX as u64;
 
 impl Vfs {
     #[cfg(test)]
@@ -38,6 +40,9 @@ impl Vfs {
         if changes_owner || change.size.is_some() {
             self.refresh(ReadSet::whole(&[ino])).await?;
             let inode = present(&self.backend.reader(), ino)?;
+            if change.size.is_some() && handle.is_none() {
+                self.check_not_running(&inode).await?;
+            }
             // chown clears setuid and setgid on all files except directories, even if root calls it.
             change.kill_suid_sgid |= changes_owner && inode.kind != FileKind::Directory;
             self.drop_capability(&inode).await?;
@@ -52,7 +57,7 @@ impl Vfs {
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;
         let (mut capacity, mut available) = (space.capacity_bytes, space.available_bytes);
-        let mut inodes_free = INODES_FREE;
+        let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
         let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
         let project = match inode {
             Some(inode) => reader.project(inode.project)?,
@@ -76,11 +81,15 @@ impl Vfs {
                 inodes_free = limits.inodes.saturating_sub(usage.inodes);
             }
         }
-        let block_bytes = u64::from(BLOCK_BYTES);
+        // From 16 TiB on, only larger blocks keep their number within 32 bits.
+        let mut block_bytes = BLOCK_BYTES;
+        while capacity / u64::from(block_bytes) > u64::from(u32::MAX) && block_bytes < BLOCK_BYTES_MAX {
+            block_bytes *= 2;
+        }
         Ok(FileSystemSpace {
-            block_bytes: BLOCK_BYTES,
-            blocks: capacity / block_bytes,
-            blocks_free: available.min(capacity) / block_bytes,
+            block_bytes,
+            blocks: capacity / u64::from(block_bytes),
+            blocks_free: available.min(capacity) / u64::from(block_bytes),
             inodes: usage.inodes,
             inodes_free,
             name_bytes_max: u32::try_from(NAME_BYTES_MAX).unwrap_or(u32::MAX),

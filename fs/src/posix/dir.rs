@@ -4,7 +4,7 @@
 //! needs no snapshot: a name that exists during the whole listing is returned exactly once.
 
 use bytes::Bytes;
-use raftstore::meta::{FIRST_COOKIE, FileKind, Ino, Inode};
+use raftstore::meta::{FIRST_COOKIE, FileKind, Ino};
 
 use super::vfs::directory;
 use super::{FsError, Vfs};
@@ -38,6 +38,7 @@ impl Vfs {
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let dir = directory(&reader, ino)?;
+        self.listings.read(&dir, cookie);
         let mut entries = Vec::new();
         if dir.nlink == 0 {
             return Ok(entries);
@@ -66,36 +67,5 @@ impl Vfs {
             });
         }
         Ok(entries)
-    }
-
-    /// As [`Vfs::read_dir`], with the inodes. Skips entries that were removed meanwhile.
-    pub async fn read_dir_plus(
-        &self,
-        ino: Ino,
-        mut cookie: u64,
-        entries_max: usize,
-    ) -> Result<Vec<(DirEntry, Inode)>, FsError> {
-        loop {
-            let entries = self.read_dir(ino, cookie, entries_max).await?;
-            let Some(last) = entries.last() else {
-                return Ok(Vec::new());
-            };
-            cookie = last.cookie;
-            let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
-            self.refresh(ReadSet::attributes(&inodes)).await?;
-            let reader = self.backend.reader();
-            let mut listed = Vec::with_capacity(entries.len());
-            for entry in entries {
-                if let Some(inode) = reader.inode(entry.ino)? {
-                    self.open.record_ino(inode.ino);
-                    listed.push((entry, inode));
-                }
-            }
-            // The kernel takes an empty page for the end. So continue if all entries of this page were
-            // removed.
-            if !listed.is_empty() {
-                return Ok(listed);
-            }
-        }
     }
 }

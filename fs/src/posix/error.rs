@@ -32,6 +32,9 @@ pub enum FsError {
     /// EINTR: a signal came while the request waited.
     #[error("interrupted by a signal")]
     Interrupted,
+    /// ETXTBSY.
+    #[error("another node runs this file as a program")]
+    Running,
     /// ENXIO: there is no data (or no hole) at or after this offset.
     #[error("no such data or hole at or after the offset")]
     BeyondEnd,
@@ -62,6 +65,7 @@ impl FsError {
             Self::Deadlock => libc::EDEADLK,
             Self::NoLocks => libc::ENOLCK,
             Self::Interrupted => libc::EINTR,
+            Self::Running => libc::ETXTBSY,
             Self::BeyondEnd => libc::ENXIO,
             Self::BufferTooSmall => libc::ERANGE,
             Self::UnexpectedReply(_) | Self::Unstable | Self::SessionLost => libc::EIO,

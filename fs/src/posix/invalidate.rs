@@ -146,20 +146,22 @@ impl Invalidations {
         self.delivered.send_replace(());
     }
 
-    /// Waits until the kernel has dropped the pages of `inodes` that were queued.
-    pub async fn wait_delivered(&self, inodes: &[Ino]) {
+    /// Waits until the kernel has dropped the pages of `inodes` that were queued. Returns false if that takes too long.
+    pub async fn wait_delivered(&self, inodes: &[Ino]) -> bool {
         let is_due = || {
             let inner = self.lock();
             inodes.iter().any(|ino| inner.is_due(*ino))
         };
         if !is_due() {
-            return;
+            return true;
         }
         let mut delivered = self.delivered.subscribe();
         let wait = async { while is_due() && delivered.changed().await.is_ok() {} };
         if tokio::time::timeout(DELIVERY_WAIT_MAX, wait).await.is_err() {
             tracing::warn!("the kernel did not drop cached pages in time: mapped files may show old data");
+            return false;
         }
+        true
     }
 
     fn lock(&self) -> MutexGuard<'_, CachedInodes> {

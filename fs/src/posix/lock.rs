@@ -1,5 +1,6 @@
 //! fcntl, open-file-description and flock locks: taking, waiting, releasing.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,8 +64,8 @@ impl Vfs {
         }
     }
 
-    /// Takes a lock, and waits for it until `interrupted` completes. A signal does not end a request while
-    /// the cluster decides on it. If the lock is granted then, there is nothing to interrupt.
+    /// Takes a lock, and waits for it until `interrupted` completes. A signal ends the request only after
+    /// another owner has blocked it.
     pub async fn lock_until(
         &self,
         request: LockRequest,
@@ -97,13 +98,20 @@ impl Vfs {
         let mut interrupted = std::pin::pin!(interrupted);
         let waiting = self.locks.wait(request.ino, self.lock_of(request));
         let changed = waiting.changed.clone();
+        let mut was_blocked = false;
         loop {
             // Register before the attempt, so that no wake-up is missed.
             let mut wake = std::pin::pin!(changed.notified());
             wake.as_mut().enable();
-            if self.try_in_turn(request, &waiting).await? {
+            let is_granted = tokio::select! {
+                biased;
+                is_granted = self.try_in_turn(request, &waiting) => is_granted?,
+                () = &mut interrupted, if was_blocked => return Err(FsError::Interrupted),
+            };
+            if is_granted {
                 return Ok(());
             }
+            was_blocked = true;
             let poll = Duration::from_millis(self.limits.lock_poll_ms);
             tokio::select! {
                 biased;
@@ -168,6 +176,51 @@ impl Vfs {
         };
         self.locks.owner_closed(ino, token);
         self.release_locks(holder, LockRange::WHOLE).await
+    }
+
+    /// Whether this is an fcntl lock through a file that is open for reading only. The kernel does not report when
+    /// its process closes that file.
+    #[must_use]
+    pub fn is_lock_of_reader(&self, request: &LockRequest) -> bool {
+        self.locks.is_reader(request.holder(), request.handle)
+    }
+
+    /// All such locks of this node.
+    pub fn locks_of_readers(&self) -> Result<Vec<(Ino, Lock)>, FsError> {
+        let session = self.backend.session();
+        let mut found = Vec::new();
+        for ino in self.locks.inodes_of_readers() {
+            for lock in self.backend.reader().locks(ino)? {
+                if lock.owner.session == session && self.locks.was_reader(LockHolder::of(ino, lock.owner)) {
+                    found.push((ino, lock));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Releases such locks of a process that has ended.
+    pub async fn unlock_ended_reader(&self, pid: u32) -> Result<(), FsError> {
+        let locks = self
+            .locks_of_readers()?
+            .into_iter()
+            .filter(|(_, lock)| lock.pid == pid);
+        let owners: BTreeSet<_> = locks.map(|(ino, lock)| (ino, lock.owner)).collect();
+        for (ino, owner) in owners {
+            let Some(active) = self.locks.begin_unlock(LockHolder::of(ino, owner)) else {
+                continue;
+            };
+            let _turn = active.turn().await;
+            // Read again in the turn: the kernel may have given the token to a new process, whose locks must stay.
+            for lock in self.backend.reader().locks(ino)? {
+                if lock.owner == owner && lock.pid == pid {
+                    let Lock { start, end, .. } = lock;
+                    propose_unlock(&*self.backend, ino, owner, LockRange { start, end }).await?;
+                }
+            }
+            forget_if_free(&*self.backend, &active, ino, owner)?;
+        }
+        Ok(())
     }
 
     /// The last descriptor of a handle was closed. Locks that were taken through it and still exist belong to

@@ -4,7 +4,7 @@
 //! The locks themselves are replicated state. Waiting is local: each inode has a queue. Of several
 //! conflicting waiters on this node, only the first one asks the cluster.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -31,6 +31,11 @@ pub(super) struct LockHolder {
 }
 
 impl LockHolder {
+    pub(super) fn of(ino: Ino, owner: LockOwner) -> Self {
+        let LockOwner { kind, token, .. } = owner;
+        Self { ino, kind, token }
+    }
+
     fn logged(self) -> KeptLockOwner {
         (self.ino, self.kind, self.token)
     }
@@ -109,6 +114,10 @@ impl LockTableState {
             .range(LockHolder::first(ino)..LockHolder::first(ino.saturating_add(1)))
     }
 
+    fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
+        holder.kind == LockKind::Posix && self.open.get(holder.ino, handle).is_some_and(|open| !open.writes)
+    }
+
     /// Fails if `by` relies on locks that are lost.
     fn check_locks(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
         let Some(lost) = self.lost.get(&ino) else {
@@ -184,6 +193,35 @@ impl LockTable {
             .filter(|(_, held)| held.handle == handle)
             .map(|(holder, _)| *holder)
             .collect()
+    }
+
+    /// Whether `holder` takes fcntl locks, and `handle` is open for reading only.
+    pub(super) fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
+        self.lock().is_reader(holder, handle)
+    }
+
+    /// The inodes on which such holders may have locks.
+    pub(super) fn inodes_of_readers(&self) -> BTreeSet<Ino> {
+        let inner = self.lock();
+        let readers = inner
+            .held
+            .iter()
+            .filter(|(holder, held)| inner.is_reader(**holder, held.handle));
+        readers.map(|(holder, _)| holder.ino).collect()
+    }
+
+    /// Whether the last request of `holder` was that of a reader.
+    pub(super) fn was_reader(&self, holder: LockHolder) -> bool {
+        let inner = self.lock();
+        inner
+            .held
+            .get(&holder)
+            .is_some_and(|held| inner.is_reader(holder, held.handle))
+    }
+
+    /// Counts the handles of an inode, up to two.
+    pub(super) fn handles_of(&self, ino: Ino) -> usize {
+        self.lock().open.of_inode(ino).take(2).count()
     }
 
     pub(super) fn last_ended_session(&self) -> SessionId {

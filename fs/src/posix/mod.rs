@@ -3,10 +3,13 @@
 //! [`Vfs`] has one method for each kind of request. The files of this module group them by subject. Methods
 //! take plain values, and return inodes, bytes or an [`FsError`], which has an errno. `fuse` only translates.
 
+mod answers;
 mod attr;
 mod dir;
 mod error;
+mod execution;
 mod invalidate;
+mod listings;
 mod lock;
 mod lock_table;
 mod mapped_pages;
@@ -14,6 +17,7 @@ mod namespace;
 mod open;
 mod open_handles;
 mod open_inodes;
+mod path_walks;
 mod read;
 mod space;
 mod sync;
@@ -41,6 +45,8 @@ pub use invalidate::Invalidations;
 pub use lock::LockRequest;
 pub use open_inodes::OpenInodes;
 pub use space::Seek;
-pub use types::{Caller, FileSystemSpace, LockRange, OpenFlags, OpenedFile, WriteRequest, Written};
+pub use types::{
+    Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
+};
 pub use vfs::{PosixLimits, Vfs};
 pub use xattr::XATTR_LIST_BYTES_MAX;

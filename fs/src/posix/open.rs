@@ -4,13 +4,23 @@ use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op
 
 use super::lock_table::Changer;
 use super::open_inodes::Opening;
-use super::vfs::{ENTRY_BYTES, check_name_length, present};
-use super::{Caller, FsError, OpenFlags, OpenedFile, Vfs};
+use super::vfs::{ENTRY_BYTES, LOOKUP_TRIES, check_name_length, present};
+use super::{Caller, FsError, OpenCache, OpenFlags, OpenedFile, Vfs};
 use crate::backend::ReadSet;
 
 impl Vfs {
     /// Opens a file. The kernel has checked the permissions.
     pub async fn open(&self, ino: Ino, flags: OpenFlags) -> Result<OpenedFile, FsError> {
+        self.open_for(ino, flags, None).await
+    }
+
+    /// As [`Vfs::open`]. If the kernel runs the file as a program, `execution` is a number for this run.
+    pub async fn open_for(
+        &self,
+        ino: Ino,
+        flags: OpenFlags,
+        execution: Option<u64>,
+    ) -> Result<OpenedFile, FsError> {
         let opening = self.open.begin_open(ino);
         let inode = self.still_there(&opening, ino).await?;
         // If the session ends after this, the handle is lost. An open that had to wait for a new session is
@@ -18,12 +28,26 @@ impl Vfs {
         let opened_after = self.locks.last_ended_session();
         if (flags.write || flags.truncate) && inode.kind == FileKind::Regular {
             self.check_writable(&inode)?;
+            self.check_not_running(&inode).await?;
         }
         let inode = self.truncate_if_asked(inode, flags).await?;
+        self.invalidations().wait_delivered(&[ino]).await;
+        let handle = self.handle_number();
+        if let Some(token) = execution {
+            // In a box, because few opens need this large future.
+            Box::pin(self.mark_running(ino, handle, token)).await?;
+        }
         opening.succeed();
+        // Pages that this daemon does not know come from an earlier one. No lease covers them.
+        let is_known = self.invalidations().is_cached(ino);
         Ok(OpenedFile {
-            handle: self.new_handle(ino, flags.write, opened_after),
+            handle: self.add_handle(ino, handle, flags.write, opened_after),
             inode,
+            cache: if is_known {
+                OpenCache::Keep
+            } else {
+                OpenCache::Renew
+            },
         })
     }
 
@@ -34,10 +58,11 @@ impl Vfs {
             return Err(Refusal::NotDirectory.into());
         }
         opening.succeed();
-        Ok(OpenedFile {
-            handle: self.new_handle(ino, false, self.locks.last_ended_session()),
-            inode,
-        })
+        let handle = self.new_handle(ino, false, self.locks.last_ended_session());
+        let cache = self
+            .listings
+            .opened(&inode, handle, |ino| self.locks.handles_of(ino));
+        Ok(OpenedFile { handle, inode, cache })
     }
 
     /// Creates a regular file and opens it. Without `flags.exclusive`, opens the file that has the name
@@ -51,6 +76,22 @@ impl Vfs {
     ) -> Result<OpenedFile, FsError> {
         check_name_length(name)?;
         self.check_space(ENTRY_BYTES).await?;
+        for _ in 0..LOOKUP_TRIES {
+            if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
+                return Ok(file);
+            }
+        }
+        Err(Refusal::Stale.into())
+    }
+
+    /// Returns `None` if the name existed, and another node removed its file before the open.
+    async fn try_create(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        new: NewInode,
+        flags: OpenFlags,
+    ) -> Result<Option<OpenedFile>, FsError> {
         let caller = Caller {
             uid: new.uid,
             gid: new.gid,
@@ -72,15 +113,19 @@ impl Vfs {
                 self.open.record_ino(inode.ino);
                 self.open.begin_open(inode.ino).succeed();
                 drop(creating);
-                Ok(OpenedFile {
+                Ok(Some(OpenedFile {
                     handle: self.new_handle(inode.ino, flags.write, opened_after),
                     inode,
-                })
+                    cache: OpenCache::Keep,
+                }))
             }
             // Another program has just created the file, so the kernel has not checked its permissions.
             Reply::Existing(inode) if may_surely_open(&inode, caller, flags) => {
                 drop(creating);
-                self.open(inode.ino, flags).await
+                match self.open(inode.ino, flags).await {
+                    Err(FsError::Refused(Refusal::Stale)) => Ok(None),
+                    opened => opened.map(Some),
+                }
             }
             // ESTALE makes the kernel look the name up again, and repeat the call with its own permission
             // checks.
@@ -104,6 +149,7 @@ impl Vfs {
     }
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {
+        self.listings.closed(ino, handle);
         self.close(ino, handle);
     }
 

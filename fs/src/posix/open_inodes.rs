@@ -114,6 +114,25 @@ impl Opening {
     pub(super) fn succeed(self) {
         self.table.change(self.ino, |count| count.open += 1);
     }
+
+    /// As [`Opening::succeed`], for an inode that a program is about to open.
+    pub(super) fn keep(self) -> KeptInode {
+        let (ino, table) = (self.ino, self.table.clone());
+        self.succeed();
+        KeptInode { ino, table }
+    }
+}
+
+/// An inode that counts as open until this is dropped.
+pub(super) struct KeptInode {
+    ino: Ino,
+    table: Arc<OpenInodes>,
+}
+
+impl Drop for KeptInode {
+    fn drop(&mut self) {
+        self.table.close(self.ino);
+    }
 }
 
 impl Drop for Opening {

@@ -52,6 +52,12 @@ impl Vfs {
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
     pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        let mut knows_holes = true;
+        if self.may_have_changed_pages(ino) {
+            // The kernel writes changed pages back before it drops them.
+            self.invalidations().push(ino);
+            knows_holes = self.invalidations().wait_delivered(&[ino]).await;
+        }
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let size = present(&reader, ino)?.size;
@@ -61,6 +67,10 @@ impl Vfs {
         }
         if offset >= size {
             return Err(FsError::BeyondEnd);
+        }
+        if !knows_holes {
+            // A hole may count as data, but data must never count as a hole.
+            return Ok(if what == Seek::Data { offset } else { size });
         }
         let mut at = offset;
         loop {

@@ -43,6 +43,17 @@ pub struct OpenedFile {
     pub handle: u64,
     /// The inode at the time of the open.
     pub inode: Inode,
+    pub cache: OpenCache,
+}
+
+/// What the kernel does with its pages of a file or directory when a program opens it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OpenCache {
+    Keep,
+    /// The kernel drops the pages, and caches new ones.
+    Renew,
+    /// The kernel drops the pages, and asks for each listing through this handle.
+    Bypass,
 }
 
 #[derive(Debug, Clone)]

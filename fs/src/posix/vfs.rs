@@ -12,9 +12,12 @@ use raftstore::meta::{
     Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, Reader, Refusal, Reply, SessionId,
 };
 
+use super::listings::Listings;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
+use super::open_inodes::KeptInode;
+use super::path_walks::PathWalks;
 use super::{FsError, Invalidations, OpenInodes};
 use crate::backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ClusterSpace, KernelCache,
@@ -23,7 +26,7 @@ use crate::backend::{
 use crate::mount_log::{KeptMount, MountLog};
 
 /// How often a lookup is repeated because the inode was freed meanwhile.
-const LOOKUP_TRIES: u32 = 16;
+pub(super) const LOOKUP_TRIES: u32 = 16;
 /// A new name or attribute only requires that any space is left. Its size on the devices depends on the
 /// engine.
 pub(super) const ENTRY_BYTES: u64 = 1;
@@ -47,6 +50,14 @@ impl Fence {
             answer => Ok(answer?),
         }
     }
+}
+
+/// The result of [`Vfs::find_name`].
+pub(super) struct FoundName {
+    pub(super) inode: Inode,
+    /// When the lookup began, this node did not know the inode by this name.
+    pub(super) is_new: bool,
+    pub(super) kept: Option<KeptInode>,
 }
 
 /// How much memory and concurrency the POSIX layer may use.
@@ -111,6 +122,10 @@ pub struct Vfs {
     invalidations: Arc<Invalidations>,
     notifier: OnceLock<Arc<dyn KernelNotifier>>,
     pub(super) mapped_pages: MappedPages,
+    pub(super) listings: Listings,
+    pub(super) walks: PathWalks,
+    /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
+    pub(super) uncached_until: Mutex<Duration>,
     space: Mutex<Option<(Duration, ClusterSpace)>>,
     next_handle: AtomicU64,
 }
@@ -129,6 +144,9 @@ impl Vfs {
             invalidations: Arc::new(Invalidations::new(limits.cached_inodes_max)),
             notifier: OnceLock::new(),
             mapped_pages: MappedPages::default(),
+            listings: Listings::default(),
+            walks: PathWalks::default(),
+            uncached_until: Mutex::default(),
             open: Arc::default(),
             backend,
             clock,
@@ -144,6 +162,9 @@ impl Vfs {
         for ((ino, handle), open) in &earlier.open {
             self.open.record_ino(*ino);
             self.open.begin_open(*ino).succeed();
+            if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
+                self.listings.take_over(*ino);
+            }
             let open = OpenHandle {
                 writes: open.writes,
                 opened_after: open.opened_after,
@@ -202,28 +223,50 @@ impl Vfs {
 
     /// Returns the inode with this name in `parent`. Also knows `.` and `..`.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Inode, FsError> {
+        let found = self.find_name(parent, name, false).await?;
+        Ok(found.ok_or(Refusal::NotFound)?.inode)
+    }
+
+    /// As [`Vfs::lookup`]. With `keep`, the inode can be opened even after it has lost its name.
+    pub(super) async fn find_name(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        keep: bool,
+    ) -> Result<Option<FoundName>, FsError> {
         check_name_length(name)?;
-        for _ in 0..LOOKUP_TRIES {
+        for attempt in 0..LOOKUP_TRIES {
             let known = self.lookup_local(parent, name).ok().flatten();
             // Refresh the directory and the inode that the name probably refers to with one request.
             self.refresh(ReadSet::named(&[parent], known.as_slice())).await?;
             let Some(ino) = self.lookup_local(parent, name)? else {
-                return Err(Refusal::NotFound.into());
+                return Ok(None);
             };
+            let mut kept = None;
+            if keep {
+                // Registered before the check, as for an open: see `open_inodes`.
+                let opening = self.open.begin_open(ino);
+                if self.lookup_local(parent, name)? != Some(ino) {
+                    continue;
+                }
+                // `.` is found in a removed directory too.
+                kept = (ino != parent).then(|| opening.keep());
+            }
             if known != Some(ino) {
                 self.refresh(ReadSet::attributes(&[ino])).await?;
             }
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
-                return Ok(inode);
+                let is_new = attempt > 0 || known != Some(ino);
+                return Ok(Some(FoundName { inode, is_new, kept }));
             }
             // The inode was unlinked and freed between the two reads.
         }
-        Err(Refusal::NotFound.into())
+        Ok(None)
     }
 
     /// Looks the name up in this node's copy of the state, which may be old.
-    fn lookup_local(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>, FsError> {
+    pub(super) fn lookup_local(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>, FsError> {
         let reader = self.backend.reader();
         match name {
             b"." => Ok(Some(parent)),
@@ -270,7 +313,15 @@ impl Vfs {
     /// Returns a new handle for a file or directory. `opened_after` is the newest session that had ended when
     /// it was opened.
     pub(super) fn new_handle(&self, ino: Ino, writes: bool, opened_after: SessionId) -> u64 {
-        let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        self.add_handle(ino, self.handle_number(), writes, opened_after)
+    }
+
+    pub(super) fn handle_number(&self) -> u64 {
+        self.next_handle.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].
+    pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool, opened_after: SessionId) -> u64 {
         let open = OpenHandle {
             writes,
             opened_after,
@@ -278,6 +329,11 @@ impl Vfs {
         };
         self.locks.opened(ino, handle, open);
         handle
+    }
+
+    /// Whether a mapping on this node may have changed pages that the kernel has not written back.
+    pub(super) fn may_have_changed_pages(&self, ino: Ino) -> bool {
+        self.locks.is_written(ino) && self.invalidations.is_cached(ino)
     }
 
     /// For a change of the file's bytes that begins now. Fails if `by` must not make it.

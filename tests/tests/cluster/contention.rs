@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use std::thread;
+use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Meeting, brief_or_full};
 
@@ -143,6 +144,79 @@ fn exactly_one_node_makes_removes_and_takes() {
         );
     }
     assert_eq!(fs::read_dir(cluster.dir(0)).unwrap().count(), 0);
+}
+
+/// Workers take a job by giving it the same new name.
+#[test]
+fn exactly_one_node_renames_to_the_same_name() {
+    let cluster = Cluster::shared("same_target");
+    for dir in ["todo", "taken"] {
+        fs::create_dir(cluster.dir(0).join(dir)).unwrap();
+    }
+    let rounds = brief_or_full(120, 3000);
+    let barrier = Meeting::new(3);
+    let outcomes = on_each_node(&cluster, |node, dir| {
+        let take = |round: usize| {
+            let has = |bit: usize| round >> bit & 1 == 1;
+            let (is_directory, target_exists, target_dir) =
+                (has(0), has(1), if has(2) { "todo" } else { "taken" });
+            let names =
+                [format!("todo/{round}"), format!("{target_dir}/{round}.taken")].map(|name| dir.join(name));
+            barrier.wait();
+            if node == round % 3 {
+                for name in &names[..=usize::from(target_exists)] {
+                    if is_directory {
+                        fs::create_dir(name)
+                    } else {
+                        fs::write(name, "")
+                    }
+                    .unwrap();
+                }
+            }
+            barrier.wait();
+            // Some kernels know both names, and after a rest they may use them without asking.
+            if has(3) {
+                for rest_ms in [0, if round.is_multiple_of(5) { 100 } else { 0 }] {
+                    thread::sleep(Duration::from_millis(rest_ms));
+                    assert_eq!(names.each_ref().map(|name| name.exists()), [true, target_exists]);
+                }
+            }
+            barrier.wait();
+            fs::rename(&names[0], &names[1]).map_err(|error| error.kind())
+        };
+        (0..rounds).map(take).collect::<Vec<_>>()
+    });
+    for round in 0..rounds {
+        let mut outcomes: Vec<_> = outcomes.iter().map(|of_node| of_node[round]).collect();
+        outcomes.sort();
+        let lost = Err(ErrorKind::NotFound);
+        assert_eq!(outcomes, [Ok(()), lost, lost], "round {round}");
+    }
+}
+
+#[test]
+fn a_file_that_other_nodes_keep_replacing_can_always_be_opened() {
+    let cluster = Cluster::shared("keep_replacing");
+    fs::write(cluster.dir(0).join("file"), "whole").unwrap();
+    let end = Instant::now() + Duration::from_secs(brief_or_full(4, 60));
+    let counts = on_each_node(&cluster, |node, dir| {
+        let (path, new) = (dir.join("file"), dir.join(format!("new{node}")));
+        let mut count = 0;
+        while Instant::now() < end {
+            if node > 0 {
+                fs::write(&new, "whole").unwrap();
+                fs::rename(&new, &path).unwrap();
+            } else if count % 4 == 3 {
+                File::options().append(true).create(true).open(&path).unwrap();
+            } else {
+                assert_eq!(fs::read_to_string(&path).unwrap(), "whole");
+            }
+            count += 1;
+        }
+        count
+    });
+    eprintln!("opens, and replacements of two nodes: {counts:?}");
+    assert!(counts.iter().all(|count| *count > 1), "{counts:?}");
 }
 
 #[test]

@@ -100,6 +100,35 @@ fn an_answer_is_never_older_than_its_question() {
     );
 }
 
+#[test]
+fn a_listing_brings_attributes_that_are_never_old() {
+    const ENTRIES: u64 = 2000;
+    let cluster = Cluster::shared("listed");
+    let (here, there) = (cluster.dir(0), cluster.dir(1));
+    for name in 0..ENTRIES {
+        File::create(here.join(name.to_string())).unwrap();
+    }
+    let total_bytes = || -> u64 {
+        let entries = fs::read_dir(&here).unwrap();
+        entries
+            .map(|entry| entry.unwrap().metadata().unwrap().len())
+            .sum()
+    };
+    // The kernel may cache an entry for an eighth of this time.
+    std::thread::sleep(Duration::from_secs(3));
+    let before = cluster.node(0).io().read_calls;
+    assert_eq!(total_bytes(), 0);
+    let requests = cluster.node(0).io().read_calls - before;
+    eprintln!("{requests} requests list {ENTRIES} files with their attributes");
+    // Kernels that ask for one page at a time need 80.
+    assert!(requests < ENTRIES / 4, "{requests} requests");
+    fs::write(there.join("1999"), "four").unwrap();
+    assert_eq!(seen(&here.join("1999")).unwrap().0, 4);
+    fs::remove_file(there.join("1998")).unwrap();
+    assert_eq!(seen(&here.join("1998")), None);
+    assert_eq!(total_bytes(), 4);
+}
+
 /// A filesystem on a directory of the tree, until this is dropped.
 struct Tmpfs(PathBuf);
 

@@ -1,5 +1,6 @@
 //! The POSIX layer without a kernel: one or more nodes on an in-process cluster.
 
+mod answers;
 mod copies;
 mod extents;
 mod files;

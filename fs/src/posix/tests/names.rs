@@ -189,9 +189,8 @@ async fn a_cookie_leads_back_to_the_same_place() {
         assert_eq!(rest, all[place + 1..]);
     }
     assert_eq!(listing(&one, dir, 1).await, listing(&one, dir, 100).await);
-    let plus = one.read_dir_plus(dir, 0, 100).await.unwrap();
-    assert!(plus.iter().all(|(entry, inode)| entry.ino == inode.ino));
-    assert_eq!(plus.len(), 22);
+    let plus = one.answer_listing(dir, 0, 100).await.unwrap();
+    assert!(plus.iter().map(|(entry, _)| entry).eq(&all));
 }
 
 #[tokio::test]
@@ -203,4 +202,19 @@ async fn statfs_counts_what_is_there() {
     assert_eq!(after.inodes, before.inodes + 1);
     assert_eq!(after.blocks * u64::from(after.block_bytes), CAPACITY_BYTES);
     assert_eq!(after.name_bytes_max, 255);
+}
+
+#[tokio::test]
+async fn statfs_fits_the_fields_of_32_bit_programs() {
+    for capacity_bytes in [CAPACITY_BYTES, 16 << 40, 100 << 40] {
+        let vfs = LocalCluster::new(capacity_bytes)
+            .unwrap()
+            .vfs(small_limits())
+            .unwrap();
+        let space = vfs.statfs(ROOT_INO).await.unwrap();
+        for value in [space.inodes + space.inodes_free, space.blocks, space.blocks_free] {
+            assert!(u32::try_from(value).is_ok(), "{space:?}");
+        }
+        assert_eq!(space.blocks * u64::from(space.block_bytes), capacity_bytes);
+    }
 }

@@ -5,7 +5,7 @@ use raftstore::meta::Op;
 use super::*;
 
 /// Frees unlinked inodes, as the leader does.
-fn reap(cluster: &LocalCluster, nodes: &[&Vfs]) -> Vec<Ino> {
+pub(super) fn reap(cluster: &LocalCluster, nodes: &[&Vfs]) -> Vec<Ino> {
     let orphans = cluster.reader().orphans(0, 100).unwrap();
     let open: Vec<Ino> = nodes
         .iter()

@@ -1,0 +1,117 @@
+//! What /proc says about the thread that waits for a request. FUSE itself sends only the thread's id.
+
+use std::time::Duration;
+
+/// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
+const SLEEP_CHECKS_MAX: u32 = 500;
+const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Signals whose default action does not end a process.
+const HARMLESS_SIGNALS: [i32; 8] = [
+    libc::SIGCHLD,
+    libc::SIGCONT,
+    libc::SIGSTOP,
+    libc::SIGTSTP,
+    libc::SIGTTIN,
+    libc::SIGTTOU,
+    libc::SIGURG,
+    libc::SIGWINCH,
+];
+
+/// rename, renameat and renameat2, for 64-bit and for 32-bit programs. In the other table, each number names a
+/// call without a path.
+const RENAME_CALLS: &[u64] = if cfg!(target_arch = "x86_64") {
+    &[82, 264, 316, 38, 302, 353]
+} else {
+    &[38, 276, 329, 382]
+};
+
+/// The id of a calling thread. It is 0 if the thread is outside the daemon's process namespace.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallingThread(pub(super) u32);
+
+struct SystemCall {
+    number: u64,
+    second_argument: u64,
+}
+
+impl CallingThread {
+    /// Whether a pending signal ends the thread's process. `None` if /proc does not show the thread.
+    pub(super) fn is_killed(self) -> Option<bool> {
+        has_fatal_signal(&self.read("status")?)
+    }
+
+    /// Whether the thread certainly waits in a rename.
+    pub(super) async fn is_renaming(self) -> bool {
+        let call = self.system_call().await;
+        call.is_some_and(|call| RENAME_CALLS.contains(&call.number))
+    }
+
+    /// For a thread in fcntl: whether it certainly requests a lock for its process, not for the open file.
+    pub(super) async fn locks_for_process(self) -> bool {
+        let command = self.system_call().await.map(|call| call.second_argument as i32);
+        command.is_some_and(|command| !matches!(command, libc::F_OFD_SETLK | libc::F_OFD_SETLKW))
+    }
+
+    /// Needs CAP_SYS_PTRACE.
+    async fn system_call(self) -> Option<SystemCall> {
+        for _ in 0..SLEEP_CHECKS_MAX {
+            let line = self.read("syscall")?;
+            if !line.starts_with("running") {
+                let mut fields = line.split_whitespace();
+                return Some(SystemCall {
+                    number: fields.next()?.parse().ok()?,
+                    second_argument: u64::from_str_radix(fields.nth(1)?.strip_prefix("0x")?, 16).ok()?,
+                });
+            }
+            tokio::time::sleep(SLEEP_CHECK_INTERVAL).await;
+        }
+        None
+    }
+
+    fn read(self, file: &str) -> Option<String> {
+        // The name of a thread can have any bytes.
+        let bytes = std::fs::read(format!("/proc/{}/{file}", self.0)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+}
+
+/// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
+/// pending signal already. So all pending signals count.
+fn has_fatal_signal(status: &str) -> Option<bool> {
+    let set = |name: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+        u64::from_str_radix(value.trim(), 16).ok()
+    };
+    let pending = set("SigPnd:")? | set("ShdPnd:")?;
+    let harmless = HARMLESS_SIGNALS.iter().fold(0, |set, signal| set | bit(*signal));
+    Some(pending & !(set("SigBlk:")? | set("SigIgn:")? | set("SigCgt:")? | harmless) != 0)
+}
+
+const fn bit(signal: i32) -> u64 {
+    1 << (signal - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_signal_that_ends_the_process_is_fatal() {
+        let (blocked, ignored, handled) = (bit(libc::SIGUSR1), bit(libc::SIGHUP), bit(libc::SIGALRM));
+        let is_fatal = |own: u64, shared: u64| {
+            has_fatal_signal(&format!(
+                "SigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n\
+                 SigIgn:\t{ignored:016x}\nSigCgt:\t{handled:016x}\n"
+            ))
+        };
+        assert_eq!(
+            is_fatal(blocked | ignored, handled | bit(libc::SIGSTOP)),
+            Some(false)
+        );
+        assert_eq!(is_fatal(bit(libc::SIGKILL), 0), Some(true));
+        assert_eq!(is_fatal(handled, bit(libc::SIGTERM)), Some(true));
+        assert_eq!(is_fatal(0, bit(libc::SIGQUIT)), Some(true));
+        assert_eq!(CallingThread(0).is_killed(), None);
+    }
+}

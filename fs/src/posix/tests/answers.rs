@@ -1,0 +1,103 @@
+//! The requests into which the kernel splits a call, with changes of another node between them.
+
+use std::future::ready;
+use std::time::Duration;
+
+use raftstore::meta::RenameMode;
+
+use super::super::OpenCache;
+use super::orphans::reap;
+use super::*;
+
+const THREAD: u32 = 7;
+
+async fn ask(vfs: &Vfs, name: &'static str, is_renaming: bool) -> Result<Option<Ino>, FsError> {
+    let answer = vfs
+        .answer_lookup(THREAD, ROOT_INO, name.into(), ready(is_renaming))
+        .await;
+    let (inode, _) = answer.inspect_err(|error| vfs.note_failure(THREAD, error))?;
+    Ok(inode.map(|inode| inode.ino))
+}
+
+async fn rename(vfs: &Vfs, from: &str, to: &str) {
+    vfs.rename(
+        ROOT_INO,
+        from.as_bytes(),
+        ROOT_INO,
+        to.as_bytes(),
+        RenameMode::Replace,
+    )
+    .await
+    .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_attempt_of_an_open_gets_the_file_that_it_found() {
+    let (cluster, one, other) = two_nodes();
+    for opens in [true, false] {
+        let ino = file(&other, "f").await;
+        write(&other, ino, 0, b"found").await;
+        one.note_failure(THREAD, &raftstore::meta::Refusal::Stale.into());
+        assert_eq!(ask(&one, "f", false).await.unwrap(), Some(ino));
+        other.unlink(ROOT_INO, b"f").await.unwrap();
+        commit_all(&other).await;
+        assert!(reap(&cluster, &[&one, &other]).is_empty());
+        if opens {
+            let opened = one.open(ino, READ).await.unwrap();
+            one.end_path_walk(THREAD);
+            assert_eq!(&read_all(&one, ino).await[..], b"found");
+            one.release(ino, opened.handle).await.unwrap();
+        } else {
+            tokio::time::sleep(Duration::from_secs(11)).await;
+        }
+        assert_eq!(reap(&cluster, &[&one, &other]), [ino]);
+    }
+}
+
+#[tokio::test]
+async fn a_rename_never_finds_a_moved_file_under_both_names() {
+    let (_cluster, one, other) = two_nodes();
+    let ino = file(&other, "a").await;
+    assert_eq!(ask(&one, "a", true).await.unwrap(), Some(ino));
+    rename(&other, "a", "b").await;
+    // Twice, for a kernel that knew the name.
+    for _ in 0..2 {
+        refused(ask(&one, "b", true).await, libc::ESTALE);
+    }
+    // The kernel makes no third attempt, so the second one must not be refused.
+    one.answer_getattr(THREAD, ROOT_INO).await.unwrap();
+    assert_eq!(ask(&one, "b", true).await.unwrap(), Some(ino));
+    rename(&other, "b", "c").await;
+    assert_eq!(ask(&one, "c", true).await.unwrap(), None);
+    one.end_path_walk(THREAD);
+    assert_eq!(ask(&one, "c", true).await.unwrap(), Some(ino));
+}
+
+#[tokio::test]
+async fn other_calls_and_hard_links_are_not_refused() {
+    let (_cluster, one, other) = two_nodes();
+    let ino = file(&other, "a").await;
+    assert_eq!(ask(&one, "a", false).await.unwrap(), Some(ino));
+    rename(&other, "a", "b").await;
+    assert_eq!(ask(&one, "b", false).await.unwrap(), Some(ino));
+    one.link(ino, ROOT_INO, b"c").await.unwrap();
+    assert_eq!(ask(&one, "c", true).await.unwrap(), Some(ino));
+}
+
+#[tokio::test]
+async fn a_listing_is_kept_only_while_nothing_has_changed() {
+    let (_cluster, one, other) = two_nodes();
+    let list = async || {
+        let opened = one.open_dir(ROOT_INO).await.unwrap();
+        one.read_dir(ROOT_INO, 0, 10).await.unwrap();
+        one.release_dir(ROOT_INO, opened.handle);
+        opened.cache
+    };
+    assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
+    let slow = one.open_dir(ROOT_INO).await.unwrap();
+    file(&other, "f").await;
+    // The thread of the open handle may still store old entries.
+    assert_eq!([list().await, list().await], [OpenCache::Bypass; 2]);
+    one.release_dir(ROOT_INO, slow.handle);
+    assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
+}
