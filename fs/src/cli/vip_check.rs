@@ -22,6 +22,7 @@ use super::runtime::Runtime;
 use super::{CommandResult, admin, text, tree, vip};
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Layout;
+use crate::data_dir::memory_dir::{RUN_DIR, create_run_dir};
 use crate::swarm::{is_service_stopped, pid_file};
 
 /// Limit for the daemon and Docker, which are asked at the same time.
@@ -37,8 +38,6 @@ const WRITE_EVERY: Duration = Duration::from_secs(20);
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// Docker is installed if one of these files exists.
 const DOCKER_DAEMONS: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
-/// Directory for the state of the check. It is lost when the machine stops.
-const STATE_DIR: &str = "/run/bramble";
 
 /// Options for the check of Docker.
 #[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
@@ -188,9 +187,9 @@ impl StateFile {
     fn open(store: &Path) -> Result<Option<Self>, String> {
         let hash = Sha256::digest(store.as_os_str().as_encoded_bytes());
         let name = format!("vip-{:02x}{:02x}{:02x}{:02x}", hash[0], hash[1], hash[2], hash[3]);
-        let path = Path::new(STATE_DIR).join(name);
+        let path = Path::new(RUN_DIR).join(name);
         let cannot = |error: std::io::Error| format!("cannot use {}: {error}", path.display());
-        std::fs::create_dir_all(STATE_DIR).map_err(cannot)?;
+        create_run_dir(Path::new(RUN_DIR)).map_err(cannot)?;
         #[expect(clippy::disallowed_methods, reason = "a hint in /run, gone at the next boot")]
         let file = std::fs::OpenOptions::new()
             .read(true)
@@ -199,6 +198,7 @@ impl StateFile {
             .truncate(false)
             .open(&path)
             .map_err(cannot)?;
+        rustix::fs::fchmod(&file, Mode::RUSR | Mode::WUSR).map_err(|error| cannot(error.into()))?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Self(file))),
             Err(std::fs::TryLockError::WouldBlock) => Ok(None),

@@ -10,6 +10,7 @@
 //! ```
 
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use super::layout::Layout;
 use super::token::{hash_secret, hex};
 
 /// The machine's memory holds everything below this directory.
-const PLACE: &str = "/run/bramble";
+pub const RUN_DIR: &str = "/run/bramble";
 /// Longest name of a store's directory, bytes. The path of a socket has 107 bytes at most.
 const KEY_BYTES_MAX: usize = 40;
 /// Bytes of the hash that replaces a longer name.
@@ -46,7 +47,7 @@ pub struct MemoryDir {
 impl MemoryDir {
     #[must_use]
     pub fn of(store: &Path) -> Self {
-        Self::below(Path::new(PLACE), store)
+        Self::below(Path::new(RUN_DIR), store)
     }
 
     fn below(place: &Path, store: &Path) -> Self {
@@ -98,6 +99,7 @@ impl MemoryDir {
 
     /// Creates the directory, which only root can enter.
     pub fn create(&self) -> io::Result<()> {
+        create_run_dir(files::parent(self.copies.root()))?;
         files::create_private_dir(&RealDisk, self.copies.root())?;
         let path = self.copies.root().join("path");
         let text = format!("{}\n", self.store.display());
@@ -169,6 +171,16 @@ impl MemoryDir {
         let _ = std::fs::remove_dir(root);
         Ok(())
     }
+}
+
+/// Creates [`RUN_DIR`], which only root can enter. Any user who can open a file in it can also hold that file's lock.
+pub fn create_run_dir(path: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)?;
+    // An earlier version may have created it.
+    RealDisk.set_mode(path, 0o700)
 }
 
 /// Names the directory of the store at this absolute path. bramble.service contains the name for its own store.
