@@ -1,6 +1,7 @@
 //! `bramble recover` and `bramble export`: rescue the data when the majority of the nodes is lost.
 
 use std::io::{BufRead, IsTerminal, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -81,11 +82,25 @@ pub(super) fn export(path: &Path, target: &Path, snapshots: bool) -> CommandResu
             target.display()
         ));
     }
+    // The copy of the metadata has the names and attributes of all files.
+    std::fs::DirBuilder::new()
+        .mode(0o700)
+        .create(&scratch.0)
+        .map_err(at_target)?;
     let runtime = Runtime::new()?;
     let closed = runtime
         .block_on(ClosedStore::open_read_only(store, &scratch.0))
         .map_err(text)?;
     let survey = runtime.block_on(closed.survey()).map_err(text)?;
+    // A file gets its owner and mode only after its contents. The target gets those of the root directory last.
+    let hidden = std::os::unix::fs::chown(target, Some(rustix::process::geteuid().as_raw()), None);
+    if let Err(error) = hidden.and_then(|()| disk.set_mode(target, 0o700)) {
+        // FAT has neither owners nor modes. The data must be rescued all the same.
+        println!(
+            "WARNING       other users may be able to read {}",
+            at_target(error)
+        );
+    }
     print!("{}", describe(&closed, &survey));
     let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", path.display());
     let report = recovery::export(&closed, (&*disk, target), snapshots, &mut report_problem).map_err(text)?;
