@@ -1,5 +1,7 @@
 //! Another program is installed while the cluster works.
 
+mod old_stores;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,6 +13,12 @@ use bramble_tests::{Cluster, Options};
 use super::successors::Tenant;
 
 const PATIENCE: Duration = Duration::from_secs(60);
+
+fn previous_program() -> PathBuf {
+    std::env::var_os("BRAMBLE_PREVIOUS")
+        .expect("BRAMBLE_PREVIOUS is the path of a program")
+        .into()
+}
 
 /// The place where a package manager installs the program.
 struct Installation(tempfile::TempDir);
@@ -78,14 +86,15 @@ fn programs_go_on_while_all_nodes_are_upgraded() {
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn nodes_of_two_releases_work_together() {
-    let previous = std::env::var_os("BRAMBLE_PREVIOUS").expect("BRAMBLE_PREVIOUS is the path of a program");
-    let installed = Installation::new(Path::new(&previous));
+    let installed = Installation::new(&previous_program());
     let options = Options {
         program: Some(installed.path()),
         ..Options::default()
     };
     let cluster = Cluster::own("releases", options);
     let nodes = cluster.nodes();
+    old_stores::fill(&nodes[0], "old");
+    let expected = old_stores::listing(&nodes[0]);
     let mut workers = Worker::start_on_each(nodes, "load");
     installed.install(&bramble());
     for (index, node) in nodes.iter().enumerate() {
@@ -102,7 +111,9 @@ fn nodes_of_two_releases_work_together() {
         }
         for node in nodes {
             workers.iter().for_each(|worker| worker.check(&node.mount));
+            assert_eq!(old_stores::listing(node), expected, "{}", node.name);
         }
     }
     workers.iter_mut().for_each(Worker::stop);
+    old_stores::check_upgraded(&cluster, &expected, "old");
 }

@@ -1,0 +1,154 @@
+//! Stores that earlier programs have written. `tests/stores/README.md` describes the samples.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bramble_tests::{Cluster, Node, Options, sh, wait_for};
+
+use super::{PATIENCE, previous_program};
+
+/// Creates files of each kind in the current directory. Their contents compress well, and differ from block to block.
+const FILL: &str = "
+    umask 022; mkdir -p a/b many
+    for i in $(seq 30); do echo $i >many/$i; done
+    seq -f %4095g 300 >large; echo patch | dd of=large bs=1 seek=5000 conv=notrunc,fsync status=none
+    truncate -s 2M sparse; echo end >>sparse; : >empty
+    echo text >a/b/file; ln a/b/file hard; ln -s a/b/file soft; mkfifo fifo; mknod null c 1 3
+    chown 33:44 hard; chmod 4750 hard; touch -d @1000000000.5 empty
+    setfattr -n user.note -v value large; setfacl -m u:33:rx,d:g:44:r a
+    mv many/1 many/2; rm many/3
+    find . -type f -exec sync {} +; sync .";
+
+/// Creates a directory and a volume named `name`, with files and a snapshot.
+pub(super) fn fill(node: &Node, name: &str) {
+    sh(
+        &node.mount,
+        &format!("mkdir -p plain/{name}; cd plain/{name}; {FILL}"),
+    );
+    let _ = node.cli_ok(&["volume", "create", name, "--size", "20M"]);
+    let volume = node.path("volumes").join(name);
+    sh(&volume, "seq -f %4095g 50 >data; sync data");
+    let _ = node.cli_ok(&["volume", "snapshot", name, "first"]);
+    sh(&volume, "echo later >>data; sync data");
+}
+
+/// Names, attributes and checksums of everything that [`fill`] has created.
+pub(super) fn listing(node: &Node) -> String {
+    let script = "
+        export LC_ALL=C; set -- plain/* volumes/* .snapshots/*/*
+        find \"$@\" -printf '%p %i %y %m %U:%G %n %s %T@ %l\\n' | sort
+        find \"$@\" -type f | sort | xargs sha256sum
+        find \"$@\" | sort | xargs getfattr -h -d -m '^(user|system)' -e hex";
+    sh(&node.mount, script)
+}
+
+/// Checks an upgraded cluster: all nodes show the `expected` files, and the old volume `name` works.
+pub(super) fn check_upgraded(cluster: &Cluster, expected: &str, name: &str) {
+    let (first, last) = (cluster.node(0), cluster.node(2));
+    wait_for("a higher feature level", PATIENCE, || {
+        cluster
+            .nodes()
+            .iter()
+            .any(|node| node.log_contains("raising the feature level"))
+            .then_some(())
+    });
+    for (id, node) in (1..).zip(cluster.nodes()) {
+        assert_eq!(listing(node), expected, "{}", node.name);
+        // A node that cannot read its store gets the data from the others, which would hide the defect.
+        let status = node.status();
+        assert_eq!(status.node_id(), id);
+        assert_eq!(sh(&node.store, "find . -name 'damaged-*' -o -name repairs"), "");
+    }
+    assert!(first.cli_ok(&["volume", "ls"]).contains("20 MiB"));
+    let _ = first.cli_ok(&["volume", "restore", name, "first"]);
+    sh(
+        &last.mount,
+        &format!("seq -f %4095g 50 | cmp - volumes/{name}/data; rm -r plain/{name}"),
+    );
+    fill(last, "new");
+    assert_eq!(listing(first), listing(last));
+}
+
+/// In namespaces, the nodes have the same addresses in each run.
+fn options() -> Options {
+    Options {
+        namespaces: true,
+        limits: vec![
+            ("journal_segment_bytes", 4 << 20),
+            ("journal_ready_bytes", 4 << 20),
+        ],
+        ..Options::default()
+    }
+}
+
+fn sample(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("stores/{name}.tar.gz"))
+}
+
+fn open_all_at_once(name: &str) {
+    let cluster = Cluster::own(
+        name,
+        Options {
+            blank: true,
+            ..options()
+        },
+    );
+    let dir = cluster.janitor().dir();
+    sh(dir, &format!("tar -xzf '{}'", sample(name).display()));
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        node.edit_json("config.json", |config| {
+            config["mount"] = node.mount.to_str().into()
+        });
+        cluster.start(index);
+    }
+    cluster.wait_healthy();
+    for node in cluster.nodes() {
+        let status = node.status();
+        assert!(status.chunks_count() > 0);
+        assert_eq!((status.chunks_repaired(), status.snapshots_installed()), (0, 0));
+    }
+    check_upgraded(
+        &cluster,
+        &fs::read_to_string(dir.join("listing")).unwrap(),
+        "saved",
+    );
+}
+
+#[test]
+fn stores_of_c512385_open_whole() {
+    open_all_at_once("c512385");
+}
+
+#[test]
+fn stores_of_4cc762f_open_whole() {
+    open_all_at_once("4cc762f");
+}
+
+#[test]
+#[ignore = "writes tests/stores/new.tar.gz with the program in BRAMBLE_PREVIOUS"]
+fn make_sample() {
+    let cluster = Cluster::own(
+        "sample",
+        Options {
+            program: Some(previous_program()),
+            ..options()
+        },
+    );
+    let (nodes, dir) = (cluster.nodes(), cluster.janitor().dir());
+    // A clean stop writes the first half into the engine's files. The second half is only in the journals.
+    fill(&nodes[0], "saved");
+    nodes.iter().for_each(Node::stop);
+    (0..nodes.len()).for_each(|index| cluster.start(index));
+    cluster.wait_healthy();
+    fill(&nodes[1], "logged");
+    let expected = listing(&nodes[1]);
+    nodes.iter().for_each(|node| assert_eq!(listing(node), expected));
+    fs::write(dir.join("listing"), expected).unwrap();
+    nodes.iter().for_each(Node::kill9);
+    // The reserve is large, and has no contents.
+    let files = "--exclude reserve --exclude '*.sock' listing node?/medium/store";
+    sh(
+        dir,
+        &format!("tar -I 'gzip -9' -cf '{}' {files}", sample("new").display()),
+    );
+}
