@@ -131,6 +131,9 @@ pub fn continue_mount(
     log: Arc<MountLog>,
     (device, connection): (OwnedFd, Connection),
 ) -> Result<MountHandle, MountError> {
+    if let Err(error) = mount_point::set_restrictions(path, options.nosuid, options.nodev) {
+        tracing::error!(%error, "cannot apply mount_options to the mount: stop the node and start it again");
+    }
     let negotiated = Negotiated {
         version: Version(connection.version.0, connection.version.1),
         flags: InitFlags::from_bits_retain(connection.flags),
@@ -239,7 +242,7 @@ impl MountHandle {
         // In the last two cases, the session's threads continue until this process ends. `umount_and_join` would
         // wait for programs for seconds, or unmount another filesystem.
         let outcome = match mount_point::unmount_unused(&self.path) {
-            UnmountAttempt::Unmounted => {
+            UnmountAttempt::Unmounted if mount_point::has_ended(&self.connection) => {
                 let joined = session.umount_and_join().map(|()| Unmounted::Clean);
                 joined.map_err(|error| error.to_string())
             }
@@ -249,7 +252,8 @@ impl MountHandle {
                 let detached = mount_point::detach(&self.path).map(|()| Unmounted::StillInUse);
                 detached.map_err(|error| error.to_string())
             }
-            UnmountAttempt::NotMounted => {
+            // Another mount namespace, for example a container, may still have a copy of the mount.
+            UnmountAttempt::Unmounted | UnmountAttempt::NotMounted => {
                 std::mem::forget(session);
                 Ok(Unmounted::StillInUse)
             }

@@ -1,10 +1,14 @@
-//! Checks the mount point, and removes the mount of a killed daemon.
+//! Checks and protects the mount point, and removes the mount of a killed daemon.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rustix::fs::{CWD, IFlags, Mode, OFlags};
 use rustix::io::Errno;
+use rustix::mount::{MountFlags, OpenTreeFlags};
 
 use super::ALIVE_XATTR;
 
@@ -24,6 +28,10 @@ pub enum MountPointError {
     NotDirectory(PathBuf),
     #[error("{0} is busy: a {1} filesystem is mounted there. Unmount it, or choose another directory")]
     Busy(PathBuf, String),
+    #[error(
+        "{0} is busy: another bramble daemon has mounted it, or is about to. Stop that one, or choose another directory"
+    )]
+    Taken(PathBuf),
     #[error(
         "the mount point {0} is not empty: the mount would hide its files. Move them away, or choose another directory"
     )]
@@ -130,6 +138,68 @@ pub(super) fn prepare(path: &Path) -> Result<PathBuf, MountPointError> {
                 .map_err(|error| MountPointError::Io(path.to_owned(), error))
         }
     }
+}
+
+/// Sets or clears the flag of `chattr +i` on the local directory `path`, also below a mount. With the flag, not even
+/// root can create files there or remove the directory.
+pub fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
+    let dir = open_local_directory(path)?;
+    let mut flags = rustix::fs::ioctl_getflags(&dir)?;
+    if flags.contains(IFlags::IMMUTABLE) != is_immutable {
+        flags.toggle(IFlags::IMMUTABLE);
+        rustix::fs::ioctl_setflags(&dir, flags)?;
+    }
+    Ok(())
+}
+
+fn open_local_directory(path: &Path) -> io::Result<OwnedFd> {
+    let (parent, name) = path
+        .parent()
+        .zip(path.file_name())
+        .ok_or(io::ErrorKind::InvalidInput)?;
+    // This copy of the parent has none of the mounts below it. A link could lead back into one of them.
+    let copy = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    let parent = rustix::mount::open_tree(CWD, parent, copy)?;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(&parent, name, flags, Mode::empty())?)
+}
+
+/// Whether the kernel has ended this FUSE connection. It does so when the last copy of the mount is gone, or on request.
+pub fn has_ended(connection: impl AsFd) -> bool {
+    // Without any events to wait for, only an error counts.
+    let mut polled = [PollFd::new(connection.as_fd(), PollFlags::empty())];
+    poll(&mut polled, PollTimeout::ZERO) == Ok(1)
+}
+
+/// Sets or clears `nosuid` and `nodev` on the Bramble mount on `path`. Sends no request to the filesystem.
+pub(super) fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()> {
+    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let line = find_device(&table, path).and(find_line(&table, path));
+    let options = line
+        .and_then(|(mount, _)| mount.split(' ').nth(5))
+        .ok_or(io::ErrorKind::NotFound)?;
+    // A remount clears each of these flags unless it names the flag.
+    let flags = options.split(',').map(|option| match option {
+        "nosuid" => MountFlags::NOSUID,
+        "nodev" => MountFlags::NODEV,
+        "noexec" => MountFlags::NOEXEC,
+        "nosymfollow" => MountFlags::NOSYMFOLLOW,
+        "ro" => MountFlags::RDONLY,
+        _ => MountFlags::empty(),
+    });
+    let present: MountFlags = flags.collect();
+    let mut wanted = present;
+    wanted.set(MountFlags::NOSUID, nosuid);
+    wanted.set(MountFlags::NODEV, nodev);
+    if wanted != present {
+        rustix::mount::mount_remount(path, wanted | MountFlags::BIND, "")?;
+        tracing::warn!(
+            nosuid,
+            nodev,
+            "changed the mount options; running containers keep the old ones until they restart"
+        );
+    }
+    Ok(())
 }
 
 /// The result of [`unmount_unused`].
