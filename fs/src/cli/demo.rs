@@ -115,6 +115,7 @@ impl DemoDirectory {
                     break;
                 }
             }
+            let _ = mount_point::set_immutable(&mount, false);
             // Not `remove_dir_all`: if the filesystem is still mounted there, that would delete its files.
             let _ = fs::remove_dir(mount);
             let _ = fs::remove_dir_all(self.store(n));

@@ -13,14 +13,15 @@ use std::time::Duration;
 use rustix::io::FdFlags;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::process::Signal;
+use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Instant;
 
 use super::runtime::Runtime;
 use super::text;
-use crate::daemon::fd_store;
+use crate::daemon::{failed_starts, fd_store, instance_locks};
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::memory_dir::MemoryDir;
 
@@ -52,6 +53,38 @@ struct Parent {
     /// The descriptors that the daemon has stored, by name.
     kept: BTreeMap<String, OwnedFd>,
     memory: MemoryDir,
+    /// Whether `memory` existed before this process. Then an older daemon of systemd may use it.
+    has_found_memory: bool,
+}
+
+/// The signals that the parent passes on to the daemon.
+struct ParentSignals {
+    stop: [unix::Signal; 3],
+    restart: unix::Signal,
+}
+
+impl ParentSignals {
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            stop: [
+                signal(SignalKind::terminate())?,
+                signal(SignalKind::interrupt())?,
+                signal(SignalKind::hangup())?,
+            ],
+            restart: signal(SignalKind::user_defined1())?,
+        })
+    }
+
+    /// Returns the signal for the daemon.
+    async fn next(&mut self) -> Signal {
+        let [terminate, interrupt, hang_up] = &mut self.stop;
+        tokio::select! {
+            _ = terminate.recv() => Signal::TERM,
+            _ = interrupt.recv() => Signal::TERM,
+            _ = hang_up.recv() => Signal::TERM,
+            _ = self.restart.recv() => Signal::USR1,
+        }
+    }
 }
 
 fn bind(address: PathBuf) -> io::Result<(UnixDatagram, PathBuf)> {
@@ -62,14 +95,26 @@ fn bind(address: PathBuf) -> io::Result<(UnixDatagram, PathBuf)> {
 impl Drop for Parent {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.address);
-        // Fails if a daemon has left something there.
-        let _ = self.memory.remove();
+        // A daemon stores its socket only after it has locked the store.
+        if !self.has_found_memory || self.kept.contains_key(fd_store::LISTENER) {
+            // Fails if a daemon has left something there.
+            let _ = self.memory.remove();
+        }
     }
 }
 
 impl Parent {
     fn new(store: &Path) -> io::Result<Self> {
         let memory = MemoryDir::of(store);
+        let mut kept = BTreeMap::new();
+        // Only root can open the locks. The daemon gives other users a better error.
+        if let Ok(locks) = instance_locks::open(&memory) {
+            instance_locks::lock_store(&locks, &memory).map_err(io::Error::other)?;
+            rustix::io::fcntl_setfd(&locks, FdFlags::empty())?;
+            kept.insert(fd_store::LOCKS.to_owned(), locks);
+        }
+        let has_found_memory = memory.copies().root().exists();
+        // An older parent process has no locks.
         if std::os::unix::net::UnixDatagram::unbound()?
             .connect(memory.parent_socket())
             .is_ok()
@@ -83,41 +128,82 @@ impl Parent {
         Ok(Self {
             socket,
             address,
-            kept: BTreeMap::new(),
+            kept,
             memory,
+            has_found_memory,
         })
     }
 
     async fn run(&mut self) -> io::Result<i32> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut hang_up = signal(SignalKind::hangup())?;
-        let mut restart = signal(SignalKind::user_defined1())?;
+        let mut signals = ParentSignals::new()?;
         loop {
-            let (mut child, started) = (self.start()?, Instant::now());
-            let status = loop {
-                tokio::select! {
-                    status = child.wait() => break status?,
-                    ready = self.socket.readable() => {
-                        ready?;
-                        self.receive();
-                    }
-                    _ = terminate.recv() => pass_on(&child, Signal::TERM),
-                    _ = interrupt.recv() => pass_on(&child, Signal::TERM),
-                    _ = hang_up.recv() => pass_on(&child, Signal::TERM),
-                    _ = restart.recv() => pass_on(&child, Signal::USR1),
+            let started = Instant::now();
+            let (code, request) = match self.start() {
+                Ok(child) => self.watch(child, &mut signals).await?,
+                // The administrator may be replacing the program.
+                Err(error) if self.has_mount() => {
+                    eprintln!("bramble: cannot start the daemon: {error}");
+                    (1, None)
                 }
+                Err(error) => return Err(error),
             };
-            self.receive();
+            let wants_restart = code == fd_store::RESTART_STATUS || request == Some(Signal::USR1);
             // A daemon that stops removes its mount, and with it the descriptor.
-            let wants_restart = status.code() == Some(fd_store::RESTART_STATUS);
-            if !wants_restart && !self.kept.contains_key(fd_store::CONNECTION) {
-                return Ok(exit_code(status));
+            if request == Some(Signal::TERM) || !(wants_restart || self.has_mount()) {
+                self.end_mount();
+                return Ok(code);
             }
-            eprintln!("bramble: the daemon has ended ({status}); starting it again");
-            if !status.success() && !wants_restart && started.elapsed() < SOON {
-                tokio::time::sleep(RESTART_DELAY).await;
+            if self.has_mount() && failed_starts::give_up_if_hopeless(&self.memory) {
+                return Ok(code.max(1));
             }
+            eprintln!("bramble: the daemon has ended (exit status {code}); starting it again");
+            if code != 0
+                && !wants_restart
+                && started.elapsed() < SOON
+                && tokio::time::timeout(RESTART_DELAY, signals.next()).await == Ok(Signal::TERM)
+            {
+                self.end_mount();
+                return Ok(code);
+            }
+        }
+    }
+
+    /// Waits for the end of a daemon. Returns its exit status, and the strongest signal that it got from this process.
+    async fn watch(
+        &mut self,
+        mut child: Child,
+        signals: &mut ParentSignals,
+    ) -> io::Result<(i32, Option<Signal>)> {
+        let mut request = None;
+        let status = loop {
+            tokio::select! {
+                status = child.wait() => break status?,
+                message = self.socket.async_io(Interest::READABLE, || receive_message(&self.socket)) => {
+                    self.handle(message?);
+                }
+                signal = signals.next() => {
+                    pass_on(&child, signal);
+                    if request != Some(Signal::TERM) {
+                        request = Some(signal);
+                    }
+                }
+            }
+        };
+        // The runtime may not have noticed the last messages yet.
+        while let Ok(message) = receive_message(&self.socket) {
+            self.handle(message);
+        }
+        Ok((exit_code(status), request))
+    }
+
+    fn has_mount(&self) -> bool {
+        self.kept.contains_key(fd_store::CONNECTION)
+    }
+
+    /// Removes a mount that the last daemon has left.
+    fn end_mount(&self) {
+        if self.has_mount() {
+            failed_starts::give_up(&self.memory);
         }
     }
 
@@ -140,25 +226,22 @@ impl Parent {
             .spawn()
     }
 
-    /// Receives all messages that have arrived.
-    fn receive(&mut self) {
-        let receive = || receive_message(&self.socket);
-        while let Ok((text, descriptors)) = self.socket.try_io(tokio::io::Interest::READABLE, receive) {
-            let value = |key: &str| {
-                text.lines()
-                    .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-            };
-            let Some(name) = value("FDNAME") else { continue };
-            if value("FDSTOREREMOVE").is_some() {
-                self.kept.remove(name);
-            }
-            if value("FDSTORE").is_some() && self.kept.len() < DESCRIPTORS_MAX {
-                self.kept.extend(
-                    descriptors
-                        .into_iter()
-                        .map(|descriptor| (name.to_owned(), descriptor)),
-                );
-            }
+    /// Stores or removes the descriptors that a message of the daemon names.
+    fn handle(&mut self, (text, descriptors): (String, Vec<OwnedFd>)) {
+        let value = |key: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        };
+        let Some(name) = value("FDNAME") else { return };
+        if value("FDSTOREREMOVE").is_some() {
+            self.kept.remove(name);
+        }
+        if value("FDSTORE").is_some() && self.kept.len() < DESCRIPTORS_MAX {
+            self.kept.extend(
+                descriptors
+                    .into_iter()
+                    .map(|descriptor| (name.to_owned(), descriptor)),
+            );
         }
     }
 }

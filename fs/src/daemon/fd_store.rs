@@ -27,6 +27,8 @@ pub const CONNECTION: &str = "connection";
 pub const LOG: &str = "log";
 /// The socket for other nodes. While it exists, they do not take this node for dead at once.
 pub const LISTENER: &str = "listener";
+/// The [locks](super::instance_locks) that keep other daemons away from the store and the mount point.
+pub const LOCKS: &str = "locks";
 
 /// Whether systemd or a parent process may keep descriptors of this process.
 #[must_use]
@@ -49,7 +51,8 @@ pub fn keep(name: &str, descriptor: BorrowedFd<'_>) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
     sender.connect(socket)?;
     release(name);
-    let message = format!("FDSTORE=1\nFDNAME={name}\n");
+    // If systemd polled the connection, each request to the filesystem would wake it.
+    let message = format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}\n");
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = [descriptor];

@@ -174,8 +174,8 @@ impl MountedFilesystem {
         self.handle.connection()
     }
 
-    /// Commits all changes, and leaves the mount to the next daemon. This process must end at once after this.
-    pub(super) async fn leave(self) {
+    /// Commits all changes, so that the next daemon has less to do.
+    pub(super) async fn commit(&self) {
         match tokio::time::timeout(STOP_TIMEOUT, self.backend.sync(SyncWhat::Everything)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot commit the last changes"),
@@ -183,7 +183,6 @@ impl MountedFilesystem {
                 tracing::warn!("no quorum to commit the last changes: the next daemon continues with them")
             }
         }
-        self.abandon();
     }
 
     /// Leaves the mount to the next daemon, with all uncommitted changes.
@@ -207,19 +206,12 @@ impl MountedFilesystem {
         }
         let unmounting = tokio::task::spawn_blocking(|| handle.unmount());
         match tokio::time::timeout(STOP_TIMEOUT, unmounting).await {
-            Ok(Ok(Ok(how))) => {
-                tracing::info!(?how, "unmounted");
-                predecessor::forget_mount();
-            }
+            Ok(Ok(Ok(how))) => tracing::info!(?how, "unmounted"),
             Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot unmount"),
             Ok(Err(error)) => tracing::warn!(%error, "cannot unmount"),
-            Err(_) => {
-                tracing::warn!("unmounting timed out; detaching the mount");
-                if let Err(error) = mount_point::detach(mount) {
-                    tracing::warn!(%error, "cannot detach the mount");
-                }
-            }
+            Err(_) => tracing::warn!("unmounting timed out; detaching the mount"),
         }
+        predecessor::end_mount(mount);
         // Programs can still use a mount that was only detached. Their writes would no longer be
         // committed.
         backend.refuse_changes();

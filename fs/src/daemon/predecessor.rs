@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::time::Duration;
 
-use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::meta::{Ino, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,11 +16,8 @@ use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::{self, Layout};
 use crate::data_dir::tls::Credentials;
 use crate::fuse::mount_point;
-use crate::mount_log::{EarlierLog, note_failed_start};
+use crate::mount_log::EarlierLog;
 use crate::task;
-
-/// How long programs wait for a daemon that can start.
-const HOPE: Duration = Duration::from_secs(60);
 
 /// An earlier daemon, whose mount is still there.
 pub(super) struct Predecessor {
@@ -127,19 +122,23 @@ pub(super) fn keep_listener(listener: &TcpListener) -> bool {
     kept.is_ok()
 }
 
-/// Must be called when this daemon ends with an error. If no daemon could start for [`HOPE`], it ends the mount, and
-/// programs that use the mount get errors. Returns whether it did that.
-pub(super) fn give_up_if_hopeless(log: OwnedFd) -> bool {
-    match note_failed_start(log, SystemClock.monotonic()) {
-        Ok(waited) if waited >= HOPE => {
-            tracing::error!(
-                ?waited,
-                "no daemon could continue the mount: programs that use it get errors now"
-            );
-            forget_mount();
-            true
-        }
-        _ => false,
+/// Removes a connection that the kernel has ended from `kept`. systemd does not watch it.
+pub(super) fn drop_ended_connection(kept: &mut BTreeMap<String, OwnedFd>) {
+    if kept.get(fd_store::CONNECTION).is_some_and(mount_point::has_ended) {
+        tracing::warn!("the kernel has ended the mount of the last daemon");
+        kept.remove(fd_store::CONNECTION);
+        kept.remove(fd_store::LOG);
+        forget_mount();
+    }
+}
+
+/// Removes the mount at once. Its calls fail when this process has ended.
+pub(super) fn end_mount(mount: &Path) {
+    forget_mount();
+    if matches!(mount_point::device(mount), Ok(Some(_)))
+        && let Err(error) = mount_point::detach(mount)
+    {
+        tracing::warn!(%error, "cannot detach the mount");
     }
 }
 

@@ -12,9 +12,9 @@ use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinError;
+use tokio_util::task::AbortOnDropHandle;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -26,14 +26,16 @@ use super::node::{DaemonFailure, EarlierMount, Environment, RunningNode, StartEr
 use super::predecessor::{self, Predecessor};
 use super::program::ThisProgram;
 use super::repairs::RepairError;
+use super::signals::{Signals, StopRequest};
 use super::storage::StorageError;
-use super::systemd::{Watchdog, is_restarting, notify, set_status};
+use super::systemd::{Watchdog, notify, set_status};
 use super::temporary::{OwnDevice, TemporaryEnd, TemporaryError};
-use super::{failed_writes, fd_store, housekeeping, malloc};
+use super::{failed_starts, failed_writes, fd_store, housekeeping, instance_locks, malloc};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::SessionState;
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::{Layout, Store, StoreError};
+use crate::data_dir::memory_dir::MemoryDir;
 use crate::docker::PluginSocket;
 use crate::fuse::mount_point::{self, MountPointError};
 use crate::fuse::{self, MountError};
@@ -49,6 +51,8 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
 /// Between two checks whether the filesystem answers after it was mounted.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// A daemon that has started and waited this long for a majority does not count as a failed start.
+const WAITING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the daemon did not start, or did not continue.
 #[derive(Debug, thiserror::Error)]
@@ -107,20 +111,32 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
         die_with_parent.then_some(rustix::process::Signal::TERM)
     };
     rustix::process::set_parent_process_death_signal(death_signal).map_err(io::Error::from)?;
-    let kept = fd_store::take();
+    let mut kept = fd_store::take();
     malloc::set_up();
     start_log();
     raftstore::kv::abort_on_other_panics();
-    let earlier_log = kept.get(fd_store::LOG).and_then(|log| log.try_clone().ok());
+    let memory = MemoryDir::of(store);
+    // Only root can open the locks. Other users get a better error below.
+    let locks = kept
+        .remove(fd_store::LOCKS)
+        .or_else(|| instance_locks::open(&memory).ok());
+    if let Some(locks) = &locks {
+        instance_locks::lock_store(locks, &memory)?;
+    }
+    predecessor::drop_ended_connection(&mut kept);
+    let had_mount = kept.contains_key(fd_store::LOG);
     let device = OwnDevice::new(store, &kept);
-    let ended = run_node(store, &device, plugin, kept);
-    if let (Err(error), Some(log)) = (&ended, earlier_log) {
+    let ended = run_node(store, &device, plugin, kept, locks.as_ref());
+    if let Err(error) = &ended
+        && had_mount
+    {
         if device.can_go_on_without(error) {
             tracing::error!(%error, "the device has failed; the next daemon goes on without it");
             std::process::exit(fd_store::RESTART_STATUS);
         }
-        if predecessor::give_up_if_hopeless(log) {
-            device.forget();
+        // For an older parent process, and for a unit without ExecStopPost.
+        if failed_starts::give_up_if_hopeless(&memory) {
+            predecessor::forget_mount();
         }
     }
     ended
@@ -132,6 +148,7 @@ fn run_node(
     device: &OwnDevice,
     plugin: PluginSocket,
     mut kept: BTreeMap<String, OwnedFd>,
+    locks: Option<&OwnedFd>,
 ) -> Result<(), RunError> {
     let (store, config) = match device.kept_config()? {
         Some(config) => (None, config),
@@ -142,9 +159,20 @@ fn run_node(
         }
     };
     mount_point::check_privileges()?;
+    if let Some(locks) = locks {
+        instance_locks::lock_mount_point(locks, &config.mount)?;
+        if let Err(error) = fd_store::keep(fd_store::LOCKS, locks.as_fd()) {
+            tracing::debug!(%error, "nobody keeps the locks for the next daemon");
+        }
+    }
     let predecessor = Predecessor::find(&mut kept, &config.mount);
-    if predecessor.is_none() {
+    let has_mount = predecessor.is_some();
+    if !has_mount {
         mount_point::check(&config.mount)?;
+    }
+    if let Err(error) = mount_point::set_immutable(&config.mount, true) {
+        tracing::warn!(%error, mount = %config.mount.display(),
+            "cannot make the mount point immutable: programs can write to the local disk while the node is stopped");
     }
     let (listener, is_kept) = listener(&config.listen, &mut kept)?;
     drop(kept);
@@ -166,10 +194,20 @@ fn run_node(
         device,
         chunk_runtime.handle(),
     ));
-    if matches!(end, Ok(DaemonEnd::Left)) {
-        // An orderly end would unmount the filesystem.
-        drop(pid_file);
-        std::process::exit(0);
+    match &end {
+        Ok(DaemonEnd::Left) => {
+            // An orderly end would unmount the filesystem.
+            drop(pid_file);
+            std::process::exit(0);
+        }
+        // The signal may have come before this daemon served the mount.
+        Ok(DaemonEnd::Requested) if has_mount => predecessor::end_mount(&config.mount),
+        Ok(_) | Err(RunError::MemoryFull) => {}
+        Err(_) => {
+            // A task that is dropped answers its request with EIO. The kernel must repeat it for the next daemon.
+            std::mem::forget((runtime, chunk_runtime));
+            return end.map(drop);
+        }
     }
     runtime.shutdown_timeout(Duration::from_secs(1));
     chunk_runtime.shutdown_timeout(Duration::from_secs(1));
@@ -278,45 +316,6 @@ impl Drop for PidFile {
     }
 }
 
-/// What a signal asks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StopRequest {
-    Stop,
-    /// Another daemon follows.
-    Restart,
-}
-
-/// The signals that stop the daemon.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    restart: Signal,
-}
-
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            restart: signal(SignalKind::user_defined1())?,
-        })
-    }
-
-    async fn next(&mut self) -> StopRequest {
-        tokio::select! {
-            _ = self.terminate.recv() => {
-                if is_restarting().await {
-                    StopRequest::Restart
-                } else {
-                    StopRequest::Stop
-                }
-            }
-            _ = self.interrupt.recv() => StopRequest::Stop,
-            _ = self.restart.recv() => StopRequest::Restart,
-        }
-    }
-}
-
 async fn daemon(
     store: Store,
     listener: TcpListener,
@@ -328,7 +327,11 @@ async fn daemon(
     let mut signals = Signals::new()?;
     let has_mount = predecessor.is_some();
     // While no mount is served, the next daemon can take over from the last one just as well.
-    let ends_here = |request| has_mount && request == StopRequest::Restart;
+    let ends_here = |request| {
+        // A start that a signal ends has not failed.
+        failed_starts::note_working(device.memory());
+        has_mount && request == StopRequest::Restart
+    };
     let (log, log_file) = mount_log(predecessor.as_ref())?;
     let program = ThisProgram::new(Arc::clone(&log));
     task::spawn(malloc::return_free_memory());
@@ -367,6 +370,8 @@ async fn daemon(
     let mut failure = node.failure();
     let mut watchdog = Watchdog::start();
     let waiting = task::spawn(report_waiting(node.session_state()));
+    let working =
+        has_mount.then(|| AbortOnDropHandle::new(task::spawn(note_waiting(device.memory().clone()))));
     let ready = tokio::select! {
         ready = node.ready() => ready,
         request = signals.next() => {
@@ -378,6 +383,7 @@ async fn daemon(
         what = next_failure(&mut failure) => return finish(node, None, what, &mut signals, device).await,
     };
     waiting.abort();
+    drop(working);
     if let Err(error) = ready {
         stop(node, None, &mut signals).await;
         return Err(error.into());
@@ -399,6 +405,13 @@ async fn daemon(
         watchdog.watch_mount(&mount);
     }
     serve(node, mounted, failure, &mut signals, &log, &program, device).await
+}
+
+async fn note_waiting(memory: MemoryDir) {
+    loop {
+        tokio::time::sleep(WAITING_INTERVAL).await;
+        failed_starts::note_working(&memory);
+    }
 }
 
 /// Until the node has a session, shows in `systemctl status` what it waits for.
@@ -569,13 +582,19 @@ async fn leave(
     tracing::info!("stopping; the next daemon continues the mount");
     let orderly = async {
         let _ = tokio::time::timeout(STOP_TIMEOUT, node.prepare_successor()).await;
-        mounted.leave().await;
+        mounted.commit().await;
         let _ = tokio::time::timeout(STOP_TIMEOUT, device.give_back(node)).await;
     };
     tokio::select! {
         () = orderly => {}
-        _ = signals.next() => tracing::warn!("second signal received, exiting immediately"),
+        request = signals.next() => {
+            tracing::warn!("second signal received, exiting immediately");
+            if request == StopRequest::Stop {
+                predecessor::end_mount(&node.store().config.mount);
+            }
+        }
     }
+    mounted.abandon();
     DaemonEnd::Left
 }
 
@@ -598,7 +617,7 @@ async fn stop(node: RunningNode, mounted: Option<MountedFilesystem>, signals: &m
         () = orderly => {}
         _ = signals.next() => {
             tracing::warn!("second signal received, exiting immediately");
-            let _ = mount_point::detach(&mount);
+            predecessor::end_mount(&mount);
             std::process::exit(1);
         }
     }

@@ -12,7 +12,7 @@ use crate::task;
 /// Notifications that are sent within systemd's watchdog timeout, so that a late one does no harm.
 const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
 
-/// systemd answers at once.
+/// How long the daemon waits for the list of jobs.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
@@ -28,20 +28,23 @@ pub(super) fn set_status(what: &str) {
     notify(&[NotifyState::Status(&what.replace('\n', " "))]);
 }
 
-/// Whether systemd stops this service only to start it again.
-pub(super) async fn is_restarting() -> bool {
+/// Whether systemd stops this service only to start it again. Also true without an answer: an unmount would take the
+/// files away from all programs, and bramble.service sends another signal for a stop.
+pub(super) async fn may_be_restarting() -> bool {
     let Some(unit) = own_unit() else { return false };
     let mut command = tokio::process::Command::new("systemctl");
     command
         .args(["list-jobs", "--no-legend", "--plain"])
         .kill_on_drop(true);
     match tokio::time::timeout(JOBS_TIMEOUT, command.output()).await {
-        Ok(Ok(output)) => has_restart(&String::from_utf8_lossy(&output.stdout), &unit),
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot ask systemd whether it restarts this service");
-            false
+        Ok(Ok(output)) if output.status.success() => {
+            has_restart(&String::from_utf8_lossy(&output.stdout), &unit)
         }
-        Err(_) => false,
+        answer => {
+            tracing::warn!(?answer, "systemd does not say whether it restarts this service");
+            // A container may show the service of its host, and have no systemd itself.
+            sd_notify::booted().unwrap_or(true)
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::device_check::{check_device, device_failure, unmount_if_gone};
 use super::node::RunningNode;
 use super::run::RunError;
-use super::{fd_store, predecessor};
+use super::{failed_starts, fd_store, predecessor};
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::EarlierSession;
@@ -100,16 +100,24 @@ impl OwnDevice {
         Ok(config.transpose()?)
     }
 
-    /// Copies the files that a temporary node needs, until the result is dropped.
+    pub(super) fn memory(&self) -> &MemoryDir {
+        &self.memory
+    }
+
+    /// Copies the files that a temporary node needs, and notes that this daemon works, until the result is dropped.
     pub(super) fn keep_copies(&self) -> AbortOnDropHandle<()> {
         let (memory, is_temporary) = (self.memory.clone(), self.failure.is_some());
         AbortOnDropHandle::new(task::spawn(async move {
-            if is_temporary {
-                return;
-            }
             loop {
                 let copying = memory.clone();
-                let copy = move || copying.create().and_then(|()| copying.update_copies());
+                let copy = move || {
+                    failed_starts::note_working(&copying);
+                    if is_temporary {
+                        Ok(())
+                    } else {
+                        copying.update_copies()
+                    }
+                };
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(copy).await {
                     tracing::debug!(%error, "cannot copy the store's small files to memory");
                 }
@@ -122,8 +130,8 @@ impl OwnDevice {
     /// Returns false if there is another reason, or no other node.
     pub(super) fn can_go_on_without(&self, error: &RunError) -> bool {
         if self.failure.is_some() {
-            // The store in memory may be the reason.
-            discard_store(&self.memory);
+            // The store in memory may be the reason. Tasks of this daemon may still hold its lock.
+            unmount_store(&self.memory);
             return false;
         }
         let what = device_failure(error);
@@ -379,7 +387,11 @@ fn discard_store(memory: &MemoryDir) -> bool {
     if memory.is_in_use() {
         return false;
     }
+    unmount_store(memory);
+    true
+}
+
+fn unmount_store(memory: &MemoryDir) {
     // There may be several if daemons were killed.
     while rustix::mount::unmount(memory.tmpfs(), UnmountFlags::DETACH).is_ok() {}
-    true
 }
