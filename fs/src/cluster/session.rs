@@ -15,6 +15,7 @@ use super::client::wire::WireError;
 use super::leader::leadership::{Decided, system_proposal};
 use super::leader::liveness::VALIDITY;
 use super::sequence::SequenceNumbers;
+use crate::mount_log::MountLog;
 use crate::task;
 
 /// Time between two keep-alives.
@@ -42,6 +43,8 @@ pub struct EarlierSession {
     pub runs: u64,
     /// The proposals whose outcome the last daemon did not learn.
     pub undecided: Vec<u64>,
+    /// The log that lists these proposals.
+    pub log: Arc<MountLog>,
 }
 
 /// The outcome of each undecided proposal. `None` if it was not committed, and never will be.
@@ -262,6 +265,12 @@ impl SessionKeeper {
                 Ok(Reply::Reserved { .. }) => None,
                 answer => Some(answer),
             };
+            // The proposal below makes the cluster forget its answers, and this daemon may end before its own log counts.
+            match &outcome {
+                Some(Err(MetaError::Stale)) => {}
+                Some(Ok(reply)) => earlier.log.decided(*number, Some(reply)),
+                Some(Err(_)) | None => earlier.log.decided(*number, None),
+            }
             outcomes.push((*number, outcome));
         }
         // From this proposal on, the cluster refuses all earlier ones.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 
 use raftstore::meta::{Ino, NodeId};
 use tokio_util::task::AbortOnDropHandle;
@@ -59,6 +60,7 @@ impl Predecessor {
             session: self.log.mount.session?,
             runs: self.log.runs,
             undecided: self.log.mount.undecided(),
+            log: Arc::clone(&self.log.appender),
         })
     }
 

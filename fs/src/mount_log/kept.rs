@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftstore::meta::{AttrChange, Ino, MetaError, Op, Reply, SessionId, SetTime, WriteAt};
 
 use super::record::{
-    Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner, Record,
+    ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner,
+    Record,
 };
 
 /// Answers that a request got before the daemon ended, with the operations that they answer.
@@ -85,6 +86,9 @@ impl KeptMount {
                 self.forget_committed();
             }
             Record::Proposed(number, proposer) => drop(self.proposed.insert(number, proposer)),
+            Record::Decided(number, _) if number & ANSWERED != 0 => {
+                self.answers.remove(&(number & !ANSWERED));
+            }
             Record::Decided(number, reply) => self.decided(number, reply),
             Record::Answer(request, answer) => {
                 self.answers.entry(request).or_default().push(*answer);
@@ -156,6 +160,13 @@ impl KeptMount {
         self.proposed.keys().copied().collect()
     }
 
+    /// The proposal and the items of a batch whose outcome the daemon did not record.
+    pub(super) fn undecided_batch(&self) -> Option<(u64, Vec<u64>)> {
+        let mut proposed = self.proposed.iter();
+        let (number, _) = proposed.find(|(_, owner)| **owner == ProposalOwner::Batch)?;
+        Some((*number, self.batch.as_ref()?.items.clone()))
+    }
+
     /// The cluster has said what became of an undecided proposal. `None` if it was not committed, and never will be.
     pub fn settle(&mut self, number: u64, answer: Option<Result<Reply, MetaError>>) {
         match (self.proposed.get(&number), answer) {
@@ -172,22 +183,18 @@ impl KeptMount {
     }
 
     fn batch_committed(&mut self, batch: LoggedBatch, answer: &Result<Reply, MetaError>) {
-        let refused = match answer {
-            Ok(Reply::Batch { refused }) => refused.as_slice(),
-            // The daemon had confirmed that it knew the answer.
-            _ => &[],
+        let part = match answer {
+            Ok(reply) => committed_part(&batch.items, reply),
+            // A daemon records every other outcome before it lets the cluster forget the answer.
+            Err(MetaError::Stale) => None,
+            Err(_) => return,
         };
-        let full = refused.iter().find(|(_, error)| *error == MetaError::EntryFull);
-        let done = full.map(|(index, _)| usize::try_from(*index).unwrap_or(usize::MAX));
-        let Some(done) = done.filter(|done| *done < batch.items.len()) else {
-            self.queue_committed = self.queue_committed.max(batch.upto);
+        self.queue_committed = self.queue_committed.max(part.unwrap_or(batch.upto));
+        if part.is_none() {
             for (ino, below) in batch.files {
                 self.set_file_committed(ino, below);
             }
-            return;
-        };
-        let committed = batch.items.iter().take(done).copied().max();
-        self.queue_committed = self.queue_committed.max(committed.unwrap_or_default());
+        }
     }
 
     fn uncommitted(&self, change: &LoggedChange) -> Uncommitted {
@@ -341,6 +348,16 @@ impl KeptMount {
                     .map(|(number, proposer)| Record::Proposed(number, proposer)),
             )
     }
+}
+
+/// If the cluster has taken only a part of a batch with these `items`: the last queued change in that part, or 0.
+pub(super) fn committed_part(items: &[u64], reply: &Reply) -> Option<u64> {
+    let Reply::Batch { refused } = reply else {
+        return None;
+    };
+    let (index, _) = refused.iter().find(|(_, error)| *error == MetaError::EntryFull)?;
+    let done = usize::try_from(*index).ok().filter(|done| *done < items.len())?;
+    Some(items.iter().take(done).copied().max().unwrap_or_default())
 }
 
 /// The part of a change of attributes that is committed with the queue. The rest is committed with the file's bytes.

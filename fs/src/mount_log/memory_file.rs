@@ -91,6 +91,15 @@ impl MemoryFile {
         Ok(successor)
     }
 
+    /// This log again, to append records after its first `len` bytes.
+    pub(super) fn appender(&self, len: usize) -> io::Result<Self> {
+        Ok(Self {
+            place: self.place,
+            len,
+            ..Self::map(self.file.try_clone()?)?
+        })
+    }
+
     pub(super) fn descriptor(&self) -> io::Result<OwnedFd> {
         Ok(self.file.try_clone()?.into())
     }
@@ -133,13 +142,15 @@ impl MemoryFile {
         Ok(())
     }
 
-    pub(super) fn read_records(&self, mut take: impl FnMut(Record)) {
+    /// Returns the length of the log.
+    pub(super) fn read_records(&self, mut take: impl FnMut(Record)) -> usize {
         let start = STARTS.get(self.place).copied().unwrap_or_default();
         let mut rest = self.map.get(start..start + LOG_BYTES_MAX).unwrap_or_default();
         while let Some((record, next)) = record::next_record(rest) {
             take(record);
             rest = next;
         }
+        LOG_BYTES_MAX - rest.len()
     }
 
     /// Replaces this log by `records`, in the other place.
@@ -161,6 +172,7 @@ impl MemoryFile {
     /// Makes this log the one that counts. Frees the payloads of the earlier one.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.count()?;
+        // In this field, older daemons note since when their starts have failed.
         self.write_header(3, 0)?;
         self.payloads.release_reserved();
         self.free_log(1 - self.place, LOG_BYTES_MAX)
@@ -189,14 +201,6 @@ impl MemoryFile {
         let runs = self.read_header(2)? + 1;
         self.write_header(2, runs)?;
         Ok(runs)
-    }
-
-    /// Notes that a daemon could not continue the mount. Returns since when none could, in milliseconds.
-    pub(super) fn note_failed_start(&mut self, now_ms: u64) -> io::Result<u64> {
-        match self.read_header(3)? {
-            0 => self.write_header(3, now_ms.max(1)).map(|()| now_ms),
-            since_ms => Ok(since_ms),
-        }
     }
 
     /// No daemon can continue this mount.

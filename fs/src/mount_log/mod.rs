@@ -21,7 +21,6 @@ use std::ops::RangeBounds;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -38,6 +37,9 @@ use self::record::{LoggedPayload, Record};
 const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// Payloads of this size or more are stored apart from the records.
 const LARGE_PAYLOAD_BYTES: usize = 2048;
+/// A new log takes over the answers of this many requests, the newest first. Some stay for as long as the mount: the
+/// kernel does not repeat a request whose program was killed, or whose answer was the last act of a daemon.
+const CARRIED_REQUESTS_MAX: usize = 1024;
 
 /// The log of one mount. Without anyone who keeps it, it records nothing.
 #[derive(Default)]
@@ -56,6 +58,10 @@ struct LogWriter {
     payloads: BTreeMap<(Ino, u64), (u64, u64)>,
     /// Requests with recorded changes that were not answered yet.
     unanswered: HashSet<u64>,
+    /// [`LoggedBatch::items`] of the last batch.
+    batch_items: Vec<u64>,
+    /// The proposal of the last batch, until it is decided.
+    batch_proposal: Option<u64>,
 }
 
 /// The log of an earlier daemon.
@@ -63,17 +69,9 @@ pub struct EarlierLog {
     pub mount: KeptMount,
     /// How many daemons have continued the mount since it was made, including this one.
     pub runs: u64,
+    /// Appends to this log, which counts until a new one replaces it.
+    pub appender: Arc<MountLog>,
     file: MemoryFile,
-}
-
-/// Notes in the log `file` that a daemon could not continue the mount. Returns for how long none could.
-///
-/// # Errors
-/// If it is no log.
-pub fn note_failed_start(file: OwnedFd, now: Duration) -> io::Result<Duration> {
-    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let since_ms = MemoryFile::open(file)?.note_failed_start(now_ms)?;
-    Ok(Duration::from_millis(now_ms.saturating_sub(since_ms)))
 }
 
 impl EarlierLog {
@@ -85,8 +83,21 @@ impl EarlierLog {
         let mut file = MemoryFile::open(file)?;
         let runs = file.count_run()?;
         let mut mount = KeptMount::default();
-        file.read_records(|record| mount.apply(record, &|_| true));
-        Ok(Self { mount, runs, file })
+        let len = file.read_records(|record| mount.apply(record, &|_| true));
+        let (batch_proposal, batch_items) = mount.undecided_batch().unzip();
+        let appender = Arc::new(MountLog::with(LogWriter {
+            // A shorter log would overwrite the new one.
+            replace_at: usize::MAX,
+            batch_items: batch_items.unwrap_or_default(),
+            batch_proposal,
+            ..LogWriter::new(file.appender(len)?)
+        }));
+        Ok(Self {
+            mount,
+            runs,
+            appender,
+            file,
+        })
     }
 
     /// The bytes that a change has written.
@@ -101,6 +112,12 @@ impl EarlierLog {
     }
 }
 
+impl std::fmt::Debug for MountLog {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("MountLog").finish_non_exhaustive()
+    }
+}
+
 impl MountLog {
     /// Creates an empty log. Returns it with its file, which somebody must keep.
     ///
@@ -109,7 +126,7 @@ impl MountLog {
     pub fn create() -> io::Result<(Arc<Self>, OwnedFd)> {
         let file = MemoryFile::create()?;
         let kept = file.descriptor()?;
-        Ok((Arc::new(Self::with(file)), kept))
+        Ok((Arc::new(Self::with(LogWriter::new(file))), kept))
     }
 
     /// Begins a log that will replace an earlier one in the same file. Until [`MountLog::replace_earlier`], the
@@ -118,7 +135,8 @@ impl MountLog {
     /// # Errors
     /// If the file cannot be used.
     pub fn after(earlier: &EarlierLog) -> io::Result<Arc<Self>> {
-        let log = Self::with(earlier.file.successor(earlier.mount.payloads_end())?);
+        let file = earlier.file.successor(earlier.mount.payloads_end())?;
+        let log = Self::with(LogWriter::new(file));
         earlier
             .mount
             .connection
@@ -128,14 +146,9 @@ impl MountLog {
         Ok(Arc::new(log))
     }
 
-    fn with(file: MemoryFile) -> Self {
+    fn with(writer: LogWriter) -> Self {
         Self {
-            writer: Mutex::new(Some(LogWriter {
-                file,
-                replace_at: GROWTH_BYTES_MAX,
-                payloads: BTreeMap::new(),
-                unanswered: HashSet::new(),
-            })),
+            writer: Mutex::new(Some(writer)),
             is_enabled: AtomicBool::new(true),
             earlier_answers: Mutex::default(),
         }
@@ -267,7 +280,10 @@ impl MountLog {
 
     /// A batch is about to be proposed.
     pub fn batch(&self, batch: LoggedBatch) {
-        self.append(Record::Batch(batch));
+        self.write(|writer| {
+            writer.batch_items.clone_from(&batch.items);
+            writer.append(&Record::Batch(batch))
+        });
     }
 
     /// The last batch is committed, and recorded as such.
@@ -282,8 +298,11 @@ impl MountLog {
             return false;
         }
         if origin::is_batch() {
-            self.append(Record::Proposed(number, ProposalOwner::Batch));
-            return false;
+            self.write(|writer| {
+                writer.batch_proposal = Some(number);
+                writer.append(&Record::Proposed(number, ProposalOwner::Batch))
+            });
+            return true;
         }
         let Some(request) = origin::changing_request() else {
             return false;
@@ -298,21 +317,46 @@ impl MountLog {
         true
     }
 
-    /// The proposal of a request is decided. `reply` is `None` if it was refused.
+    /// A proposal is decided. `reply` is `None` if it has changed nothing. Must be called before the cluster may
+    /// forget its answer.
     pub fn decided(&self, number: u64, reply: Option<&Reply>) {
-        self.append(Record::Decided(number, reply.cloned()));
+        self.write(|writer| {
+            let is_batch = writer.batch_proposal.take_if(|batch| *batch == number).is_some();
+            let Some(reply) = reply.filter(|_| is_batch) else {
+                return writer.append(&Record::Decided(number, reply.cloned()));
+            };
+            let Some(upto) = kept::committed_part(&writer.batch_items, reply) else {
+                // A whole batch needs no record: the next daemon takes a forgotten answer for this outcome.
+                return Ok(());
+            };
+            writer.append(&Record::QueueCommitted(upto))?;
+            writer.append(&Record::Decided(number, None))
+        });
     }
 
     /// The kernel has the answer to `request`, for which something was recorded.
     pub fn answered(&self, request: u64) {
         self.write(|writer| {
-            writer.unanswered.remove(&origin::number_of(request));
+            let request = origin::number_of(request);
+            if writer.unanswered.remove(&request) {
+                writer.append(&Record::Decided(request | record::ANSWERED, None))?;
+            }
             Ok(())
         });
     }
 
-    /// Sets the answers that requests got before the last daemon ended.
+    /// Sets the answers that requests got before the last daemon ended. Must be called before
+    /// [`MountLog::replace_earlier`], because this daemon may end before it has answered them, too.
     pub fn set_earlier_answers(&self, answers: BTreeMap<u64, EarlierAnswers>) {
+        self.write(|writer| {
+            for (request, answers) in answers.iter().rev().take(CARRIED_REQUESTS_MAX) {
+                writer.unanswered.insert(*request);
+                for answer in answers {
+                    writer.append(&Record::Answer(*request, Box::new(answer.clone())))?;
+                }
+            }
+            Ok(())
+        });
         *self.earlier_answers.lock() = answers;
     }
 
@@ -322,6 +366,8 @@ impl MountLog {
         let request = origin::repeated_request()?;
         let mut earlier = self.earlier_answers.lock();
         let answers = earlier.get_mut(&request)?;
+        // So that `answered` follows, which removes the answers from the log.
+        origin::changing_request();
         let index = answers.iter().position(|(made, _)| is_same(made, op))?;
         Some(answers.remove(index).1)
     }
@@ -337,6 +383,17 @@ fn is_same(made: &Op, op: &Op) -> bool {
 }
 
 impl LogWriter {
+    fn new(file: MemoryFile) -> Self {
+        Self {
+            file,
+            replace_at: GROWTH_BYTES_MAX,
+            payloads: BTreeMap::new(),
+            unanswered: HashSet::new(),
+            batch_items: Vec::new(),
+            batch_proposal: None,
+        }
+    }
+
     fn append(&mut self, record: &Record) -> io::Result<()> {
         let frame = record::frame(record).map_err(io::Error::other)?;
         self.file.append(&frame)?;

@@ -102,6 +102,10 @@ pub(super) enum Record {
     Answer(u64, Box<(Op, Reply)>),
 }
 
+/// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has. An older daemon
+/// ignores such a number. At a new variant, it would stop reading, and so lose changes after a downgrade.
+pub(super) const ANSWERED: u64 = 1 << 63;
+
 /// The bytes of a record in the log: length, checksum, contents.
 pub(super) fn frame(record: &Record) -> Result<Vec<u8>, postcard::Error> {
     let mut bytes = postcard::to_extend(record, vec![0; HEAD_BYTES])?;

@@ -224,18 +224,6 @@ fn an_earlier_log_counts_until_it_is_replaced() {
 }
 
 #[test]
-fn the_log_knows_for_how_long_no_daemon_could_start() {
-    let (_log, file) = MountLog::create().unwrap();
-    let failed = |seconds| {
-        let waited = note_failed_start(file.try_clone().unwrap(), Duration::from_secs(seconds));
-        waited.unwrap().as_secs()
-    };
-    assert_eq!((failed(100), failed(130), failed(161)), (0, 30, 61));
-    MountLog::after(&reopen(&file)).unwrap().replace_earlier();
-    assert_eq!((failed(200), failed(210)), (0, 10));
-}
-
-#[test]
 fn a_record_that_was_not_completed_ends_the_log() {
     let (log, file) = MountLog::create().unwrap();
     log.session(SESSION);
@@ -251,36 +239,112 @@ fn a_record_that_was_not_completed_ends_the_log() {
     assert!(EarlierLog::open(garbage.into()).is_err());
 }
 
+/// A log with four changes, of which proposal 70 has the first three.
+async fn log_with_batch_in_flight() -> (Arc<MountLog>, OwnedFd) {
+    let (log, file) = MountLog::create().unwrap();
+    log.session(SESSION);
+    change(&log, 1, &create("a", Some(5)), b"", &Reply::Inode(inode(5)));
+    change(&log, 2, &write(5), b"x", &written(5, 0));
+    change(&log, 3, &create("b", Some(6)), b"", &Reply::Inode(inode(6)));
+    log.batch(LoggedBatch {
+        items: vec![1, 0, 3],
+        upto: 3,
+        files: vec![(5, 3)],
+    });
+    let op = Op::Batch { items: vec![] };
+    assert!(for_batch(async { log.proposed(70, &op) }).await);
+    change(&log, 4, &write(5), b"y", &written(5, 1));
+    (log, file)
+}
+
+/// Outcomes of that proposal, with the changes that each leaves uncommitted.
+fn batch_outcomes() -> [(Option<Reply>, Vec<u64>); 3] {
+    let refused = vec![(1, MetaError::EntryFull)];
+    [
+        (None, vec![1, 2, 3, 4]),
+        (Some(Reply::Batch { refused: vec![] }), vec![4]),
+        (Some(Reply::Batch { refused }), vec![2, 3, 4]),
+    ]
+}
+
 #[tokio::test]
 async fn the_outcome_of_a_batch_in_flight_decides_what_is_repeated() {
-    let full = Reply::Batch {
-        refused: vec![(1, MetaError::EntryFull)],
-    };
-    let whole = Reply::Batch { refused: vec![] };
-    for (answer, left) in [
-        (None, vec![1, 2, 3, 4]),
-        (Some(Ok(whole)), vec![4]),
-        (Some(Err(MetaError::Stale)), vec![4]),
-        (Some(Ok(full)), vec![2, 3, 4]),
-    ] {
-        let (log, file) = MountLog::create().unwrap();
-        log.session(SESSION);
-        change(&log, 1, &create("a", Some(5)), b"", &Reply::Inode(inode(5)));
-        change(&log, 2, &write(5), b"x", &written(5, 0));
-        change(&log, 3, &create("b", Some(6)), b"", &Reply::Inode(inode(6)));
-        log.batch(LoggedBatch {
-            items: vec![1, 0, 3],
-            upto: 3,
-            files: vec![(5, 3)],
-        });
-        let op = Op::Batch { items: vec![] };
-        assert!(!for_batch(async { log.proposed(70, &op) }).await);
-        change(&log, 4, &write(5), b"y", &written(5, 1));
-        let mut earlier = reopen(&file);
+    let replies = batch_outcomes().map(|(reply, left)| (reply.map(Ok), left));
+    let refusal = (Some(Err(MetaError::TooCostly)), vec![1, 2, 3, 4]);
+    for (answer, left) in replies.into_iter().chain([refusal]) {
+        let mut earlier = reopen(&log_with_batch_in_flight().await.1);
         assert_eq!(earlier.mount.undecided(), [70]);
         earlier.mount.settle(70, answer.clone());
         assert_eq!(numbers(&earlier), left, "{answer:?}");
     }
+}
+
+#[tokio::test]
+async fn the_outcome_of_a_batch_is_known_after_the_cluster_has_forgotten_it() {
+    for by_successor in [false, true] {
+        for (reply, left) in batch_outcomes() {
+            let (log, file) = log_with_batch_in_flight().await;
+            let log = if by_successor { reopen(&file).appender } else { log };
+            log.decided(70, reply.as_ref());
+            let mut earlier = reopen(&file);
+            for number in earlier.mount.undecided() {
+                earlier.mount.settle(number, Some(Err(MetaError::Stale)));
+            }
+            assert_eq!(
+                numbers(&earlier),
+                left,
+                "{reply:?}, by a successor: {by_successor}"
+            );
+        }
+    }
+}
+
+/// The log of a daemon that has taken over the answers in `file`.
+fn take_over(file: &OwnedFd) -> Arc<MountLog> {
+    let mut earlier = reopen(file);
+    let log = MountLog::after(&earlier).unwrap();
+    log.set_earlier_answers(earlier.mount.take_answers());
+    log.session(SESSION);
+    log.replace_earlier();
+    log
+}
+
+#[tokio::test]
+async fn an_answer_outlives_all_daemons_until_the_kernel_has_it() {
+    let (mut log, file) = MountLog::create().unwrap();
+    for request in [12, 14] {
+        for_request(request, async {
+            change(&log, request, &write(5), b"x", &written(5, request))
+        })
+        .await;
+    }
+    log.answered(14);
+    let repeated = 12 | 1 << 63;
+    for shortens in [false, true, false] {
+        log = take_over(&file);
+        let asked = for_request(repeated, async { log.earlier_answer(&write(5)) });
+        assert_eq!(asked.await, (Some(written(5, 12)), true));
+        if shortens {
+            log.write(LogWriter::shorten);
+        }
+    }
+    log.answered(repeated);
+    assert_eq!(reopen(&file).mount.take_answers(), BTreeMap::new());
+}
+
+#[tokio::test]
+async fn answers_that_no_request_asks_for_are_limited() {
+    let (log, file) = MountLog::create().unwrap();
+    let last = 2 * CARRIED_REQUESTS_MAX as u64;
+    for request in 1..=last {
+        for_request(request, async {
+            change(&log, request, &write(5), b"x", &written(5, 0))
+        })
+        .await;
+    }
+    take_over(&file);
+    let answers = reopen(&file).mount.take_answers();
+    assert!(answers.len() == CARRIED_REQUESTS_MAX && answers.contains_key(&last));
 }
 
 #[tokio::test]
