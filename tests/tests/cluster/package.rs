@@ -48,6 +48,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
     let list = run("dpkg-deb", ["--contents", deb.to_str().unwrap()]);
     for path in [
         "./usr/bin/bramble",
+        "./usr/lib/bramble/daemon-ended",
         "./usr/lib/systemd/system/bramble.service",
         "./usr/lib/systemd/system/bramble-vip.path",
         "./usr/lib/systemd/system/bramble-disk.service",
@@ -78,6 +79,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          bramble --version
          [ \"$(systemctl is-enabled bramble.service)\" = enabled ]
          [ -d /mnt/cluster ]
+         if mkdir /mnt/cluster/local; then false; fi
          bash -c '. /usr/share/bash-completion/completions/bramble; complete -p bramble'
          # An upgrade keeps what the administrator has changed.
          echo BRAMBLE_LOG=debug >>/etc/bramble/environment
@@ -92,7 +94,17 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          [ ! -e /usr/bin/bramble ]
          [ ! -e /etc/keepalived/keepalived.conf ]
          grep -q data /var/lib/bramble/store/identity
+         # An installation undoes the removal.
+         dpkg -i *.deb
+         grep -q 'for node one' /etc/keepalived/keepalived.conf
+         [ \"$(systemctl is-enabled bramble.service || true)\" = disabled ]
+         systemctl enable bramble.service
+         dpkg -r bramble
+         dpkg -i *.deb
+         [ \"$(systemctl is-enabled bramble.service)\" = enabled ]
          dpkg -P bramble
+         [ ! -e /mnt/cluster ]
+         [ ! -e /var/lib/bramble.removed ]
          [ ! -e /etc/bramble ]
          grep -q data /var/lib/bramble/store/identity
          # One command creates a node. Repeating it changes nothing.
