@@ -182,7 +182,7 @@ fn programs_go_on_when_the_device_of_the_leader_fails() {
 }
 
 /// The directory in memory that belongs to a node's store.
-fn memory_dir(node: &Node) -> std::path::PathBuf {
+pub(crate) fn memory_dir(node: &Node) -> std::path::PathBuf {
     let dirs = fs::read_dir("/run/bramble").unwrap().flatten();
     let store = format!("{}\n", node.store.display());
     let mut dirs = dirs.map(|dir| dir.path());
