@@ -487,10 +487,17 @@ impl Node {
     }
 }
 
-/// The first child of a process.
+/// The daemon of a parent process. Between two daemons, the parent runs a script.
 pub(crate) fn child_of(pid: u32) -> Option<u32> {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
-    children.split_whitespace().next()?.parse().ok()
+    let child = children.split_whitespace().next()?;
+    let read = |file: &str| {
+        String::from_utf8_lossy(&fs::read(format!("/proc/{child}/{file}")).unwrap_or_default()).into_owned()
+    };
+    // A zombie has no environment.
+    let is_daemon = read("environ").contains("BRAMBLE_KEPT_FDS=")
+        || (read("stat").contains(") Z ") && read("comm").starts_with("bramble"));
+    child.parse().ok().filter(|_| is_daemon)
 }
 
 fn proc_field(file: &str, name: &str) -> u64 {

@@ -1,5 +1,7 @@
 //! A daemon ends, and another one continues its mount. Programs notice a pause, and nothing else.
 
+pub(crate) mod handover;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::Write as _;

@@ -6,8 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bramble_tests::janitor::Janitor;
-use bramble_tests::machine::Machine;
-use bramble_tests::{bramble, run, wait_for};
+use bramble_tests::machine::{BootedMachine, Machine};
+use bramble_tests::{bramble, full, run, wait_for};
+
+use crate::machine_boot::START_TENANT;
+use crate::successors::handover::SKIP_THE_MINUTE;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -27,6 +30,11 @@ pub(crate) fn machine_with_units<'j>(janitor: &'j Janitor, name: &str) -> Machin
     let units = machine.initial_file("usr/lib/systemd/system/bramble.service");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/systemd/.");
     run("cp", [Path::new("-r"), &source, units.parent().unwrap()]);
+    fs::copy(
+        source.join("daemon-ended"),
+        machine.initial_file("usr/lib/bramble/daemon-ended"),
+    )
+    .unwrap();
     for unit in ["bramble", "docker"] {
         let link = format!("etc/systemd/system/multi-user.target.wants/{unit}.service");
         let unit = format!("/usr/lib/systemd/system/{unit}.service");
@@ -108,4 +116,172 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
     let machine = hardware.boot();
     machine.wait_docker("started\nstopped\nstarted\nstopped\nstarted");
     machine.shut_down();
+}
+
+const KILL_DAEMON: &str = "systemctl kill --signal=KILL --kill-who=main bramble.service";
+const IS_MOUNTED: &str = "grep -q ' /mnt/cluster ' /proc/mounts";
+
+/// Runs `check` on a machine whose node is ready.
+fn with_service(check: impl FnOnce(&BootedMachine<'_>)) {
+    let janitor = Janitor::new(Duration::from_secs(400));
+    let hardware = machine(&janitor);
+    let machine = hardware.boot();
+    machine.run(&format!(
+        "systemctl stop docker.service; {INIT}; systemctl start bramble.service"
+    ));
+    check(&machine);
+}
+
+fn start_tenant(machine: &BootedMachine<'_>) {
+    machine.run(&format!(
+        "rm -f /mnt/cluster/tenant; systemctl reset-failed; {START_TENANT}"
+    ));
+    machine.run("until [ -s /mnt/cluster/tenant ]; do sleep 0.05; done");
+}
+
+/// Runs `script`, and waits until another daemon is ready.
+fn replace_daemon(machine: &BootedMachine<'_>, script: &str) {
+    let daemon = || machine.property("bramble.service", "MainPID");
+    let before = daemon();
+    machine.run(script);
+    // Less than TimeoutStopSec.
+    wait_for("the next daemon", PATIENCE / 2, || {
+        Some(daemon()).filter(|now| now != "0" && *now != before)
+    });
+    machine.wait_state("bramble.service", "active");
+}
+
+/// A script that sends `count` requests to the daemon.
+fn requests(count: u32) -> String {
+    format!(
+        "perl -e 'open F, \">/mnt/cluster/requests\"; for (1..{count}) {{ sysseek F, 0, 0; syswrite F, 1 or die }}'"
+    )
+}
+
+fn check_wake_ups(machine: &BootedMachine<'_>) {
+    let daemon = machine.property("bramble.service", "MainPID");
+    let field = |name: &str, file: &str| -> u32 {
+        machine
+            .run(&format!("sed -n 's/^{name}://p' /proc/{file}"))
+            .parse()
+            .unwrap()
+    };
+    let count = || {
+        (
+            field("voluntary_ctxt_switches", "1/status"),
+            field("syscr", &format!("{daemon}/io")),
+        )
+    };
+    let before = count();
+    machine.run(&requests(2000));
+    let after = count();
+    let (wake_ups, requests) = (after.0 - before.0, after.1 - before.1);
+    eprintln!("{requests} requests woke systemd {wake_ups} times");
+    assert!(requests >= 2000 && wake_ups < 100);
+}
+
+/// A process of the service waits in the mount, as the health check does without a majority.
+fn check_waiting_process(machine: &BootedMachine<'_>) {
+    start_tenant(machine);
+    let group = machine.property("bramble.service", "ControlGroup");
+    machine.run(&format!(
+        "flock /mnt/cluster/tenant true >/dev/null 2>&1 &
+        for procs in /sys/fs/cgroup{group}/cgroup.procs /sys/fs/cgroup/*{group}/cgroup.procs; do
+            [ ! -e $procs ] || echo $! >$procs
+        done
+        sleep 0.5; grep -q bramble.service /proc/$!/cgroup"
+    ));
+    replace_daemon(machine, KILL_DAEMON);
+    machine.run("systemctl is-active tenant; systemctl stop tenant");
+}
+
+fn check_slow_systemctl(machine: &BootedMachine<'_>) {
+    start_tenant(machine);
+    machine.run(
+        "printf '#!/bin/sh\\ntouch /run/asked; exec sleep 9\\n' >/run/slow; install /run/slow /usr/local/sbin/systemctl
+        PATH=/usr/bin
+        systemctl restart bramble.service; rm /run/asked
+        systemctl is-active tenant
+        systemctl stop bramble.service; rm /usr/local/sbin/systemctl",
+    );
+    assert!(!machine.try_run(IS_MOUNTED), "{}", machine.log());
+    machine.wait_state("tenant.service", "failed");
+    assert!(!machine.try_run("mkdir /mnt/cluster/local"), "{}", machine.log());
+    wait_for("all processes of the service to end", PATIENCE, || {
+        (!machine.try_run("grep -qs bramble.service /proc/[0-9]*/cgroup")).then_some(())
+    });
+    machine.run("systemctl start bramble.service");
+}
+
+/// systemd passes a connection on even if the kernel has ended it.
+fn check_aborted_connection(machine: &BootedMachine<'_>) {
+    let abort = format!("cd /mnt/cluster; umount -f /mnt/cluster || true; cd /; {IS_MOUNTED}; {KILL_DAEMON}");
+    replace_daemon(machine, &abort);
+    machine.run("ls /mnt/cluster");
+}
+
+fn check_program_that_cannot_run(machine: &BootedMachine<'_>) {
+    start_tenant(machine);
+    let memory = "/run/bramble/var-lib-bramble-store";
+    machine.run(&format!(
+        "mv /usr/bin/bramble /srv; install /etc/hostname /usr/bin/bramble; {KILL_DAEMON}
+        until [ $(systemctl show --value --property ExecMainStatus bramble) = 203 ]; do sleep 0.1; done"
+    ));
+    if full() {
+        std::thread::sleep(Duration::from_secs(50));
+    }
+    machine.run("systemctl is-active tenant");
+    if !full() {
+        machine.run(&format!("cd {memory}; {SKIP_THE_MINUTE}"));
+    }
+    machine.wait_state("tenant.service", "failed");
+    wait_for("the mount and the keys to go", PATIENCE, || {
+        (!machine.try_run(&format!("{IS_MOUNTED} || [ -e {memory}/tls ]"))).then_some(())
+    });
+    replace_daemon(machine, "mv /srv/bramble /usr/bin");
+    machine.run("ls /mnt/cluster");
+}
+
+#[test]
+fn systemd_keeps_the_mount_only_while_a_daemon_can_follow() {
+    with_service(|machine| {
+        check_wake_ups(machine);
+        check_waiting_process(machine);
+        check_slow_systemctl(machine);
+        check_aborted_connection(machine);
+        check_program_that_cannot_run(machine);
+    });
+}
+
+#[test]
+fn a_request_costs_the_same_with_and_without_systemd() {
+    const REQUESTS: u32 = 10_000;
+    if !full() {
+        eprintln!("skipped: this measurement needs an idle machine and BRAMBLE_TEST_FULL=1");
+        return;
+    }
+    with_service(|machine| {
+        let measure = || {
+            let began = std::time::Instant::now();
+            machine.run(&requests(REQUESTS));
+            began.elapsed() / REQUESTS
+        };
+        let (mut with, mut without) = (Vec::new(), Vec::new());
+        for _ in 0..9 {
+            with.push(measure());
+            let parent = machine.run(
+                "systemctl stop bramble.service
+                bramble run --store /var/lib/bramble/store >/dev/null 2>&1 &
+                bramble wait --store /var/lib/bramble/store >/dev/null; echo $!",
+            );
+            without.push(measure());
+            machine.run(&format!(
+                "kill {parent}; while [ -e /proc/{parent}/exe ]; do sleep 0.1; done; systemctl start bramble.service"
+            ));
+        }
+        with.sort();
+        without.sort();
+        eprintln!("a request with systemd: {with:?}\nwithout: {without:?}");
+        assert!(with[4] < without[4].mul_f64(1.2));
+    });
 }
