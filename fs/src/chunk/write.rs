@@ -90,22 +90,20 @@ impl ChunkReplicator {
                     return Err(state.stopped.map_or(BackendError::NoSpace, BackendError::stopped));
                 }
             }
+            let late = state.asked.iter().filter(|node| **node != self.node);
+            late.for_each(|node| self.silent.add(*node));
             if is_first {
                 // The first node of the chain may still wait for those behind it. Ask it again for its own
                 // copy only.
                 state.asked.retain(|node| *node == self.node);
-            } else {
-                let late = state.asked.iter().filter(|node| **node != self.node);
-                late.for_each(|node| self.silent.add(*node));
-                if let Some(other) = self.other_name(&nodes, namer)? {
-                    tracing::debug!(
-                        chunk = %id,
-                        as_chunk = %other.id,
-                        "no majority answers; writing to other nodes"
-                    );
-                    (guard, state, is_first) = (other, Replication::default(), true);
-                    continue;
-                }
+            } else if let Some(other) = self.other_name(&nodes, namer)? {
+                tracing::debug!(
+                    chunk = %id,
+                    as_chunk = %other.id,
+                    "no majority answers; writing to other nodes"
+                );
+                (guard, state, is_first) = (other, Replication::default(), true);
+                continue;
             }
             is_first = false;
             if state.copies.is_empty() {
@@ -154,7 +152,10 @@ impl ChunkReplicator {
             self.start_local(state, id, data);
         }
         let others: Vec<_> = nodes.iter().copied().filter(|node| *node != self.node).collect();
-        let mut chain = self.transport.nearest(&others).into_iter();
+        let (mut chain, silent) = (self.transport.nearest(&others), self.silent.list());
+        // At the head of the chain, a node that hangs would delay every chunk.
+        chain.sort_by_key(|node| silent.contains(node));
+        let mut chain = chain.into_iter();
         if let Some(first) = chain.next() {
             let enough = (majority - usize::from(is_home && majority > 1)) as u32;
             self.start_remote(state, first, chain.collect(), enough, id, data);

@@ -87,6 +87,20 @@ async fn a_slow_or_hanging_node_does_not_hold_up_the_writer() {
             cluster.node(1).has(id) && cluster.node(5 - slow).has(id),
             "node {slow} hangs"
         );
+        cluster.net.calls.lock().clear();
+        cluster.write(1, ino, 0, &data).await.expect("write");
+        let first = cluster
+            .net
+            .calls
+            .lock()
+            .iter()
+            .find(|(_, from, _)| *from == 1)
+            .copied();
+        assert_eq!(
+            first,
+            Some(("put", 1, 5 - slow)),
+            "the next chunk waits for it again"
+        );
     }
 }
 

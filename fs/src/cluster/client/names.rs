@@ -6,12 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt as _};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint, Uri};
+use tower::ServiceExt as _;
 
 use crate::cluster::silent_peers;
 use crate::data_dir::address::{NameError, Resolver, addresses_of};
@@ -19,6 +21,9 @@ use crate::data_dir::address::{NameError, Resolver, addresses_of};
 /// If a lookup takes longer, the last known addresses are used: the router that resolves the names may be
 /// down.
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(500);
+/// Time between two attempts to connect. TCP itself tries again only after a second, which a node whose link was away
+/// may not have left of its session.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<IpAddr>, NameError>>>;
 
@@ -97,7 +102,21 @@ impl HostNames {
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(timeout));
         silent_peers::close_opened(&mut connector);
-        endpoint.connect_with_connector_lazy(connector)
+        endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
+            let connector = connector.clone();
+            first_of_attempts(move || connector.clone().oneshot(uri.clone()))
+        }))
+    }
+}
+
+/// Starts another attempt every [`ATTEMPT_INTERVAL`], until one has ended.
+async fn first_of_attempts<F: Future>(attempt: impl Fn() -> F) -> F::Output {
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(attempt());
+        if let Ok(Some(outcome)) = tokio::time::timeout(ATTEMPT_INTERVAL, attempts.next()).await {
+            return outcome;
+        }
     }
 }
 

@@ -102,7 +102,7 @@ impl JournalCheck {
         self.raft.run();
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            self.ask(&start, true).await?;
+            self.ask(&start, true, self.others().await).await?;
         }
     }
 
@@ -110,10 +110,10 @@ impl JournalCheck {
     async fn admit(&self) -> Result<StoreStart, StopReason> {
         let last = StoreStart::load(&self.layout);
         let mut logged = None;
-        loop {
-            let answers = self.ask(&last, false).await?;
+        let answering = loop {
+            let answers = self.ask(&last, false, self.others().await).await?;
             if answers.elsewhere.is_none() && self.are_enough(&answers) {
-                break;
+                break answers.current;
             }
             let why = answers
                 .elsewhere
@@ -123,13 +123,16 @@ impl JournalCheck {
                 logged = Some(why);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        if self.others().await.is_empty() && !last.is_first() {
+        };
+        let mut others = self.others().await;
+        if others.is_empty() && !last.is_first() {
             return Ok(last);
         }
         match self.next_start(last).await {
             Ok(next) => {
-                self.ask(&next, true).await?;
+                // The cluster may need this node for its majority, so it does not wait twice for a silent one.
+                others.retain(|id, _| answering.contains(id));
+                self.ask(&next, true, others).await?;
                 Ok(next)
             }
             Err(why) => {
@@ -153,8 +156,13 @@ impl JournalCheck {
         Ok(next)
     }
 
-    /// Reports to all other nodes how far the journal has come, and collects their answers.
-    async fn ask(&self, start: &StoreStart, running: bool) -> Result<JournalAnswers, StopReason> {
+    /// Reports to `others` how far the journal has come, and collects their answers.
+    async fn ask(
+        &self,
+        start: &StoreStart,
+        running: bool,
+        others: BTreeMap<NodeId, String>,
+    ) -> Result<JournalAnswers, StopReason> {
         let (_, last) = self.journal.ends();
         let request = CompareJournalRequest {
             starts: start.starts,
@@ -166,7 +174,6 @@ impl JournalCheck {
             running,
             target: 0,
         };
-        let others = self.others().await;
         let calls = others.iter().map(|(id, listen)| {
             let request = CompareJournalRequest {
                 target: *id,
