@@ -10,7 +10,7 @@ use raftstore::meta::{Ino, MetaStore, SessionId};
 use tokio::sync::{mpsc, watch};
 
 use super::client::leader_client::LeaderClient;
-use super::client::lease_wire::{FromHolder, LeaseMessage, ToHolder};
+use super::client::lease_wire::{FromHolder, LeaseMessage, REPORT_ONLY, ToHolder};
 use super::client::wire::WireError;
 use super::raft::{self, Raft};
 use super::session::{SessionKeeper, SessionState};
@@ -20,6 +20,8 @@ use crate::lease::{
 
 /// Messages that may wait between the link and the connection.
 const OUTGOING_MAX: usize = 16;
+/// A report of leases must not delay the next keep-alive for longer.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Leases in one message of the hello.
 const HELLO_PART_LEASES: usize = 4096;
 
@@ -129,6 +131,7 @@ impl LeaseClient {
                 let _ = slot.changed().await;
                 continue;
             }
+            self.session.end_start();
             let holder = holder.unwrap_or_else(|| Arc::new(NoLeases));
             tokio::select! {
                 biased;
@@ -237,6 +240,37 @@ impl LeaseClient {
         }
         Ok(())
     }
+}
+
+/// Reports the leases of a session whose node is starting, so that the leader can grant all others. `connect` opens a
+/// lease connection. The report may fail, so the caller repeats it.
+pub(super) async fn report_leases<F>(
+    session: SessionId,
+    held: &[Lease],
+    connect: impl FnOnce(mpsc::Receiver<FromHolder>) -> F,
+) where
+    F: Future<Output = Result<BoxStream<'static, Result<ToHolder, WireError>>, WireError>>,
+{
+    let (to_leader, outgoing) = mpsc::channel(OUTGOING_MAX);
+    let report = async {
+        let mut orders = connect(outgoing).await.ok()?;
+        for message in hello_parts(session, held) {
+            to_leader
+                .send(FromHolder {
+                    log_index: REPORT_ONLY,
+                    message,
+                })
+                .await
+                .ok()?;
+        }
+        orders.next().await
+    };
+    let answer = tokio::time::timeout(REPORT_TIMEOUT, report).await;
+    tracing::debug!(
+        ?answer,
+        leases = held.len(),
+        "reported the leases of a starting node"
+    );
 }
 
 /// Splits the held leases into hello messages. There is at least one.

@@ -14,6 +14,7 @@ pub mod sequence;
 pub mod server;
 pub mod session;
 pub mod silent_peers;
+pub mod view;
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
 //! Keeps this node's session alive, and opens a new one if the cluster has ended it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bramble_proto::{KeepAliveRequest, NodeReport, NodeStats};
+use bramble_proto::{KeepAliveRequest, NodeStats};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
@@ -12,10 +13,13 @@ use tokio::sync::{Notify, watch};
 
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
+use super::early_keep_alive::{self, leases_to_report};
 use super::leader::leadership::{Decided, system_proposal};
-use super::leader::liveness::VALIDITY;
+use super::leader::session_timer::VALIDITY;
+use super::lease_client::report_leases;
 use super::sequence::SequenceNumbers;
-use crate::mount_log::MountLog;
+use super::view::ClusterView;
+use crate::mount_log::{EarlierLeases, MountLog};
 use crate::task;
 
 /// Time between two keep-alives.
@@ -43,21 +47,13 @@ pub struct EarlierSession {
     pub runs: u64,
     /// The proposals whose outcome the last daemon did not learn.
     pub undecided: Vec<u64>,
+    pub leases: Arc<EarlierLeases>,
     /// The log that lists these proposals.
     pub log: Arc<MountLog>,
 }
 
 /// The outcome of each undecided proposal. `None` if it was not committed, and never will be.
 pub type Outcomes = Vec<(u64, Option<Result<Reply, MetaError>>)>;
-
-/// The leader's last reports about all nodes.
-#[derive(Debug, Clone, Default)]
-pub struct ClusterView {
-    /// One report for each member.
-    pub nodes: Vec<NodeReport>,
-    /// When they arrived, on this node's monotonic clock; `None` before the first answer.
-    pub at: Option<Duration>,
-}
 
 /// Provides the memory and device statistics for keep-alives.
 pub trait StatsSource: Send + Sync + 'static {
@@ -83,7 +79,11 @@ pub struct SessionKeeper {
     state: watch::Sender<SessionState>,
     view: watch::Sender<Arc<ClusterView>>,
     validity: watch::Sender<Option<Validity>>,
-    lost: Notify,
+    /// Asks for a keep-alive at once.
+    wake: Notify,
+    /// This daemon continues a session, and has not taken over its leases yet.
+    is_starting: AtomicBool,
+    is_mounted: Arc<AtomicBool>,
     earlier: Mutex<Option<EarlierSession>>,
     continued: OnceLock<Outcomes>,
 }
@@ -115,7 +115,9 @@ impl SessionKeeper {
             state: watch::Sender::new(SessionState::Opening("starting".into())),
             view: watch::Sender::new(Arc::default()),
             validity: watch::Sender::new(None),
-            lost: Notify::new(),
+            wake: Notify::new(),
+            is_starting: AtomicBool::new(earlier.is_some()),
+            is_mounted: Arc::default(),
             earlier: Mutex::new(earlier),
             continued: OnceLock::new(),
         }
@@ -125,6 +127,19 @@ impl SessionKeeper {
     /// goes on.
     pub fn continued(&self) -> Option<&Outcomes> {
         self.continued.get()
+    }
+
+    /// Called when this node can use and return its leases.
+    pub(super) fn end_start(&self) {
+        if self.is_starting.swap(false, Ordering::Relaxed) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// The daemon sets this flag while the filesystem is mounted.
+    #[must_use]
+    pub fn mounted_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_mounted)
     }
 
     /// The sequence numbers of the current session.
@@ -178,7 +193,7 @@ impl SessionKeeper {
                 session = session.0,
                 "the session expired; programs on this node have lost their file locks"
             );
-            self.lost.notify_one();
+            self.wake.notify_one();
         }
     }
 
@@ -223,7 +238,7 @@ impl SessionKeeper {
             }
             tokio::select! {
                 () = task::next_round(KEEP_ALIVE_INTERVAL) => {}
-                () = self.lost.notified() => {}
+                () = self.wake.notified() => {}
             }
         }
     }
@@ -233,8 +248,12 @@ impl SessionKeeper {
         self.set_opening_reason("continuing the session of the last daemon".into());
         let keep_alive = async {
             loop {
-                self.send_keep_alive(earlier.session).await;
-                tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
+                if self.send_keep_alive(earlier.session).await
+                    && let Some(held) = leases_to_report(&earlier.leases, &*self.clock)
+                {
+                    report_leases(earlier.session, &held, |messages| self.leader.leases(messages)).await;
+                }
+                tokio::time::sleep(early_keep_alive::INTERVAL).await;
             }
         };
         let decided = tokio::select! {
@@ -247,6 +266,7 @@ impl SessionKeeper {
                 session = session.0,
                 "the session ended while no daemon ran; programs on this node have lost their file locks"
             );
+            self.end_start();
             return;
         };
         let _ = self.continued.set(outcomes);
@@ -319,36 +339,34 @@ impl SessionKeeper {
             // expire.
             return false;
         }
+        let is_starting = self.is_starting.load(Ordering::Relaxed);
+        // Until then the program may fail, and the old one must be able to come back.
+        let is_mounted = self.is_mounted.load(Ordering::Relaxed);
         let request = KeepAliveRequest {
             node_id: self.node,
             session: session.0,
             applied_index: *self.meta.applied().borrow(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            stats: Some(self.stats.stats()),
+            stats: (!is_starting).then(|| self.stats.stats()),
             listen: self.listen.clone(),
-            feature_level: FEATURE_LEVEL,
+            feature_level: if is_mounted { FEATURE_LEVEL } else { 0 },
         };
         let sent = self.clock.monotonic();
-        let timed = tokio::time::timeout(KEEP_ALIVE_TIMEOUT, self.leader.keep_alive(&request));
-        let answer = tokio::select! {
-            answer = timed => answer.unwrap_or_else(|_| {
+        let call = self.leader.unless_replaced(self.leader.keep_alive(&request));
+        let answer = tokio::time::timeout(KEEP_ALIVE_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| {
                 self.leader.renew_connection();
                 Err(WireError::NotNow("no answer in time".into()))
-            }),
-            // Otherwise this node would wait for a failed leader until its own leases are invalid.
-            () = self.leader.another_leads() => Err(WireError::NotNow("another node leads now".into())),
-        };
+            });
         let confirmed = answer.is_ok();
         match answer {
             Ok(response) => {
-                let view = ClusterView {
-                    nodes: response.nodes,
-                    at: Some(self.clock.monotonic()),
-                };
+                let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
                 self.view.send_replace(Arc::new(view));
-                if response.alive {
+                if response.alive && !is_starting {
                     self.validity.send_replace(Some((session, sent + VALIDITY)));
-                } else if session != SessionId::SYSTEM {
+                } else if !response.alive && session != SessionId::SYSTEM {
                     self.session_lost(session);
                 }
             }
@@ -400,7 +418,10 @@ impl SessionKeeper {
                 return reached;
             }
             self.set_opening_reason("catching up with the cluster".into());
-            self.send_keep_alive(session).await;
+            if self.send_keep_alive(session).await {
+                // A new leader grants nothing until each session has reported its leases.
+                report_leases(session, &[], |messages| self.leader.leases(messages)).await;
+            }
         }
     }
 

@@ -20,6 +20,7 @@ use crate::backend::Propose;
 use crate::chunk::{Merger, MergerOptions};
 use crate::cluster::backend::NodeBackend;
 use crate::cluster::leader::reconcile::Reconciler;
+use crate::cluster::leader::sessions::SessionWatch;
 use crate::cluster::lease_client::{LeaseClient, LeaseHolderSlot};
 use crate::cluster::raft;
 use crate::cluster::replicas::ReplicaParts;
@@ -47,6 +48,7 @@ pub(crate) fn start(
     ));
     let reconciler = Reconciler::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>);
     tasks.spawn_boxed(reconciler.run());
+    tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
     let limits = store.config.limits.clone();
     let housekeeping = Housekeeping::new(
         shared.raft.clone(),

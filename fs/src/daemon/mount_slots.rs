@@ -26,6 +26,13 @@ pub struct MountSlots {
 }
 
 impl MountSlots {
+    pub(super) fn new(mounted: Arc<AtomicBool>) -> Self {
+        Self {
+            mounted,
+            ..Self::default()
+        }
+    }
+
     /// Called just before the filesystem is mounted. From then on this node gets leases.
     pub(super) fn fill(
         &self,

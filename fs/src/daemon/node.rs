@@ -135,7 +135,7 @@ impl RunningNode {
         let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
         let maintenance = parts::start_maintenance(&storage, &shared);
         let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
-        let mount = MountSlots::default();
+        let mount = MountSlots::new(shared.session.mounted_flag());
         if let Some(earlier) = &environment.earlier {
             mount.open_files.set(Arc::clone(&earlier.open_files));
             if earlier.session.is_some() {

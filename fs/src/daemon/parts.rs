@@ -277,6 +277,5 @@ pub(crate) fn backend(
         chunks: Arc::clone(&shared.chunks),
         journal_poison: storage.journal.poisoned(),
         reserve_percent: limits.reserve_percent,
-        clock: Arc::clone(&shared.clock),
     }))
 }

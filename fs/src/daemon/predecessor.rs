@@ -6,10 +6,11 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
+use raftstore::clock::SystemClock;
 use raftstore::meta::{Ino, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fd_store;
+use super::{fd_store, process};
 use crate::cluster::early_keep_alive;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::EarlierSession;
@@ -60,6 +61,7 @@ impl Predecessor {
             session: self.log.mount.session?,
             runs: self.log.runs,
             undecided: self.log.mount.undecided(),
+            leases: Arc::clone(&self.log.leases),
             log: Arc::clone(&self.log.appender),
         })
     }
@@ -87,7 +89,14 @@ pub(super) fn keep_session(
     let others = members
         .filter(|(id, _)| *id != node)
         .map(|(_, member)| member.listen);
-    let task = early_keep_alive::keep_alive(node, session, others.collect(), tls);
+    let task = early_keep_alive::keep_alive(
+        node,
+        session,
+        others.collect(),
+        tls,
+        SystemClock,
+        process::io_bytes,
+    );
     Some(AbortOnDropHandle::new(task::spawn(task)))
 }
 

@@ -37,6 +37,17 @@ pub fn memory_resident_bytes() -> u64 {
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
+/// Bytes that this process has read from files or written to devices. `None` if the kernel does not count them.
+#[must_use]
+pub fn io_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/self/io").ok()?;
+    let counter = |name| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
+    };
+    Some(counter("rchar: ")? + counter("write_bytes: ")?)
+}
+
 /// Collects the statistics that this node reports to the leader.
 pub struct ProcessStats {
     /// Path of the store. Its device is measured.

@@ -34,6 +34,8 @@ pub const SESSION_LEASES_MAX: usize = 65_536;
 pub const REQUEST_LEASES_MAX: usize = 1024;
 /// Requests of one session that may wait at a time.
 pub const SESSION_REQUESTS_MAX: usize = 4096;
+/// The kernel may store an answer this late, and so keep it this much longer than it was told.
+pub const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LeaseMode {
@@ -56,6 +58,19 @@ impl LeaseMode {
 pub struct Lease {
     pub ino: Ino,
     pub mode: LeaseMode,
+}
+
+impl Lease {
+    /// A lease as the mount's log has it.
+    #[must_use]
+    pub fn logged((ino, is_exclusive): (&Ino, &bool)) -> Self {
+        let mode = if *is_exclusive {
+            LeaseMode::Exclusive
+        } else {
+            LeaseMode::Shared
+        };
+        Self { ino: *ino, mode }
+    }
 }
 
 /// An inode, and the mode that its holder may keep. `None` ends the lease. Nothing changes if the holder has

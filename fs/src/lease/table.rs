@@ -75,6 +75,11 @@ struct SessionLease {
 }
 
 impl SessionLease {
+    /// Whether `session` cannot have the same inode in `mode` meanwhile.
+    fn excludes(&self, session: SessionId, mode: LeaseMode) -> bool {
+        self.session != session && !self.mode.is_compatible(mode)
+    }
+
     /// Marks the lease as recalled. Returns false if it was already.
     fn mark_recalled(&mut self, sessions: &mut BTreeMap<SessionId, Session>) -> bool {
         if self.recalled {
@@ -154,9 +159,26 @@ impl LeaseTable {
         std::mem::take(&mut self.orders)
     }
 
-    #[cfg(test)]
+    /// The sessions that have not reported their leases yet.
+    #[must_use]
     pub fn awaited(&self) -> &BTreeSet<SessionId> {
         &self.awaited
+    }
+
+    /// The sessions for which a request of another session waits.
+    #[must_use]
+    pub fn blocking(&self) -> BTreeSet<SessionId> {
+        let mut blocking = BTreeSet::new();
+        for request in self.requests.values() {
+            blocking.extend(&self.awaited);
+            for (ino, mode) in &request.leases {
+                let entries = [*ino, range_of(*ino)].map(|key| self.entries.get(&key));
+                let holders = entries.into_iter().flatten().flat_map(|entry| &entry.holders);
+                let in_the_way = holders.filter(|holder| holder.excludes(request.session, *mode));
+                blocking.extend(in_the_way.map(|holder| holder.session));
+            }
+        }
+        blocking
     }
 
     /// A session reports its leases on a new link. This replaces what was known of the session. It must
@@ -373,7 +395,7 @@ impl LeaseTable {
         for (ino, wanted) in leases.flat_map(|(ino, wanted)| [(*ino, wanted), (range_of(*ino), wanted)]) {
             let holders = self.entries.get_mut(&ino).map(|entry| entry.holders.iter_mut());
             for holder in holders.into_iter().flatten() {
-                let conflict = holder.session != request.session && !holder.mode.is_compatible(*wanted);
+                let conflict = holder.excludes(request.session, *wanted);
                 if conflict && holder.mark_recalled(&mut self.sessions) {
                     let keep = (*wanted == LeaseMode::Shared).then_some(LeaseMode::Shared);
                     recalls.entry(holder.session).or_default().push((ino, keep));
@@ -417,7 +439,7 @@ impl LeaseTable {
 
     /// Whether another session holds a conflicting lease of this inode or range.
     fn has_conflicting_holder(&self, session: SessionId, ino: Ino, mode: LeaseMode) -> bool {
-        let excludes = |holder: &SessionLease| holder.session != session && !holder.mode.is_compatible(mode);
+        let excludes = |holder: &SessionLease| holder.excludes(session, mode);
         self.entries
             .get(&ino)
             .is_some_and(|entry| entry.holders.iter().any(excludes))

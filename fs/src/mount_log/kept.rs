@@ -267,6 +267,18 @@ impl KeptMount {
         Some(again)
     }
 
+    /// The leases under which a change may be uncommitted.
+    pub(super) fn dirty_leases(&self) -> BTreeMap<Ino, bool> {
+        let needed = self.needed_changes();
+        let changes = needed.iter().filter_map(|number| self.changes.get(number));
+        let changed: BTreeSet<Ino> = changes.flat_map(|change| change.inodes.iter().copied()).collect();
+        // The log does not say which inodes such a proposal changes.
+        let has_request = self.proposed.values().any(|owner| *owner != ProposalOwner::Batch);
+        let mut dirty = self.leases.clone();
+        dirty.retain(|ino, is_exclusive| changed.contains(ino) || (has_request && *is_exclusive));
+        dirty
+    }
+
     /// The files with uncommitted bytes, and the inodes of all other uncommitted changes.
     #[must_use]
     pub fn uncommitted_inodes(&self) -> (BTreeSet<Ino>, BTreeSet<Ino>) {

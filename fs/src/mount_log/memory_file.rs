@@ -25,6 +25,10 @@ const PAYLOADS_START: usize = PAGE_BYTES + 2 * LOG_BYTES_MAX;
 const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 /// Memory that an unused log keeps for the next one.
 const SPARE_BYTES: usize = 2 << 20;
+/// Header field: until when the leases are valid, in milliseconds of the monotonic clock.
+const VALIDITY_FIELD: usize = 8;
+/// Header field: the run that may trust [`VALIDITY_FIELD`]. Older programs count their runs, but set neither field.
+const VALIDITY_RUN_FIELD: usize = 9;
 
 pub(super) struct MemoryFile {
     file: File,
@@ -207,6 +211,21 @@ impl MemoryFile {
     pub(super) fn invalidate(&mut self) -> io::Result<()> {
         self.write_header(0, 0)?;
         self.punch(PAGE_BYTES, PAYLOADS_START + PAYLOAD_BYTES_MAX - PAGE_BYTES)
+    }
+
+    pub(super) fn set_validity(&mut self, until_ms: u64) -> io::Result<()> {
+        self.write_header(VALIDITY_FIELD, until_ms)?;
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
+        self.write_header(VALIDITY_RUN_FIELD, self.read_header(2)?.wrapping_add(1))
+    }
+
+    /// The validity that the daemon before run number `run` has recorded. It stays recorded for the next run.
+    pub(super) fn inherit_validity(&mut self, run: u64) -> io::Result<Option<u64>> {
+        if self.read_header(VALIDITY_RUN_FIELD)? != run {
+            return Ok(None);
+        }
+        let until_ms = self.read_header(VALIDITY_FIELD)?;
+        self.set_validity(until_ms).map(|()| Some(until_ms))
     }
 
     fn read_header(&self, field: usize) -> io::Result<u64> {

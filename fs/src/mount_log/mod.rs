@@ -7,6 +7,7 @@
 //! Each change is recorded before its request is answered. When a log has grown, the shortest log with the same
 //! meaning replaces it. Large payloads are stored apart, and freed as soon as they are committed.
 
+mod earlier_leases;
 mod kept;
 mod memory_file;
 mod origin;
@@ -21,12 +22,14 @@ use std::ops::RangeBounds;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::Timestamp;
 use raftstore::meta::{Ino, Op, Reply, SessionId};
 
+pub use self::earlier_leases::EarlierLeases;
 pub use self::kept::{EarlierAnswers, KeptMount};
 use self::memory_file::MemoryFile;
 pub use self::origin::{for_batch, for_request};
@@ -69,6 +72,8 @@ pub struct EarlierLog {
     pub mount: KeptMount,
     /// How many daemons have continued the mount since it was made, including this one.
     pub runs: u64,
+    /// The leases of `mount` that this daemon has not returned.
+    pub leases: Arc<EarlierLeases>,
     /// Appends to this log, which counts until a new one replaces it.
     pub appender: Arc<MountLog>,
     file: MemoryFile,
@@ -92,7 +97,9 @@ impl EarlierLog {
             batch_proposal,
             ..LogWriter::new(file.appender(len)?)
         }));
+        let leases = EarlierLeases::new(&mount, Arc::clone(&appender), file.inherit_validity(runs)?);
         Ok(Self {
+            leases: Arc::new(leases),
             mount,
             runs,
             appender,
@@ -225,6 +232,12 @@ impl MountLog {
     /// Must be called before the node uses the lease.
     pub fn lease(&self, ino: Ino, is_exclusive: bool) {
         self.append(Record::Lease(ino, is_exclusive));
+    }
+
+    /// Must be called before the node uses its leases until this moment of the monotonic clock.
+    pub fn leases_valid_until(&self, until: Duration) {
+        let until_ms = u64::try_from(until.as_millis() + 1).unwrap_or(u64::MAX);
+        self.write(|writer| writer.file.set_validity(until_ms));
     }
 
     /// Must be called before the leader learns that the lease is free.

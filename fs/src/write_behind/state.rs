@@ -18,7 +18,7 @@ use super::pending::Pending;
 use super::required_leases::{self, Route};
 use crate::backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
 use crate::lease::cache::{LeaseCache, Pinned};
-use crate::lease::{HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader};
+use crate::lease::{CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader};
 use crate::mount_log::{EarlierLog, MountLog};
 
 /// Inodes that are remembered because other nodes wait for their locks. If this node forgets one, the other
@@ -26,9 +26,6 @@ use crate::mount_log::{EarlierLog, MountLog};
 const CONTENDED_LOCKS_MAX: usize = 1024;
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
-
-/// The kernel may store an answer of an earlier daemon this late.
-const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// Files that are remembered because programs sync them.
 const SYNCED_MAX: usize = 64;
@@ -153,6 +150,7 @@ impl WriteBehindState {
     pub(super) fn renew(&mut self, session: SessionId, until: Duration) {
         if self.session == Some(session) {
             self.valid_until = self.valid_until.max(until);
+            self.log.leases_valid_until(self.valid_until);
         }
     }
 
@@ -575,15 +573,10 @@ impl WriteBehindState {
     ) -> Result<usize, BackendError> {
         self.session = Some(session);
         self.log.session(session);
-        let leases = earlier.mount.leases.iter().map(|(ino, is_exclusive)| Lease {
-            ino: *ino,
-            mode: if *is_exclusive {
-                LeaseMode::Exclusive
-            } else {
-                LeaseMode::Shared
-            },
-        });
-        let cached_until = now + self.options.cache_ttl_max + CACHE_DELAY_MAX;
+        let leases = earlier.leases.take();
+        let leases = leases.iter().map(Lease::logged);
+        // The kernel caches no answer beyond the validity of its leases.
+        let cached_until = earlier.leases.valid_until(now + self.options.cache_ttl_max) + CACHE_DELAY_MAX;
         self.leases.take_over(leases, applied, now, cached_until);
         let changes = earlier.mount.uncommitted_changes();
         for change in &changes {

@@ -9,8 +9,8 @@ use bramble_tests::{Cluster, OwnCluster, Seed, brief_or_full, wait_for};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 
-/// After a node's death, the others must continue within this time.
-const INTERRUPTION_MAX: Duration = Duration::from_secs(5);
+/// After a node's death, the others must continue within this time: 6 s, and the rest for a busy machine.
+const INTERRUPTION_MAX: Duration = Duration::from_secs(7);
 /// Longest wait for something that should happen sooner.
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -152,11 +152,9 @@ impl LeaderClient {
         let result = match self.locate()? {
             Leader::Here => self.leadership.read_index().await,
             Leader::At(listen) => {
-                let response = timed(
-                    READ_TIMEOUT,
-                    self.client(&listen)?.read_index(ReadIndexRequest {}),
-                )
-                .await;
+                let mut client = self.client(&listen)?;
+                let call = timed(READ_TIMEOUT, client.read_index(ReadIndexRequest {}));
+                let response = self.unless_replaced(call).await;
                 response.map(|response| response.log_index).map_err(as_temporary)
             }
         };
@@ -174,9 +172,17 @@ impl LeaderClient {
         self.remember_leader(result)
     }
 
-    /// Returns once this node knows a leader other than the current one.
-    pub async fn another_leads(&self) {
-        raft::another_leads(&self.raft, raft::leader(&self.raft)).await;
+    /// Gives up a request that changes nothing as soon as another node leads. A failed leader may never answer.
+    pub async fn unless_replaced<T>(
+        &self,
+        call: impl Future<Output = Result<T, WireError>>,
+    ) -> Result<T, WireError> {
+        tokio::select! {
+            result = call => result,
+            () = raft::another_leads(&self.raft, raft::leader(&self.raft)) => {
+                Err(WireError::NotNow("another node leads now".into()))
+            }
+        }
     }
 
     /// Returns some time after this node has learned of a leader other than `leader`.
@@ -197,17 +203,14 @@ impl LeaderClient {
         &self,
         messages: mpsc::Receiver<FromHolder>,
     ) -> Result<BoxStream<'static, Result<ToHolder, WireError>>, WireError> {
-        let messages = ReceiverStream::new(messages);
         let result = match self.locate()? {
             Leader::Here => {
-                lease_server::serve(&self.leadership, self.id, messages.map(Ok).boxed()).map(StreamExt::boxed)
+                let messages = ReceiverStream::new(messages).map(Ok).boxed();
+                lease_server::serve(&self.leadership, self.id, messages).map(StreamExt::boxed)
             }
             Leader::At(listen) => {
-                let mut client = self.client(&listen)?;
-                let orders = timed(READ_TIMEOUT, client.leases(messages.map(LeaseRequest::from))).await;
-                orders
-                    .map(|orders| orders.map(|order| ToHolder::try_from(order?)).boxed())
-                    .map_err(as_temporary)
+                self.unless_replaced(open_leases(self.client(&listen)?, messages))
+                    .await
             }
         };
         self.remember_leader(result)
@@ -238,6 +241,18 @@ impl LeaderClient {
         };
         let _ = tokio::time::timeout(PAUSE, changed).await;
     }
+}
+
+/// Like [`LeaderClient::leases`], with the node behind `client`.
+pub async fn open_leases(
+    mut client: MetaClient<Channel>,
+    messages: mpsc::Receiver<FromHolder>,
+) -> Result<BoxStream<'static, Result<ToHolder, WireError>>, WireError> {
+    let messages = ReceiverStream::new(messages).map(LeaseRequest::from);
+    let orders = timed(READ_TIMEOUT, client.leases(messages))
+        .await
+        .map_err(as_temporary)?;
+    Ok(orders.map(|order| ToHolder::try_from(order?)).boxed())
 }
 
 /// Another node has stopped, not this one: the next leader can answer the request.

@@ -11,6 +11,9 @@ use raftstore::meta::{Ino, SessionId};
 use super::wire::WireError;
 use crate::lease::{KeptLease, Lease, LeaseMode, ToLeader};
 
+/// The log index in the hello of a node that is starting. It only reports its leases, and takes no orders.
+pub const REPORT_ONLY: u64 = 0;
+
 /// A message from a lease holder to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FromHolder {

@@ -212,11 +212,13 @@ impl Leadership {
     /// Whether the caller's session is open. A majority still followed this leader after the call arrived. So
     /// any later leader counts the session's silence from a later moment.
     async fn is_alive(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
+        // Also before the wait, so that a slow majority does not make the session look silent.
+        self.keep_session(request)?;
         let index = self.read_index().await?;
-        let mut alive = self.has_session(request)?;
+        let mut alive = self.keep_session(request)?;
         if !alive {
             self.wait_applied(index).await?;
-            alive = self.has_session(request)?;
+            alive = self.keep_session(request)?;
         }
         if self.liveness.is_condemned(SessionId(request.session)) {
             return Err(WireError::NotNow("the session is being expired".into()));
@@ -224,9 +226,14 @@ impl Leadership {
         Ok(alive)
     }
 
-    fn has_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
+    /// Returns false if the caller has no such session.
+    fn keep_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
         let session = self.meta.reader().session(SessionId(request.session))?;
-        Ok(session.is_some_and(|session| session.node == request.node_id))
+        let is_own = session.is_some_and(|session| session.node == request.node_id);
+        if is_own {
+            self.liveness.keep_session(request);
+        }
+        Ok(is_own)
     }
 }
 

@@ -9,7 +9,7 @@ use raftstore::meta::{Event, MetaStore, NodeId, Observer, SessionId};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::cluster::client::lease_wire::ToHolder;
+use crate::cluster::client::lease_wire::{REPORT_ONLY, ToHolder};
 use crate::cluster::client::wire::WireError;
 use crate::lease::table::{LeaseOrder, LeaseTable};
 use crate::lease::{Lease, ToLeader};
@@ -27,7 +27,7 @@ pub struct Hello {
     pub session: SessionId,
     /// The leases that it holds.
     pub held: Vec<Lease>,
-    /// The log index that its node has applied.
+    /// The log index that its node has applied, or [`REPORT_ONLY`].
     pub log_index: u64,
 }
 
@@ -113,17 +113,28 @@ impl LeaseManager {
         state.links.clear();
     }
 
-    /// Whether the session has a link.
+    /// The sessions for which another one waits, and that cannot return leases because they have no link.
     #[must_use]
-    pub fn is_linked(&self, session: SessionId) -> bool {
-        self.state().links.contains_key(&session)
+    pub fn blocking(&self) -> Vec<SessionId> {
+        let state = self.state();
+        let blocking = state.table.iter().flat_map(LeaseTable::blocking);
+        blocking
+            .filter(|session| !state.links.contains_key(session))
+            .collect()
     }
 
-    /// Opens a link to a session of the node `caller`, and closes the session's earlier one.
+    /// Opens a link to a session of the node `caller`, and closes the session's earlier one. `is_starting` is what the
+    /// caller's last keep-alive said.
     ///
     /// # Errors
     /// [`WireError::NotNow`] if this node does not lead, or has no such session.
-    pub fn hello(&self, caller: NodeId, hello: Hello, orders: Orders) -> Result<HolderLink, WireError> {
+    pub fn hello(
+        &self,
+        caller: NodeId,
+        is_starting: bool,
+        hello: Hello,
+        orders: Orders,
+    ) -> Result<HolderLink, WireError> {
         let mut guard = self.state();
         let state = &mut *guard;
         let session = self.meta.reader().session(hello.session)?;
@@ -133,6 +144,13 @@ impl LeaseManager {
         let Some(table) = &mut state.table else {
             return Err(WireError::NotNow("this node does not lead now".into()));
         };
+        let is_report = hello.log_index == REPORT_ONLY;
+        let expects_report = table.awaited().contains(&hello.session)
+            || (is_starting && !state.links.contains_key(&hello.session));
+        if is_report && !expects_report {
+            // The report may be late, and lack leases that the session got since.
+            return Err(WireError::NotNow("the session has reported its leases".into()));
+        }
         let number = state.next_number;
         state.next_number += 1;
         state.log_floor = state.log_floor.max(hello.log_index);
@@ -143,7 +161,9 @@ impl LeaseManager {
             orders,
             _ended: ended.clone().drop_guard(),
         };
-        state.links.insert(hello.session, outgoing);
+        if !is_report {
+            state.links.insert(hello.session, outgoing);
+        }
         table.hello(hello.session, hello.held);
         self.dispatch(state);
         Ok(HolderLink {

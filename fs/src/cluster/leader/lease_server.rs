@@ -68,7 +68,10 @@ async fn open(
     let hello =
         hello.map_err(|_| WireError::NotNow("the node did not report its leases in time".into()))??;
     leadership.check_leader()?;
-    leadership.leases().hello(caller, hello, orders.clone())
+    let is_starting = leadership.liveness().is_starting(caller);
+    leadership
+        .leases()
+        .hello(caller, is_starting, hello, orders.clone())
 }
 
 /// Receives all parts of the hello.

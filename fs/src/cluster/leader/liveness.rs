@@ -11,42 +11,32 @@ use raftstore::clock::Clock;
 use raftstore::meta::{NodeId, SessionId};
 
 use super::placement::StorageNode;
+use super::session_timer::SessionTimer;
 
 /// A node that has sent no keep-alive for this long counts as unreachable.
 pub const SILENT_AFTER: Duration = Duration::from_secs(4);
-/// A session without a keep-alive for this long expires.
-pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
-/// when the keep-alive arrived, or from when it began to lead. Both are later.
-pub const VALIDITY: Duration = Duration::from_secs(4);
-/// A new leader ends the sessions of nodes that do not answer it this long after the last contact with an
-/// earlier leader ([`LeaderContacts`](super::contacts::LeaderContacts)).
-pub const INHERITED_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that is silent for this long may not come back, so its chunks are copied to other nodes.
 const LOST_AFTER: Duration = Duration::from_secs(3600);
-/// If a session is silent for this long, the leader checks whether its process is gone.
-pub const SUSPECT_AFTER: Duration = Duration::from_millis(1500);
-
-// This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
-const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INHERITED_TIMEOUT.as_millis());
-const _: () = assert!(INHERITED_TIMEOUT.as_millis() < SESSION_TIMEOUT.as_millis());
+/// Within this time after an election, the nodes have repeated their lease requests.
+const REQUESTS_REPEATED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The last keep-alive of a node.
 #[derive(Debug, Clone)]
 pub struct LastKeepAlive {
     /// When it arrived, on this node's monotonic clock.
     pub at: Duration,
-    /// The session that the node has.
-    pub session: SessionId,
+    /// The daemon continues a session, and does not serve its mount yet. It sends no statistics, and the answer does
+    /// not extend its leases.
+    pub is_starting: bool,
     /// The log index that the node had applied.
     pub applied_index: u64,
     /// The version of its program.
     pub version: String,
-    /// Memory and device.
+    /// Memory and device, as last reported. The capacity is 0 if the node has reported nothing.
     pub stats: NodeStats,
     /// The address on which it listens.
     pub listen: String,
-    /// The highest feature level that its program supports.
+    /// The highest feature level that its program supports. 0 until that program has mounted the filesystem.
     pub feature_level: u32,
 }
 
@@ -61,23 +51,17 @@ struct LivenessState {
     /// When this leader began to receive keep-alives.
     since: Duration,
     nodes: BTreeMap<NodeId, LastKeepAlive>,
-    /// When the last keep-alive of each session arrived, or when the session was first seen.
-    sessions: BTreeMap<SessionId, Duration>,
-    /// Sessions that were open when this leader was elected, and have sent it no keep-alive yet, with the
-    /// last moment at which an earlier leader can have confirmed one.
-    inherited: BTreeMap<SessionId, Duration>,
+    sessions: BTreeMap<SessionId, SessionTimer>,
     /// Sessions that are being expired. They get no more keep-alives confirmed: that would let a node use its
     /// leases for a while.
     condemned: BTreeSet<SessionId>,
 }
 
 impl LivenessState {
-    fn is_suspect(&self, session: SessionId, now: Duration) -> bool {
-        let last = self
-            .inherited
-            .get(&session)
-            .or_else(|| self.sessions.get(&session));
-        last.is_some_and(|last| now.saturating_sub(*last) >= SUSPECT_AFTER)
+    /// Whether a live node other than `node` listens on this address.
+    fn is_taken(&self, listen: &str, node: NodeId, now: Duration) -> bool {
+        let mut others = self.nodes.iter().filter(|(id, _)| **id != node);
+        others.any(|(_, last)| last.listen == listen && now.saturating_sub(last.at) < SILENT_AFTER)
     }
 }
 
@@ -115,20 +99,13 @@ impl Liveness {
         if now.saturating_sub(last_contact) >= SILENT_AFTER {
             return;
         }
-        let mut guard = self.state();
-        let state = &mut *guard;
-        let unheard = sessions
-            .into_iter()
-            .filter(|session| !state.sessions.contains_key(session));
-        state.inherited = unheard.map(|session| (session, last_contact)).collect();
-    }
-
-    /// Returns the time until no node can use leases under this session, if this leader has taken it over and
-    /// never heard from it.
-    #[must_use]
-    pub fn inherited_time_left(&self, session: SessionId) -> Option<Duration> {
-        let last_contact = self.state().inherited.get(&session).copied()?;
-        Some((last_contact + INHERITED_TIMEOUT).saturating_sub(self.clock.monotonic()))
+        let mut state = self.state();
+        for session in sessions {
+            state
+                .sessions
+                .entry(session)
+                .or_insert(SessionTimer::inherited(last_contact));
+        }
     }
 
     /// Starts all timeouts again, because this node was suspended, or had no majority for a while. Sessions
@@ -142,21 +119,46 @@ impl Liveness {
         };
     }
 
-    /// Records a keep-alive.
+    /// Records what a keep-alive says about its node.
     pub fn record_keep_alive(&self, request: &KeepAliveRequest) {
+        let (now, is_starting) = (self.clock.monotonic(), request.stats.is_none());
+        let mut state = self.state();
+        let before = state.nodes.get(&request.node_id);
+        let known_level = before.map_or(0, |last| last.feature_level);
+        let is_taken = state.is_taken(&request.listen, request.node_id, now);
         let last = LastKeepAlive {
-            at: self.clock.monotonic(),
-            session: SessionId(request.session),
+            at: now,
+            is_starting,
             applied_index: request.applied_index,
             version: request.version.clone(),
-            stats: request.stats.unwrap_or_default(),
-            listen: request.listen.clone(),
-            feature_level: request.feature_level,
+            stats: request.stats.unwrap_or(NodeStats {
+                // A node that starts serves no chunks.
+                chunks_complete: false,
+                ..before.map(|last| last.stats).unwrap_or_default()
+            }),
+            listen: if is_taken {
+                String::new()
+            } else {
+                request.listen.clone()
+            },
+            feature_level: match request.feature_level {
+                0 => known_level,
+                // Older programs report their level before they have started.
+                level if is_starting => level.min(known_level),
+                level => level,
+            },
         };
-        let mut state = self.state();
-        state.inherited.remove(&last.session);
-        state.sessions.insert(last.session, last.at);
         state.nodes.insert(request.node_id, last);
+    }
+
+    /// Records a keep-alive for the session that it names. The session must belong to the sender.
+    pub fn keep_session(&self, request: &KeepAliveRequest) {
+        let now = self.clock.monotonic();
+        let mut state = self.state();
+        let timer = state.sessions.entry(SessionId(request.session));
+        timer
+            .or_insert(SessionTimer::new(now))
+            .note_keep_alive(now, request.stats.is_none());
     }
 
     /// Forgets nodes that are not members.
@@ -217,39 +219,50 @@ impl Liveness {
         self.is_live(node) || self.clock.monotonic().saturating_sub(began) < SILENT_AFTER
     }
 
-    /// Returns the sessions that must be expired: those without a keep-alive for [`SESSION_TIMEOUT`], and
-    /// those that were condemned. `sessions` must have all open sessions. One that this leader has not seen
-    /// before gets the full time. Later keep-alives do not change the result.
+    /// Returns the sessions that must be expired. `sessions` must have all open sessions. One that this leader has
+    /// not seen before gets the full time. Other nodes wait for those in `blocking`, which have no lease connection.
+    /// Later keep-alives do not change the result.
     #[must_use]
-    pub fn expired(&self, sessions: &[SessionId]) -> Vec<SessionId> {
+    pub fn expired(&self, sessions: &[SessionId], blocking: &[SessionId]) -> Vec<SessionId> {
         let now = self.clock.monotonic();
         let mut guard = self.state();
         let state = &mut *guard;
         state.sessions.retain(|session, _| sessions.contains(session));
-        state.inherited.retain(|session, _| sessions.contains(session));
         state.condemned.retain(|session| sessions.contains(session));
         for session in sessions {
-            if now.saturating_sub(*state.sessions.entry(*session).or_insert(now)) >= SESSION_TIMEOUT {
+            let timer = state.sessions.entry(*session).or_insert(SessionTimer::new(now));
+            let is_blocking = blocking.contains(session);
+            if !is_blocking && now >= state.since + REQUESTS_REPEATED_WITHIN {
+                timer.note_unwanted(now);
+            }
+            if now >= timer.deadline(is_blocking) {
                 state.condemned.insert(*session);
             }
         }
         state.condemned.iter().copied().collect()
     }
 
-    /// Whether the session has been silent for [`SUSPECT_AFTER`].
+    /// Whether the session has missed a keep-alive.
     #[must_use]
     pub fn is_suspect(&self, session: SessionId) -> bool {
-        self.state().is_suspect(session, self.clock.monotonic())
+        let now = self.clock.monotonic();
+        self.state()
+            .sessions
+            .get(&session)
+            .is_some_and(|timer| timer.is_suspect(now))
     }
 
-    /// Marks the session as [expired](Liveness::expired), because its process seems to be gone. Does nothing
-    /// if a keep-alive has arrived meanwhile.
-    pub fn condemn_suspect(&self, session: SessionId) {
-        let now = self.clock.monotonic();
-        let mut state = self.state();
-        if state.is_suspect(session, now) {
-            state.condemned.insert(session);
+    /// Records whether the node of a silent session has answered.
+    pub fn record_probe(&self, session: SessionId, has_answered: bool) {
+        if let Some(timer) = self.state().sessions.get_mut(&session) {
+            timer.note_probe(self.clock.monotonic(), has_answered);
         }
+    }
+
+    /// See [`LastKeepAlive::is_starting`].
+    #[must_use]
+    pub fn is_starting(&self, node: NodeId) -> bool {
+        self.state().nodes.get(&node).is_some_and(|last| last.is_starting)
     }
 
     /// Whether the session is being expired.
@@ -272,7 +285,7 @@ impl Liveness {
                 node_id: node,
                 applied_index: last.applied_index,
                 version: last.version.clone(),
-                stats: Some(last.stats),
+                stats: Some(last.stats).filter(|stats| !last.is_starting || stats.capacity_bytes > 0),
                 silent_ms: u64::try_from(now.saturating_sub(last.at).as_millis()).ok(),
             },
         };
@@ -281,159 +294,4 @@ impl Liveness {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cluster::leader::testing::ManualClock;
-
-    fn call(node: NodeId, session: u64) -> KeepAliveRequest {
-        KeepAliveRequest {
-            node_id: node,
-            session,
-            ..KeepAliveRequest::default()
-        }
-    }
-
-    #[test]
-    fn sessions_expire_by_silence_and_a_new_leader_counts_afresh() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let advance = |ms: u64| clock.advance(ms);
-        let expired = |sessions: &[u64]| -> Vec<u64> {
-            let sessions: Vec<SessionId> = sessions.iter().copied().map(SessionId).collect();
-            liveness
-                .expired(&sessions)
-                .into_iter()
-                .map(|session| session.0)
-                .collect()
-        };
-        liveness.record_keep_alive(&call(1, 11));
-        advance(5_999);
-        assert!(expired(&[11, 22]).is_empty() && !liveness.is_live(1));
-        advance(1);
-        assert_eq!(
-            expired(&[11, 22]),
-            [11],
-            "one that was seen only now has its time before it"
-        );
-        advance(5_999);
-        assert_eq!(expired(&[11, 22]), [11, 22]);
-        liveness.become_leader();
-        assert!(expired(&[11, 22]).is_empty());
-        assert!(liveness.may_be_live(1) && !liveness.is_live(1));
-        // Keep-alives of a later session do not keep an earlier one alive.
-        advance(4_000);
-        liveness.record_keep_alive(&call(1, 12));
-        advance(2_000);
-        assert_eq!(expired(&[11, 12]), [11]);
-        assert!(liveness.is_live(1));
-    }
-
-    #[test]
-    fn a_session_that_is_being_expired_is_not_brought_back_by_a_late_sign_of_life() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let (session, other) = (SessionId(11), SessionId(22));
-        liveness.record_keep_alive(&call(1, 11));
-        clock.advance(6_000);
-        assert_eq!(liveness.expired(&[session, other]), [session]);
-        liveness.record_keep_alive(&call(1, 11));
-        assert!(liveness.is_condemned(session) && !liveness.is_condemned(other));
-        assert_eq!(liveness.expired(&[session, other]), [session]);
-        // Its expiry may be in the log, so this holds even if this node was suspended since.
-        liveness.restart();
-        assert!(liveness.is_condemned(session));
-        assert!(liveness.expired(&[other]).is_empty() && !liveness.is_condemned(session));
-    }
-
-    #[test]
-    fn a_node_that_is_old_or_unknown_holds_the_feature_level_down() {
-        let liveness = Liveness::new(ManualClock::at(100_000));
-        let call = |node, feature_level| KeepAliveRequest {
-            feature_level,
-            ..call(node, 11)
-        };
-        liveness.record_keep_alive(&call(1, 2));
-        assert_eq!(liveness.common_feature_level([1]), 2);
-        assert_eq!(liveness.common_feature_level([1, 2]), 0);
-        liveness.record_keep_alive(&call(2, 1));
-        assert_eq!(liveness.common_feature_level([1, 2]), 1);
-    }
-
-    #[test]
-    fn a_node_is_lost_after_an_hour_of_silence_that_this_leader_has_seen() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let minutes = |minutes: u64| clock.advance(minutes * 60_000);
-        liveness.record_keep_alive(&call(1, 11));
-        minutes(40);
-        liveness.record_keep_alive(&call(2, 22));
-        assert!(![1, 2, 3].into_iter().any(|node| liveness.is_lost(node)));
-        minutes(20);
-        assert_eq!([1, 2, 3].map(|node| liveness.is_lost(node)), [true, false, true]);
-        liveness.become_leader();
-        assert!(!liveness.is_lost(1));
-    }
-
-    #[test]
-    fn only_a_session_that_is_silent_is_taken_for_dead() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let session = SessionId(11);
-        assert!(
-            !liveness.is_suspect(session),
-            "one that this leader has not seen is not"
-        );
-        liveness.record_keep_alive(&call(1, 11));
-        clock.advance(1_500);
-        assert!(liveness.is_suspect(session));
-        liveness.record_keep_alive(&call(1, 11));
-        liveness.condemn_suspect(session);
-        assert!(
-            liveness.expired(&[session]).is_empty(),
-            "a keep-alive arrived after the check"
-        );
-        clock.advance(1_500);
-        liveness.condemn_suspect(session);
-        assert_eq!(liveness.expired(&[session]), [session]);
-    }
-
-    #[test]
-    fn a_new_leader_counts_from_the_last_contact_with_the_failed_one() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let (failed, healthy) = (SessionId(11), SessionId(22));
-        let last_contact = clock.monotonic();
-        clock.advance(2_200);
-        liveness.become_leader();
-        liveness.inherit([failed, healthy], last_contact);
-        assert!(
-            liveness.is_suspect(failed),
-            "if its process is gone, nobody waits for it"
-        );
-        liveness.record_keep_alive(&call(2, 22));
-        assert!(!liveness.is_suspect(healthy) && liveness.inherited_time_left(healthy).is_none());
-        let left = liveness.inherited_time_left(failed);
-        assert_eq!(left, Some(Duration::from_millis(2_800)));
-        assert!(liveness.expired(&[failed, healthy]).is_empty());
-        clock.advance(2_800);
-        assert_eq!(liveness.inherited_time_left(failed), Some(Duration::ZERO));
-        liveness.condemn_suspect(failed);
-        liveness.record_keep_alive(&call(2, 22));
-        assert_eq!(liveness.expired(&[failed, healthy]), [failed]);
-    }
-
-    #[test]
-    fn after_an_outage_of_all_links_every_session_has_its_full_time() {
-        let clock = ManualClock::at(100_000);
-        let liveness = Liveness::new(clock.clone());
-        let session = SessionId(11);
-        let last_contact = clock.monotonic();
-        clock.advance(15_000);
-        liveness.become_leader();
-        liveness.inherit([session], last_contact);
-        assert!(liveness.inherited_time_left(session).is_none() && !liveness.is_suspect(session));
-        assert!(liveness.expired(&[session]).is_empty());
-        clock.advance(5_999);
-        assert!(liveness.expired(&[session]).is_empty());
-    }
-}
+mod tests;

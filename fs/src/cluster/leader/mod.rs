@@ -9,6 +9,7 @@ pub mod liveness;
 pub mod membership;
 pub mod placement;
 pub mod reconcile;
+pub mod session_timer;
 pub mod sessions;
 pub mod temporary;
 #[cfg(test)]

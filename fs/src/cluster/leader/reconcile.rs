@@ -1,4 +1,4 @@
-//! Does the leader's periodic work, twice a second. It ends dead sessions and old join tokens, corrects the
+//! Does the leader's periodic work, twice a second. It ends old join tokens, corrects the
 //! membership and the placement table, and frees unlinked files that no node has open.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use raftstore::raft::Member;
 
 use super::error::RoundError;
 use super::leadership::Leadership;
-use super::liveness::{Liveness, SILENT_AFTER};
+use super::liveness::Liveness;
 use super::membership::{self, MembershipChange, MembershipView};
 use super::placement::{self, StorageNode};
 use super::sessions::SessionWatch;
@@ -99,18 +99,11 @@ impl Reconciler {
     /// Runs until the node stops.
     pub async fn run(mut self) {
         let mut led = None;
-        let mut last_round_at = self.clock.monotonic();
         loop {
             tokio::select! {
                 () = task::next_round(ROUND_INTERVAL) => {}
                 () = self.elected(led) => {}
             }
-            let now = self.clock.monotonic();
-            if now.saturating_sub(last_round_at) >= SILENT_AFTER {
-                // This node itself was suspended, so it has not received the keep-alives of that time yet.
-                self.leadership.liveness().restart();
-            }
-            last_round_at = now;
             let Some(term) = raft::leading_term(&self.raft) else {
                 led = None;
                 continue;
@@ -170,7 +163,6 @@ impl Reconciler {
         self.leadership
             .liveness()
             .retain(|id| nodes.iter().any(|node| node.id == id));
-        self.sessions.expire().await?;
         self.release_locks().await?;
         self.expire_tokens().await?;
         self.raise_feature_level(&nodes).await?;

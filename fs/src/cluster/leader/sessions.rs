@@ -1,5 +1,7 @@
-//! Ends the sessions of dead nodes, so that other nodes can have their leases and locks.
+//! Ends the sessions of nodes that are dead or do not finish their start, so that other nodes can have their leases and
+//! locks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,28 +13,28 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{MetaStore, NodeId, Op, Session};
+use raftstore::meta::{MetaStore, NodeId, Op, Session, SessionId};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
 use super::leadership::Leadership;
+use super::liveness::SILENT_AFTER;
 use crate::cluster::ClusterParts;
 use crate::cluster::client::directory::Directory;
 use crate::cluster::client::peers::{Lane, Peers};
-use crate::cluster::client::wire::WireError;
 use crate::cluster::raft::Raft;
+use crate::task;
 
-/// Time between two checks whether a process is gone. A process that is restarting has this long to listen
-/// again.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two checks of the sessions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The same, while a session is silent or keeps another node waiting.
+const ALERT_INTERVAL: Duration = Duration::from_millis(100);
 /// If no majority confirms this leader within this time, none follows it.
 const MAJORITY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A voter that does not report its last contact within this time is ignored.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that does not answer within this time counts as failed.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long before its leases become invalid a silent node is asked for an answer: in the last round before
-/// that moment.
-const ASK_BEFORE_INVALID: Duration = Duration::from_millis(1300);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Ends sessions of dead nodes while this node leads.
 pub struct SessionWatch {
@@ -43,8 +45,17 @@ pub struct SessionWatch {
     directory: Arc<Directory>,
     peers: Arc<Peers>,
     clock: Arc<dyn Clock>,
-    /// Whether the last check found no majority that follows this leader.
-    cut_off: bool,
+}
+
+/// What one check leaves for the next.
+#[derive(Default)]
+struct WatchState {
+    checked_at: Duration,
+    /// The term in which no majority followed this leader.
+    cut_off_in: Option<u64>,
+    /// Whether a session may expire soon.
+    is_alert: bool,
+    probes: BTreeMap<SessionId, AbortOnDropHandle<()>>,
 }
 
 impl SessionWatch {
@@ -58,7 +69,6 @@ impl SessionWatch {
             directory: parts.directory,
             peers: parts.peers,
             clock: parts.clock,
-            cut_off: false,
         }
     }
 
@@ -66,8 +76,7 @@ impl SessionWatch {
     ///
     /// # Errors
     /// If this node's state cannot be read.
-    pub async fn inherit(&mut self, term: u64) -> Result<(), KvError> {
-        self.cut_off = false;
+    pub async fn inherit(&self, term: u64) -> Result<(), KvError> {
         if let Some(last_contact) = self.last_contact(term).await {
             let sessions = self.meta.reader().sessions()?.into_iter();
             let liveness = self.leadership.liveness();
@@ -120,27 +129,66 @@ impl SessionWatch {
         Some(self.clock.monotonic().saturating_sub(age))
     }
 
-    /// Ends the sessions of dead nodes.
-    ///
-    /// # Errors
-    /// If this node's state cannot be read, or the cluster does not take a proposal.
-    pub async fn expire(&mut self) -> Result<(), RoundError> {
+    /// Runs until the node stops. It is no part of the leader's other periodic work, which can wait for a dead node.
+    pub async fn run(self) {
+        let idle = || WatchState {
+            checked_at: self.clock.monotonic(),
+            ..WatchState::default()
+        };
+        let mut state = idle();
+        loop {
+            task::next_round(if state.is_alert {
+                ALERT_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
+            if self.leadership.check_leader().is_err() {
+                state = idle();
+            } else if let Err(error) = self.check(&mut state).await {
+                tracing::debug!(%error, "cannot check the sessions now");
+            }
+        }
+    }
+
+    async fn check(&self, state: &mut WatchState) -> Result<(), RoundError> {
+        let (liveness, term) = (self.leadership.liveness(), self.leadership.term());
         let sessions = self.meta.reader().sessions()?;
-        if !self.has_majority(&sessions).await {
-            // Healthy nodes cannot reach this leader either, so their silence does not mean that they are
-            // dead.
-            self.leadership.liveness().restart();
-            return Err(WireError::NotNow("no majority follows this leader".into()).into());
+        let ids: Vec<_> = sessions.iter().map(|session| session.id).collect();
+        let was_cut_off = state.cut_off_in == Some(term);
+        state.is_alert = was_cut_off || !self.leadership.leases().blocking().is_empty();
+        state.probes.retain(|_, probe| !probe.is_finished());
+        for session in sessions.iter().filter(|session| liveness.is_suspect(session.id)) {
+            state.is_alert = true;
+            state
+                .probes
+                .entry(session.id)
+                .or_insert_with(|| self.probe(session));
         }
-        let liveness = self.leadership.liveness();
-        let gone = sessions.iter().map(|session| self.is_gone(session));
-        let gone = futures::future::join_all(gone).await;
-        for (session, _) in sessions.iter().zip(gone).filter(|(_, gone)| *gone) {
-            liveness.condemn_suspect(session.id);
+        let is_cut_off = state.is_alert && !self.has_majority().await;
+        state.cut_off_in = is_cut_off.then_some(term);
+        if is_cut_off && !was_cut_off {
+            tracing::warn!("no majority follows this leader; sessions do not expire until one does");
         }
-        let sessions: Vec<_> = sessions.into_iter().map(|session| session.id).collect();
-        for session in liveness.expired(&sessions) {
-            tracing::warn!(session = session.0, "expiring the session of a silent node");
+        let now = self.clock.monotonic();
+        let before = std::mem::replace(&mut state.checked_at, now);
+        if self.leadership.term() != term {
+            return Ok(());
+        }
+        if is_cut_off || was_cut_off || now.saturating_sub(before) >= SILENT_AFTER {
+            // This leader was cut off or suspended. Healthy nodes could not reach it either.
+            liveness.restart();
+            return Ok(());
+        }
+        for session in liveness.expired(&ids, &self.leadership.leases().blocking()) {
+            if liveness.is_suspect(session) {
+                tracing::warn!(session = session.0, "expiring the session of a silent node");
+            } else {
+                tracing::warn!(
+                    session = session.0,
+                    "expiring the session of a starting node: others wait for its files"
+                );
+            }
             self.leadership
                 .propose_system(Op::ExpireSession { session })
                 .await?;
@@ -148,59 +196,32 @@ impl SessionWatch {
         Ok(())
     }
 
-    /// Whether a majority follows this leader now, and did at the last check. Otherwise silent nodes may be
-    /// healthy.
-    async fn has_majority(&mut self, sessions: &[Session]) -> bool {
-        let liveness = self.leadership.liveness();
-        let mut silent = sessions.iter().filter(|session| liveness.is_suspect(session.id));
-        if !self.cut_off && silent.next().is_none() {
-            return true;
-        }
-        let confirmed = tokio::time::timeout(MAJORITY_TIMEOUT, self.leadership.read_index()).await;
-        let was_cut_off = std::mem::replace(&mut self.cut_off, !matches!(confirmed, Ok(Ok(_))));
-        if self.cut_off && !was_cut_off {
-            tracing::warn!("no majority follows this leader; sessions do not expire until one does");
-        }
-        !self.cut_off && !was_cut_off
+    async fn has_majority(&self) -> bool {
+        // One late answer of a busy node must not start all timeouts again.
+        let confirmed = async {
+            while self.leadership.read_index().await.is_err() {
+                tokio::time::sleep(ALERT_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(MAJORITY_TIMEOUT, confirmed).await.is_ok()
     }
 
-    /// Whether the session's process has certainly ended, or can no longer use its leases and does not
-    /// answer. Then no node has to wait for its leases and locks.
-    async fn is_gone(&self, session: &Session) -> bool {
-        let liveness = self.leadership.liveness();
-        let silent = || {
-            session.node != self.id
-                && liveness.is_suspect(session.id)
-                && !self.leadership.leases().is_linked(session.id)
-        };
-        let Some(listen) = self.directory.listen(session.node) else {
-            return false;
-        };
-        if !silent() {
-            return false;
-        }
-        if self.peers.is_refused(&listen).await {
-            tokio::time::sleep(PROBE_INTERVAL).await;
-            return self.peers.is_refused(&listen).await && silent();
-        }
-        let is_due = |left: Duration| left <= ASK_BEFORE_INVALID;
-        if !liveness.inherited_time_left(session.id).is_some_and(is_due) || self.is_answering(&listen).await {
-            return false;
-        }
-        let left = liveness.inherited_time_left(session.id);
-        tokio::time::sleep(left.unwrap_or_default()).await;
-        silent() && liveness.inherited_time_left(session.id) == Some(Duration::ZERO)
-    }
-
-    /// Whether the node answers on a new connection. A connection from before an outage may hang for longer
-    /// than the outage.
-    async fn is_answering(&self, listen: &str) -> bool {
-        self.peers.renew(listen, Lane::Urgent);
-        let call = async {
-            let channel = self.peers.channel(listen, Lane::Urgent)?;
-            let answer = ClusterClient::new(channel).members(MembersRequest {}).await;
-            answer.map(drop).map_err(WireError::from)
-        };
-        matches!(tokio::time::timeout(ANSWER_TIMEOUT, call).await, Ok(Ok(())))
+    /// Finds out whether the session's node answers.
+    fn probe(&self, session: &Session) -> AbortOnDropHandle<()> {
+        let channel = self.directory.listen(session.node).and_then(|listen| {
+            // A connection from before an outage may hang for longer than the outage.
+            self.peers.renew(&listen, Lane::Urgent);
+            self.peers.channel(&listen, Lane::Urgent).ok()
+        });
+        let (leadership, session) = (Arc::clone(&self.leadership), session.id);
+        AbortOnDropHandle::new(task::spawn(async move {
+            let call = async { ClusterClient::new(channel?).members(MembersRequest {}).await.ok() };
+            let has_answered = matches!(tokio::time::timeout(ANSWER_TIMEOUT, call).await, Ok(Some(_)));
+            leadership.liveness().record_probe(session, has_answered);
+            if has_answered {
+                // The next probe would cost another handshake, and learn nothing new.
+                tokio::time::sleep(ANSWER_TIMEOUT).await;
+            }
+        }))
     }
 }

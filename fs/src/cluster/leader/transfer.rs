@@ -62,7 +62,12 @@ impl LeadershipTransfer {
             last.is_some_and(|last| last.stats.lacks_space)
         };
         let can = |id: &NodeId| {
-            *id != self.id && self.leadership.liveness().is_live(*id) && !lacks_space(*id) && may(*id)
+            let liveness = self.leadership.liveness();
+            *id != self.id
+                && liveness.is_live(*id)
+                && !liveness.is_starting(*id)
+                && !lacks_space(*id)
+                && may(*id)
         };
         let matched = |id: &NodeId| {
             let matched = progress.and_then(|progress| progress.get(id).cloned().flatten());

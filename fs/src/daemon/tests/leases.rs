@@ -11,7 +11,7 @@ use raftstore::meta::{Ino, Op, ROOT_INO, SessionId};
 
 use super::{Lab, create, show_log, until};
 use crate::backend::{Backend, Propose};
-use crate::cluster::leader::liveness::VALIDITY;
+use crate::cluster::leader::session_timer::VALIDITY;
 use crate::daemon::node::RunningNode;
 use crate::lease::{KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader};
 
@@ -209,6 +209,12 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     puppets[1].ask(10, &[(1000, LeaseMode::Exclusive)]);
     for (node, puppet) in nodes.iter().zip(&puppets) {
         let index = puppet.granted(10).await;
+        // The node refuses connections, but a firewall would do the same for one that still uses its leases.
+        assert!(
+            lost.state()
+                .valid
+                .is_none_or(|(_, until)| until < SystemClock.monotonic())
+        );
         let mut applied = node.meta().applied();
         applied.wait_for(|applied| *applied >= index).await.unwrap();
         assert_eq!(node.backend().reader().session(session).unwrap(), None);

@@ -1,0 +1,148 @@
+//! Decides when the leader ends a session. All times are on the leader's monotonic clock.
+
+use std::time::Duration;
+
+/// A session without a keep-alive for this long expires.
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
+/// when the keep-alive arrived, or from when it began to lead. Both are later.
+pub const VALIDITY: Duration = Duration::from_secs(4);
+/// This long after such a keep-alive, the node has certainly stopped using its leases. No session expires earlier: even
+/// a refused connection may come from a firewall.
+const INVALID_AFTER: Duration = Duration::from_secs(5);
+/// How long other nodes wait for a session without a lease connection. The rest of 6 s is for committing its end.
+const BLOCKING_MAX: Duration = Duration::from_millis(5500);
+/// If a session is silent for this long, the leader probes its node.
+const SUSPECT_AFTER: Duration = Duration::from_millis(1500);
+/// Extra time for a node whose link is back. It may have to find the leader first.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
+
+// This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
+const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INVALID_AFTER.as_millis());
+
+/// What this leader last learned about a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SessionPhase {
+    /// Nothing.
+    Unheard,
+    /// Only when an earlier leader can last have heard from it.
+    Inherited,
+    /// Its daemon is starting, and uses no lease.
+    Starting,
+    Running,
+    /// It is silent, and its node has not answered a probe.
+    Unreachable,
+    /// It is silent, but its node answers again.
+    Reconnecting,
+}
+
+#[derive(Debug)]
+pub(super) struct SessionTimer {
+    phase: SessionPhase,
+    /// The last keep-alive.
+    heard_at: Duration,
+    /// The last keep-alive that may have extended the leases.
+    renewed_at: Duration,
+    /// The last moment at which no other node waited for the session.
+    unwanted_at: Duration,
+}
+
+impl SessionTimer {
+    /// For a session that gets the full time from `now` on.
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
+            phase: SessionPhase::Unheard,
+            heard_at: now,
+            renewed_at: now,
+            unwanted_at: now,
+        }
+    }
+
+    /// `last_contact` is the last moment at which an earlier leader can have confirmed a keep-alive.
+    pub(super) fn inherited(last_contact: Duration) -> Self {
+        Self {
+            phase: SessionPhase::Inherited,
+            ..Self::new(last_contact)
+        }
+    }
+
+    pub(super) fn note_keep_alive(&mut self, now: Duration, is_starting: bool) {
+        self.heard_at = now;
+        if is_starting {
+            self.phase = SessionPhase::Starting;
+        } else {
+            (self.phase, self.renewed_at) = (SessionPhase::Running, now);
+        }
+    }
+
+    pub(super) fn note_probe(&mut self, now: Duration, has_answered: bool) {
+        self.phase = match (self.phase, has_answered) {
+            (SessionPhase::Running, false) if self.is_suspect(now) => SessionPhase::Unreachable,
+            (SessionPhase::Unreachable | SessionPhase::Inherited, true) => SessionPhase::Reconnecting,
+            // A node that answers all the time is silent on purpose: its device hangs.
+            (phase, _) => phase,
+        };
+    }
+
+    pub(super) fn note_unwanted(&mut self, now: Duration) {
+        self.unwanted_at = now;
+    }
+
+    pub(super) fn is_suspect(&self, now: Duration) -> bool {
+        now >= self.heard_at + SUSPECT_AFTER
+    }
+
+    /// When the session expires. `is_blocking` says that another node waits for it, and that it has no lease connection.
+    pub(super) fn deadline(&self, is_blocking: bool) -> Duration {
+        let silent = self.heard_at + SESSION_TIMEOUT;
+        let deadline = match self.phase {
+            SessionPhase::Unheard => silent,
+            SessionPhase::Inherited => self.heard_at + BLOCKING_MAX,
+            SessionPhase::Reconnecting => silent + RECONNECT_TIME,
+            _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
+            _ => silent,
+        };
+        deadline.max(self.renewed_at + INVALID_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: fn(u64) -> Duration = Duration::from_millis;
+
+    #[test]
+    fn a_start_may_take_long_unless_another_node_waits() {
+        let mut timer = SessionTimer::inherited(MS(0));
+        timer.note_keep_alive(MS(5_000), true);
+        assert_eq!(timer.deadline(true), MS(5_500), "the election counts as waiting");
+        timer.note_unwanted(MS(100_000));
+        timer.note_keep_alive(MS(104_000), true);
+        timer.note_probe(MS(104_000), true);
+        assert_eq!(timer.deadline(false), MS(110_000));
+        assert_eq!(timer.deadline(true), MS(105_500));
+    }
+
+    #[test]
+    fn no_session_expires_while_its_leases_are_valid() {
+        let mut timer = SessionTimer::new(MS(0));
+        timer.note_keep_alive(MS(9_000), false);
+        timer.note_probe(MS(10_500), false);
+        assert_eq!(timer.deadline(true), MS(14_000));
+    }
+
+    #[test]
+    fn a_node_whose_link_is_back_gets_time_to_find_the_leader() {
+        let mut follower = SessionTimer::new(MS(0));
+        follower.note_keep_alive(MS(0), false);
+        follower.note_probe(MS(2_000), true);
+        assert_eq!(follower.deadline(false), MS(6_000));
+        for mut timer in [follower, SessionTimer::inherited(MS(0))] {
+            for (at, has_answered) in [(4_000, false), (4_800, true), (6_000, false), (7_000, true)] {
+                timer.note_probe(MS(at), has_answered);
+            }
+            assert_eq!(timer.deadline(true), MS(8_000));
+        }
+    }
+}

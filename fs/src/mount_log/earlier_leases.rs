@@ -1,0 +1,119 @@
+//! The leases of an earlier daemon, while the next daemon starts.
+//!
+//! A daemon cannot commit changes before it has started, but it can return clean leases: those without uncommitted
+//! changes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftstore::meta::Ino;
+
+use super::MountLog;
+use super::kept::KeptMount;
+
+/// In each map of leases, the value says whether the lease is exclusive.
+#[derive(Debug)]
+pub struct EarlierLeases {
+    valid_until: OnceLock<Duration>,
+    dirty: BTreeMap<Ino, bool>,
+    /// `None` once the mount has taken the leases over.
+    held: Mutex<Option<BTreeMap<Ino, bool>>>,
+    /// The log of the earlier daemon.
+    log: Arc<MountLog>,
+}
+
+impl EarlierLeases {
+    pub(super) fn new(mount: &KeptMount, log: Arc<MountLog>, valid_until_ms: Option<u64>) -> Self {
+        Self {
+            valid_until: valid_until_ms
+                .map(|ms| Duration::from_millis(ms).into())
+                .unwrap_or_default(),
+            dirty: mount.dirty_leases(),
+            held: Mutex::new(Some(mount.leases.clone())),
+            log,
+        }
+    }
+
+    /// Until when earlier daemons could use the leases, on the monotonic clock. Older programs do not record it: then
+    /// `latest` of the first call counts.
+    #[must_use]
+    pub fn valid_until(&self, latest: Duration) -> Duration {
+        latest.min(*self.valid_until.get_or_init(|| latest))
+    }
+
+    /// Gives up the clean leases, also for later daemons, and returns the others. The kernel must not use answers of
+    /// earlier daemons any more. `None` if the mount has the leases.
+    #[must_use]
+    pub fn keep_only_dirty(&self) -> Option<&BTreeMap<Ino, bool>> {
+        let mut guard = self.held.lock();
+        let held = guard.as_mut()?;
+        for ino in held.keys().filter(|ino| !self.dirty.contains_key(ino)) {
+            self.log.lease_gone(*ino);
+        }
+        held.clone_from(&self.dirty);
+        Some(&self.dirty)
+    }
+
+    /// Gives the held leases to the mount.
+    #[must_use]
+    pub fn take(&self) -> BTreeMap<Ino, bool> {
+        self.held.lock().take().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftstore::clock::Timestamp;
+    use raftstore::meta::{Op, Reply, SessionId};
+
+    use super::*;
+    use crate::mount_log::EarlierLog;
+    use crate::mount_log::memory_file::MemoryFile;
+
+    #[test]
+    fn no_later_daemon_has_a_returned_lease() {
+        let (log, file) = MountLog::create().unwrap();
+        log.session(SessionId(9));
+        for (number, parent) in [(1, 7), (2, 8)] {
+            log.lease(parent, true);
+            let op = Op::Unlink {
+                parent,
+                name: "a".into(),
+            };
+            log.change(
+                number,
+                Timestamp::default(),
+                &[parent],
+                &op,
+                &Bytes::new(),
+                &Reply::Done,
+            );
+        }
+        log.queue_committed(1);
+        let next_daemon = || EarlierLog::open(file.try_clone().unwrap()).unwrap().leases;
+        let fast = next_daemon();
+        assert_eq!(fast.take().len(), 2);
+        assert_eq!(fast.keep_only_dirty(), None);
+        let (slow, dirty) = (next_daemon(), BTreeMap::from([(8, true)]));
+        assert_eq!(slow.keep_only_dirty(), Some(&dirty));
+        assert_eq!(slow.take(), dirty);
+        assert_eq!(next_daemon().take(), dirty);
+    }
+
+    #[test]
+    fn the_validity_is_unknown_after_an_older_program() {
+        let (log, file) = MountLog::create().unwrap();
+        let next_daemon = || EarlierLog::open(file.try_clone().unwrap()).unwrap().leases;
+        assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::MAX);
+        log.leases_valid_until(Duration::from_micros(6_999_500));
+        for _ in 0..2 {
+            assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::from_secs(7));
+        }
+        let mut older_program = MemoryFile::open(file.try_clone().unwrap()).unwrap();
+        older_program.count_run().unwrap();
+        assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::MAX);
+    }
+}
