@@ -10,9 +10,9 @@ use bramble_proto::{FetchSnapshotRequest, RejoinRequest};
 use raftstore::journal::{Journal, JournalError, JournalOptions, Recovery, StoreIdentity};
 use raftstore::kv::{EngineKind, EngineOptions, KvError, StoreOptions as MetaOptions};
 use raftstore::meta::{DamagedStore, MetaStore, NodeId, OpenedStore};
+use raftstore::raft::Member;
 use raftstore::snapshot;
 use tokio_stream::StreamExt as _;
-use tonic::transport::Channel;
 
 use super::failed_writes;
 use super::node::Environment;
@@ -250,15 +250,15 @@ async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Resu
             meta_options(&store.config, store.layout.meta()),
         )?);
     }
-    let peers = other_members(store)?;
-    if peers.is_empty() {
+    let (peers, others) = other_members(store)?;
+    if others.is_empty() {
         return use_readable(damaged, purged).ok_or(StorageError::NoPeers(why));
     }
     let mut last_error = String::new();
     let pull = async {
         loop {
-            for (name, channel) in &peers {
-                match pull_snapshot(channel, &damaged, purged).await {
+            for Member { name, listen } in &others {
+                match pull_snapshot(&peers, listen, &damaged, purged).await {
                     Ok(received) => return received,
                     Err(error) => last_error = format!("{name}: {error}"),
                 }
@@ -310,11 +310,15 @@ async fn drop_conflicting_tail(journal: &Journal, meta: &MetaStore) -> Result<()
 }
 
 async fn pull_snapshot(
-    channel: &Channel,
+    peers: &Peers,
+    listen: &str,
     damaged: &DamagedStore,
     purged: u64,
 ) -> Result<snapshot::ReceivedSnapshot, String> {
-    let mut client = RaftClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let channel = peers
+        .channel(listen, Lane::Bulk)
+        .map_err(|error| error.to_string())?;
+    let mut client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let call = client.fetch_snapshot(FetchSnapshotRequest {});
     let response = tokio::time::timeout(PEER_TIMEOUT, call)
         .await
@@ -345,8 +349,8 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
         // It would take the name and the place of its owner.
         return Err(StorageError::TemporaryLost(damage.to_owned()));
     }
-    let peers = other_members(store)?;
-    if peers.is_empty() {
+    let (peers, others) = other_members(store)?;
+    if others.is_empty() {
         return Err(StorageError::NoPeers(damage.to_owned()));
     }
     let request = RejoinRequest {
@@ -357,14 +361,14 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     let mut last_error = String::new();
     let ask = async {
         loop {
-            for (name, channel) in &peers {
-                let mut client = ClusterClient::new(channel.clone());
-                last_error = match tokio::time::timeout(PEER_TIMEOUT, client.rejoin(request.clone())).await {
-                    Ok(Ok(response)) => return Ok(response.into_inner().node_id),
-                    Ok(Err(status)) => match WireError::from(status) {
-                        error @ (WireError::Removed | WireError::Refused(_)) => return Err(error),
-                        error => format!("{name}: {error}"),
-                    },
+            for Member { name, listen } in &others {
+                let asked = peers.ask_leader(listen, |channel| async {
+                    ClusterClient::new(channel).rejoin(request.clone()).await
+                });
+                last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
+                    Ok(Ok(response)) => return Ok(response.node_id),
+                    Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => return Err(error),
+                    Ok(Err(error)) => format!("{name}: {error}"),
                     Err(_) => format!("{name}: no answer in time"),
                 };
             }
@@ -394,16 +398,14 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Connections to the other members, from the last saved list.
-fn other_members(store: &Store) -> Result<Vec<(String, Channel)>, StorageError> {
+/// The other members from the last saved list, and connections to them.
+fn other_members(store: &Store) -> Result<(Peers, Vec<Member>), StorageError> {
     let peers = Peers::new(Credentials::load(&store.layout)?.client_config());
     let members = layout::load_members(&store.layout);
     let others = members
         .into_iter()
         .filter(|(id, _)| *id != store.identity.node_id);
-    Ok(others
-        .filter_map(|(_, member)| Some((member.name, peers.channel(&member.listen, Lane::Bulk).ok()?)))
-        .collect())
+    Ok((peers, others.map(|(_, member)| member).collect()))
 }
 
 /// Moves damaged directories to `damaged-N`, so that they can be examined.

@@ -19,7 +19,7 @@ use super::device_check::{check_device, device_failure, unmount_if_gone};
 use super::node::RunningNode;
 use super::run::RunError;
 use super::{failed_starts, fd_store, predecessor};
-use crate::cluster::client::peers::{Lane, Peers};
+use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::EarlierSession;
 use crate::data_dir::config::{Config, ConfigError, ResourceLimits, SEGMENT_BYTES_MIN};
@@ -254,19 +254,17 @@ impl OwnDevice {
         let ask = async {
             loop {
                 for (_, member) in others {
-                    let Ok(channel) = peers.channel(&member.listen, Lane::Urgent) else {
-                        continue;
-                    };
-                    let mut client = ClusterClient::new(channel);
-                    let asked = client.add_temporary_node(request.clone());
+                    let asked = peers.ask_leader(&member.listen, |channel| async {
+                        ClusterClient::new(channel)
+                            .add_temporary_node(request.clone())
+                            .await
+                    });
                     last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
-                        Ok(Ok(response)) => return Ok(response.into_inner().node_id),
-                        Ok(Err(status)) => match WireError::from(status) {
-                            error @ (WireError::Removed | WireError::Refused(_)) => {
-                                return Err(TemporaryError::Refused(error.to_string()));
-                            }
-                            error => format!("{}: {error}", member.name),
-                        },
+                        Ok(Ok(response)) => return Ok(response.node_id),
+                        Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => {
+                            return Err(TemporaryError::Refused(error.to_string()));
+                        }
+                        Ok(Err(error)) => format!("{}: {error}", member.name),
                         Err(_) => format!("{}: no answer in time", member.name),
                     };
                 }

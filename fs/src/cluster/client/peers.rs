@@ -1,7 +1,6 @@
 //! Keeps connections to other nodes. A broken connection is opened again at the next call.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 use super::names::HostNames;
 use super::wire::WireError;
-use crate::data_dir::address::{NodeAddress, Resolver, SystemResolver};
+use crate::data_dir::address::{Resolver, SystemResolver};
 use crate::data_dir::tls;
 
 /// Largest message, bytes: an append request with as many entries as it may have, each with its payload.
@@ -114,15 +113,24 @@ impl Peers {
         self.channels.lock().remove(&key);
     }
 
-    /// Like [`is_refused`], but accepts a host name as well.
-    pub async fn is_refused(&self, listen: &str) -> bool {
-        let Ok(NodeAddress::Name { host, port }) = listen.parse() else {
-            return is_refused(listen).await;
+    /// Calls the node on `listen`, and then the leader if that node names it.
+    ///
+    /// # Errors
+    /// The error of the last call.
+    pub async fn ask_leader<T, F>(&self, listen: &str, call: impl Fn(Channel) -> F) -> Result<T, WireError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let answer = match call(self.channel(listen, Lane::Urgent)?)
+            .await
+            .map_err(WireError::from)
+        {
+            Err(WireError::NotLeader(Some((_, leader)))) => {
+                call(self.channel(&leader, Lane::Urgent)?).await?
+            }
+            answer => answer?,
         };
-        match self.names.addresses(&host).await.as_deref() {
-            Ok([ip, ..]) => is_refused(&SocketAddr::new(*ip, port).to_string()).await,
-            _ => false,
-        }
+        Ok(answer.into_inner())
     }
 
     /// Drops connections to addresses that no member uses any more.

@@ -52,11 +52,12 @@ impl MemberAuth {
         Ok(node)
     }
 
-    /// Returns the name in the caller's certificate if it is a node's, removed or not.
+    /// Returns the id and the name in the caller's certificate if it is a node's, removed or not.
     #[must_use]
-    pub fn name<T>(request: &Request<T>) -> Option<String> {
+    pub fn identity<T>(request: &Request<T>) -> Option<(NodeId, String)> {
         let certificates = request.peer_certs()?;
-        tls::name_of(certificates.first()?.as_ref())
+        let certificate = certificates.first()?.as_ref();
+        tls::node_of(certificate).zip(tls::name_of(certificate))
     }
 
     fn node_of(&self, certificate: &[u8]) -> Option<NodeId> {

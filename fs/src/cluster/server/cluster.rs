@@ -27,7 +27,7 @@ use crate::cluster::client::directory::Directory;
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{AcknowledgedLog, KnownJournals};
-use crate::cluster::leader::leadership::Leadership;
+use crate::cluster::leader::leadership::{Leadership, not_leader};
 use crate::cluster::leader::liveness::SILENT_AFTER;
 use crate::cluster::leader::placement::StorageNode;
 use crate::cluster::leader::reconcile::{FOLLOWS_WITHIN, membership_view};
@@ -96,6 +96,16 @@ impl ClusterService {
         Ok(Some(ClusterClient::new(
             self.peers.channel(&listen, Lane::Urgent)?,
         )))
+    }
+
+    /// Admits a request that a node may make only for itself. Forwarding would hide the caller, so the node must ask
+    /// the leader. An older node does forward it, and passes the leader's address back.
+    fn check_direct(&self, is_own: bool) -> Result<(), WireError> {
+        if is_own && self.leadership.leads() {
+            Ok(())
+        } else {
+            Err(not_leader(&self.raft, &self.directory))
+        }
     }
 
     /// Waits until this node, which leads, has applied everything that was committed before. Returns all
@@ -405,46 +415,34 @@ impl Cluster for ClusterService {
     }
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
-        // Either the node itself asks, whose old id may have been removed already, or a member forwards its
-        // request.
-        let is_own = MemberAuth::name(&request).is_some_and(|name| name == request.get_ref().name);
-        if !is_own {
-            self.auth.caller(&request)?;
-        }
-        let request = request.into_inner();
-        match self.leader_elsewhere()? {
-            Some(mut leader) => forwarded(leader.rejoin(request)).await,
-            None => Ok(Response::new(self.rejoin_here(&request).await?)),
-        }
+        // The caller's id may have been removed already, if the answer to its first request was lost.
+        let (node_id, name) = MemberAuth::identity(&request).ok_or(WireError::NotMember)?;
+        let request = RejoinRequest {
+            node_id,
+            ..request.into_inner()
+        };
+        self.check_direct(name == request.name)?;
+        Ok(Response::new(self.rejoin_here(&request).await?))
     }
 
     async fn add_temporary_node(
         &self,
         request: Request<AddTemporaryNodeRequest>,
     ) -> Result<Response<AddTemporaryNodeResponse>, Status> {
-        self.auth.caller(&request)?;
-        let request = request.into_inner();
-        match self.leader_elsewhere()? {
-            Some(mut leader) => forwarded(leader.add_temporary_node(request)).await,
-            None => Ok(Response::new(self.add_temporary_here(&request).await?)),
-        }
+        self.check_direct(self.auth.caller(&request)? == request.get_ref().owner)?;
+        Ok(Response::new(self.add_temporary_here(request.get_ref()).await?))
     }
 
     async fn remove_temporary_node(
         &self,
         request: Request<RemoveTemporaryNodeRequest>,
     ) -> Result<Response<RemoveTemporaryNodeResponse>, Status> {
-        self.auth.caller(&request)?;
-        let request = request.into_inner();
-        match self.leader_elsewhere()? {
-            Some(mut leader) => forwarded(leader.remove_temporary_node(request)).await,
-            None => {
-                let node = request.node_id;
-                let removed = self.leadership.propose_system(Op::RemoveTemporaryNode { node });
-                removed.await?;
-                Ok(Response::new(RemoveTemporaryNodeResponse {}))
-            }
-        }
+        let node = request.get_ref().node_id;
+        self.check_direct(self.auth.caller(&request)? == node)?;
+        self.leadership
+            .propose_system(Op::RemoveTemporaryNode { node })
+            .await?;
+        Ok(Response::new(RemoveTemporaryNodeResponse {}))
     }
 
     async fn compare_journal(

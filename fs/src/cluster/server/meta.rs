@@ -15,10 +15,11 @@ use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::auth::CallingNode;
+use super::ownership;
 use crate::cluster::client::commit_reports::CommitWaiters;
 use crate::cluster::client::lease_wire::FromHolder;
 use crate::cluster::client::wire::{WireError, decode, encode};
-use crate::cluster::leader::leadership::Leadership;
+use crate::cluster::leader::leadership::{Decided, Leadership};
 use crate::cluster::leader::lease_server;
 
 /// A request waits no longer than this until this node has applied the log far enough.
@@ -53,6 +54,18 @@ impl MetaService {
             open_files,
             waiters,
         }
+    }
+
+    async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
+        if ownership::refusal(&self.meta, caller, &proposal)?.is_some() {
+            // This node may not lead, or may not have applied the caller's session yet.
+            let index = self.leadership.catch_up().await?;
+            if let Some(refusal) = ownership::refusal(&self.meta, caller, &proposal)? {
+                tracing::warn!(caller, "refused a proposal in the name of another node");
+                return Ok((index, Err(refusal)));
+            }
+        }
+        self.leadership.propose(proposal).await
     }
 
     /// Notes that the caller waits for a commit.
@@ -103,19 +116,22 @@ impl Meta for MetaService {
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
         self.note_waiter(&request);
+        let caller = caller_of(&request).ok_or(WireError::NotMember)?;
         let request = request.into_inner();
         let head: Proposal = decode(&request.proposal)?;
         if is_reserved(&head.op) {
             return Err(WireError::Malformed("only the leader may propose this op".into()).into());
         }
         let (log_index, answer) = self
-            .leadership
-            .propose(Proposal {
-                // Copied, because the received bytes are part of a larger buffer, which the journal's cache
-                // would keep in memory.
-                payload: Bytes::copy_from_slice(&request.payload),
-                ..head
-            })
+            .propose_for(
+                caller,
+                Proposal {
+                    // Copied, because the received bytes are part of a larger buffer, which the journal's cache
+                    // would keep in memory.
+                    payload: Bytes::copy_from_slice(&request.payload),
+                    ..head
+                },
+            )
             .await?;
         // The proposal is committed. If this fails, the caller repeats the proposal and gets the same answer.
         let reply = encode(&answer).map_err(|error| WireError::Unknown(error.to_string()))?;

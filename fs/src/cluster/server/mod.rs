@@ -7,6 +7,7 @@ pub mod cluster;
 mod join_room;
 pub mod listen;
 pub mod meta;
+mod ownership;
 pub mod program;
 pub mod raft;
 mod removal;

@@ -21,6 +21,7 @@ use crate::data_dir::token::JoinToken;
 
 mod addresses;
 mod leases;
+mod ownership;
 mod power_cuts;
 mod recording_disk;
 mod recovery;
