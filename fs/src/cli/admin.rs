@@ -212,7 +212,7 @@ pub(super) fn health(store: &Path) -> CommandResult {
 }
 
 /// Like [`check_health`], for synchronous code.
-pub(super) fn is_healthy(store: &Path) -> Result<bool, String> {
+pub(super) fn is_healthy(store: &Path) -> Result<Option<String>, String> {
     let runtime = Runtime::new()?;
     runtime.block_on(check_health(store))
 }
@@ -293,13 +293,17 @@ pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
     Ok(())
 }
 
-/// Checks that the node is healthy. Returns whether it is draining.
-pub(super) async fn check_health(store: &Path) -> Result<bool, String> {
+/// Checks that the node is healthy. Returns why it must not have the virtual address all the same.
+pub(super) async fn check_health(store: &Path) -> Result<Option<String>, String> {
     let call =
         async |mut client: AdminClient<Channel>| Ok(client.health(HealthRequest {}).await?.into_inner());
     let health = ask_within(store, HEALTH_TIMEOUT, call).await?;
     if health.healthy {
-        Ok(health.draining)
+        // Older daemons give no reason.
+        let reason = Some(health.reason).filter(|reason| !reason.is_empty());
+        Ok(health
+            .draining
+            .then(|| reason.unwrap_or_else(|| "this node is draining".into())))
     } else {
         Err(format!("not healthy: {}", health.reason))
     }

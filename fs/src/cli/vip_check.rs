@@ -83,12 +83,7 @@ impl DockerArgs {
 /// Checks whether the node of `store` may have the virtual address.
 pub(super) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
     let runtime = Runtime::new()?;
-    let daemon = async {
-        if admin::check_health(store).await? {
-            return Err("this node is draining".into());
-        }
-        Ok(())
-    };
+    let daemon = async { admin::check_health(store).await?.map_or(Ok(()), Err) };
     runtime.block_on(async {
         let begun = Instant::now();
         tokio::try_join!(

@@ -19,6 +19,7 @@ use super::reserve::SpaceReserve;
 use crate::backend::Propose;
 use crate::chunk::{Merger, MergerOptions};
 use crate::cluster::backend::NodeBackend;
+use crate::cluster::former_members::FormerMembers;
 use crate::cluster::leader::reconcile::Reconciler;
 use crate::cluster::leader::sessions::SessionWatch;
 use crate::cluster::lease_client::{LeaseClient, LeaseHolderSlot};
@@ -68,6 +69,8 @@ pub(crate) fn start(
     start_merger(tasks, shared, limits, backend, housekeeping_interval);
     follow_membership(tasks, shared);
     follow_members(tasks, shared, store);
+    let former = FormerMembers::load(&store.layout);
+    tasks.spawn_boxed(former.watch(Arc::clone(&shared.directory), Arc::clone(&shared.peers)));
 }
 
 /// Compares this node's metadata with that of the other nodes.

@@ -11,6 +11,7 @@ use raftstore::raft::Member;
 use super::create::FIRST_NODE;
 use super::node::StartError;
 use super::parts::NodeParts;
+use crate::cluster::former_members::FormerMembers;
 use crate::data_dir::layout::{Store, Takeover};
 
 /// The founder is the only voter, so only its own device can delay the election.
@@ -113,8 +114,10 @@ pub(crate) async fn remove_others(store: &mut Store, shared: &NodeParts) -> Resu
     };
     wait_until_leader(shared).await.map_err(StartError::Takeover)?;
     let failed = |error: &dyn std::fmt::Display| StartError::Takeover(error.to_string());
-    let nodes = shared.meta.reader().nodes().map_err(|error| failed(&error))?;
-    for node in nodes.iter().filter(|node| node.id != shared.id) {
+    let mut others = shared.meta.reader().nodes().map_err(|error| failed(&error))?;
+    others.retain(|node| node.id != shared.id);
+    FormerMembers::add(&store.layout, &others, &shared.directory)?;
+    for node in others {
         let op = Op::RemoveNode { node: node.id };
         let removed = shared.leadership.propose_system(op).await;
         removed.map_err(|error| failed(&error))?;

@@ -265,6 +265,7 @@ impl Inspector {
             quorum: waiting_for.is_none(),
             waiting_for,
             full_devices: full_devices(&nodes),
+            rivals: parts.directory.rivals(),
             nodes,
             inodes: usage.inodes,
             data_bytes: usage.allocated_bytes,
@@ -434,6 +435,17 @@ impl Inspector {
         match self.quorum().await {
             Err(why) => why,
             Ok(()) => "the filesystem does not answer".to_owned(),
+        }
+    }
+
+    /// Why this node must not have the virtual address even if it is healthy.
+    #[must_use]
+    pub fn vip_refusal(&self) -> Option<String> {
+        match self.parts.directory.rivals().first() {
+            Some(rival) => Some(format!(
+                "a second cluster runs on {rival}: `bramble status` says what to do"
+            )),
+            None => self.parts.drain.is_on().then(|| "this node is draining".into()),
         }
     }
 

@@ -68,6 +68,9 @@ pub struct ClusterStatus {
     /// A line for each device that is nearly full.
     #[serde(default)]
     pub full_devices: Vec<String>,
+    /// Former members that run a second cluster since a recovery.
+    #[serde(default)]
+    pub rivals: Vec<String>,
 }
 
 /// A node of the cluster.

@@ -90,6 +90,10 @@ impl Layout {
         self.root.join("members")
     }
     #[must_use]
+    pub fn former_members(&self) -> PathBuf {
+        self.root.join("former-members")
+    }
+    #[must_use]
     pub fn addresses(&self) -> PathBuf {
         self.root.join("addresses")
     }

@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use bramble_tests::{Cluster, Options, run, sh, try_run, wait_for};
+use bramble_tests::run::describe;
+use bramble_tests::{Cluster, Node, Options, run, sh, try_run, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -21,7 +22,6 @@ fn a_cluster_goes_on_from_its_last_store() {
     });
     cluster.nodes().iter().for_each(|node| node.kill9());
     let last = cluster.node(2);
-    fs::remove_dir_all(&cluster.node(0).store).unwrap();
     let away = cluster.node(1).store.with_file_name("away");
     fs::rename(&cluster.node(1).store, &away).unwrap();
 
@@ -40,6 +40,9 @@ fn a_cluster_goes_on_from_its_last_store() {
     assert!(!refused.status.success(), "it must ask first");
     let text = last.cli_ok(&["recover", "--yes"]);
     assert!(text.contains("last entry") && text.contains("Done."), "{text}");
+    // The mistake of a tired administrator: another survivor is recovered, too.
+    let rival = cluster.node(0);
+    let _ = rival.cli_ok(&["recover", "--yes"]);
     cluster.start(2);
     last.wait_healthy();
     sh(
@@ -55,6 +58,24 @@ fn a_cluster_goes_on_from_its_last_store() {
     wait_for("the old node to end", PATIENCE, || old.exited());
     assert!(old.log_contains("removed from the cluster"), "{}", old.log_tail());
     old.clear_exited();
+    let vip_check = |node: &Node| node.cli(&["health", "--vip", "--no-docker"]);
+    assert!(!last.log_contains("second cluster"));
+
+    cluster.start(0);
+    for (node, other) in [(last, rival), (rival, last)] {
+        let finding = format!("ACT: A second cluster runs on {}", other.name);
+        wait_for(&finding, PATIENCE / 2, || {
+            node.status_text().contains(&finding).then_some(())
+        });
+        let refused = vip_check(node);
+        let text = describe(&refused);
+        assert!(
+            !refused.status.success() && text.contains("second cluster"),
+            "{text}"
+        );
+    }
+    rival.kill9();
+
     let _ = try_run("umount", ["-l", old.mount.to_str().unwrap()]);
     fs::remove_dir_all(&old.store).unwrap();
     let token = last.token(&[]);
@@ -70,6 +91,9 @@ fn a_cluster_goes_on_from_its_last_store() {
         &old.mount,
         "cd data; sha256sum --quiet -c ../sums; grep -q more more",
     );
+    wait_for("the node to accept the virtual address", PATIENCE, || {
+        vip_check(last).status.success().then_some(())
+    });
 }
 
 #[test]

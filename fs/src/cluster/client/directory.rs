@@ -30,6 +30,7 @@ struct DirectoryState {
     refused: Option<(NodeId, NodeId)>,
     /// Members of Raft, as far as this node knows.
     in_raft: BTreeSet<NodeId>,
+    rivals: Vec<String>,
 }
 
 impl Directory {
@@ -106,6 +107,16 @@ impl Directory {
     /// Treats all nodes with ids below `below` as removed, except `this_node`.
     pub fn refuse_below(&self, below: NodeId, this_node: NodeId) {
         self.known.write().refused = Some((below, this_node));
+    }
+
+    /// Former members that run a second cluster, as "NAME (ADDRESS)".
+    #[must_use]
+    pub fn rivals(&self) -> Vec<String> {
+        self.known.read().rivals.clone()
+    }
+
+    pub fn set_rivals(&self, rivals: Vec<String>) {
+        self.known.write().rivals = rivals;
     }
 
     /// Whether `node` is known to have been removed. Ids are never reused, so an assigned id without a member

@@ -90,11 +90,12 @@ impl Admin for AdminService {
     }
 
     async fn health(&self, _request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let reason = self.inspector.health().await.err().unwrap_or_default();
+        let (problem, refusal) = (self.inspector.health().await.err(), self.inspector.vip_refusal());
         Ok(Response::new(HealthResponse {
-            healthy: reason.is_empty(),
-            reason,
-            draining: self.inspector.drain().is_on(),
+            healthy: problem.is_none(),
+            // The checks of all versions give the virtual address up for this.
+            draining: refusal.is_some(),
+            reason: problem.or(refusal).unwrap_or_default(),
         }))
     }
 

@@ -143,6 +143,14 @@ impl Status {
     fn findings(&self) -> Vec<Finding> {
         let mut findings: Vec<_> = self.no_quorum().into_iter().collect();
         let has_quorum = findings.is_empty();
+        if !self.cluster.rivals.is_empty() {
+            findings.push(Finding::new(
+                Urgency::Act,
+                format!("A second cluster runs on {}. Both take writes, and neither sees those of the other", self.cluster.rivals.join(" and ")),
+                "Keep one cluster. On the other nodes, stop the daemon, save new files with `bramble export`, delete the store, \
+                 and join again. Until then, this node refuses the virtual address",
+            ));
+        }
         if has_quorum && !self.node.mounted {
             findings.push(Finding::new(
                 Urgency::Act,
