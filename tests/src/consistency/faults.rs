@@ -8,6 +8,7 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
+use super::handovers::{self, StalledStart, TAKEOVER_STEPS, TakeoverWatch};
 use super::history::{Seconds, now_us};
 use super::machine::{LAG_MAX, LagMonitor, SlowDevice, fill, medium, signal};
 use super::model::DaemonRun;
@@ -16,6 +17,9 @@ use crate::{Cluster, wait_for};
 
 /// Within this time after a device has space again, all nodes must know it.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node keeps its session if the next daemon serves the mount within this time, although other nodes wait for its
+/// uncommitted changes.
+const TAKEOVER_MAX: Duration = Duration::from_millis(4500);
 
 /// Something that goes wrong until the test ends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +28,18 @@ pub enum Fault {
     Kill(usize),
     /// `kill -9` of a node's daemon, twice. Another daemon continues its mount at once, so programs notice nothing.
     Crash(usize),
+    /// Like `Crash`, but the second daemon dies at this step of its takeover.
+    CrashInTakeover(usize, &'static str),
+    /// The daemon is killed, and the device hangs while the next one starts.
+    StalledStart(usize),
+    /// The daemon restarts, as for an upgrade.
+    Restart(usize),
+    /// The daemon restarts while its service manager does not respond.
+    SlowManager(usize),
+    /// The device refuses one write to the journal.
+    RefusedWrite(usize),
+    /// Somebody starts a second daemon for the same store.
+    TwoDaemons(usize),
     /// `kill -9` of all daemons at once.
     KillAll,
     /// SIGSTOP. When the daemon continues, the clock has jumped ahead.
@@ -49,14 +65,32 @@ impl Fault {
     fn nodes(self) -> BTreeSet<usize> {
         match self {
             Self::Kill(node)
-            | Self::Crash(node)
             | Self::Stop(node)
             | Self::Slow(node)
             | Self::Full(node)
             | Self::OldStore(node) => BTreeSet::from([node]),
             Self::KillAll => (0..3).collect(),
-            _ => BTreeSet::new(),
+            _ => self.handed_over().into_iter().collect(),
         }
+    }
+
+    /// The node on which another daemon continues the mount.
+    pub(super) fn handed_over(self) -> Option<usize> {
+        match self {
+            Self::Crash(node)
+            | Self::CrashInTakeover(node, _)
+            | Self::StalledStart(node)
+            | Self::Restart(node)
+            | Self::SlowManager(node)
+            | Self::RefusedWrite(node)
+            | Self::TwoDaemons(node) => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Whether this fault hits the daemon, the device or a link of `node`.
+    pub(super) fn hits(self, node: usize) -> bool {
+        self == Self::AllLinks || self.nodes().contains(&node) || self.nodes_at_risk().contains(&node)
     }
 
     /// Whether both faults can happen at the same time.
@@ -79,7 +113,7 @@ impl Fault {
         match self {
             Self::Stop(node) | Self::CutOff(node) | Self::Slow(node) | Self::Full(node) => vec![node],
             Self::Link(one, other) | Self::OneWay(one, other) => vec![one, other],
-            Self::Kill(_) | Self::Crash(_) | Self::KillAll | Self::OldStore(_) | Self::AllLinks => Vec::new(),
+            _ => Vec::new(),
         }
     }
 
@@ -89,8 +123,8 @@ impl Fault {
         matches!(self, Self::Full(_)) && !matches!(other, Self::Full(_) | Self::AllLinks)
     }
 
-    /// Chooses a fault. `kind` 0 cuts all links, 1 isolates a node, 2 kills daemons, and 3 kills one that another
-    /// daemon follows. Any other number allows every kind.
+    /// Chooses a fault. `kind` 0 cuts all links, 1 isolates a node, 2 kills daemons, and 3 ends one that another
+    /// daemon follows. Any other number allows every kind that can begin without a majority.
     #[must_use]
     pub fn random(rng: &mut StdRng, kind: u64) -> Self {
         let node = rng.random_range(0..3);
@@ -110,7 +144,15 @@ impl Fault {
                 Self::Kill(node),
                 Self::OldStore(node),
             ][rng.random_range(0..4)],
-            3 => Self::Crash(node),
+            3 => [
+                Self::Crash(node),
+                Self::CrashInTakeover(node, TAKEOVER_STEPS[rng.random_range(0..3)]),
+                Self::StalledStart(node),
+                Self::Restart(node),
+                Self::SlowManager(node),
+                Self::RefusedWrite(node),
+                Self::TwoDaemons(node),
+            ][rng.random_range(0..7)],
             _ => [
                 Self::Crash(node),
                 Self::Kill(node),
@@ -122,7 +164,8 @@ impl Fault {
                 Self::Slow(node),
                 Self::Full(node),
                 Self::OldStore(node),
-            ][rng.random_range(0..10)],
+                Self::StalledStart(node),
+            ][rng.random_range(0..11)],
         }
     }
 }
@@ -159,6 +202,8 @@ pub struct ActiveFault {
     begun_us: u64,
     slow: Option<SlowDevice>,
     copy: Option<PathBuf>,
+    stalled: Option<StalledStart>,
+    takeovers: Option<TakeoverWatch>,
 }
 
 impl<'a> FaultInjector<'a> {
@@ -206,11 +251,24 @@ impl<'a> FaultInjector<'a> {
             begun_us,
             slow: None,
             copy: None,
+            stalled: None,
+            takeovers: fault
+                .handed_over()
+                .map(|node| TakeoverWatch::start(self.cluster.node(node))),
         };
         let network = self.cluster.network();
         match fault {
             Fault::Kill(node) => self.kill(&[node]),
             Fault::Crash(node) => drop(self.cluster.node(node).crash()),
+            Fault::CrashInTakeover(node, step) => {
+                handovers::crash_until(self.cluster.node(node), step);
+                self.cluster.node(node).crash();
+            }
+            Fault::StalledStart(node) => active.stalled = Some(StalledStart::begin(self.cluster.node(node))),
+            Fault::Restart(node) => drop(self.cluster.node(node).restart()),
+            Fault::SlowManager(node) => handovers::restart_slowly(self.cluster.node(node)),
+            Fault::RefusedWrite(node) => handovers::refuse_write(self.cluster.node(node)),
+            Fault::TwoDaemons(node) => handovers::start_rivals(self.cluster, self.cluster.node(node)),
             Fault::KillAll => self.kill(&[0, 1, 2]),
             Fault::Stop(node) => signal(self.cluster.node(node), "STOP", 'T'),
             Fault::CutOff(node) => {
@@ -249,6 +307,12 @@ impl<'a> FaultInjector<'a> {
         match active.fault {
             Fault::Kill(node) => self.start(node),
             Fault::Crash(node) => drop(self.cluster.node(node).crash()),
+            Fault::StalledStart(_) => active.stalled.take().expect("it has begun").end(),
+            Fault::CrashInTakeover(..)
+            | Fault::Restart(_)
+            | Fault::SlowManager(_)
+            | Fault::RefusedWrite(_)
+            | Fault::TwoDaemons(_) => {}
             Fault::KillAll => (0..3).for_each(|node| self.start(node)),
             Fault::Stop(node) => signal(self.cluster.node(node), "CONT", 'S'),
             Fault::CutOff(node) => network.heal(node),
@@ -289,11 +353,16 @@ impl<'a> FaultInjector<'a> {
         }
         self.log("all nodes are healthy");
         let end_us = now_us();
+        let is_quick = |active: &ActiveFault| Some(active.takeovers.as_ref()?.longest() < TAKEOVER_MAX);
         for active in ended {
             let mut nodes = active.fault.nodes_at_risk();
+            if is_quick(active) == Some(false) {
+                self.log(format!("slow takeover: {active:?} may have ended the session"));
+                nodes.extend(active.fault.handed_over());
+            }
             if ended
                 .iter()
-                .any(|other| active.fault.lacks_room_with(other.fault))
+                .any(|other| active.fault.lacks_room_with(other.fault) && is_quick(other) != Some(true))
             {
                 self.log("too few devices had space: calls may have failed on all nodes");
                 nodes = (0..3).collect();

@@ -19,10 +19,14 @@ pub(super) fn medium(node: &Node) -> PathBuf {
 
 /// Sends a signal to a daemon, and waits until it is stopped (`state` 'T') or not stopped ('S').
 pub(super) fn signal(node: &Node, name: &str, state: char) {
-    let pid = node.pid().to_string();
+    signal_process(node.pid(), name, state);
+}
+
+pub(super) fn signal_process(pid: u32, name: &str, state: char) {
+    let pid = pid.to_string();
     run("kill", [format!("-{name}"), pid.clone()]);
     wait_for(
-        &format!("{} to take SIG{name}", node.name),
+        &format!("process {pid} to take SIG{name}"),
         Duration::from_secs(10),
         || {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

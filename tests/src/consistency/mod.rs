@@ -12,6 +12,7 @@
 pub mod checker;
 pub mod faults;
 mod files;
+pub mod handovers;
 pub mod history;
 mod machine;
 pub mod model;

@@ -57,7 +57,7 @@ pub struct Summary {
 
 impl Plan {
     /// Plans the round of this seed. Of four consecutive seeds, one cuts all links, one isolates a node, one kills
-    /// daemons, and one kills a daemon that another one follows at once.
+    /// daemons, and one ends a daemon that another one follows.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -66,13 +66,18 @@ impl Plan {
         if first == Fault::AllLinks && rng.random_bool(0.5) {
             // The other two nodes then need each other for a majority.
             faults.insert(0, Fault::Kill(rng.random_range(0..3)));
+        } else if let Fault::Restart(node) = first {
+            // Only one node is left that reports free space.
+            faults.insert(0, Fault::Full((node + rng.random_range(1..3)) % 3));
         } else if rng.random_bool(0.4) {
             let second = Fault::random(&mut rng, u64::MAX);
             faults.extend(first.can_overlap(second).then_some(second));
         }
         // Either longer than a silent node keeps its session, or much shorter.
         let lasts_ms = match first {
-            Fault::Kill(_) | Fault::KillAll | Fault::Crash(_) => 0..3000,
+            Fault::StalledStart(_) => 2000..9000,
+            Fault::Kill(_) | Fault::KillAll => 0..3000,
+            _ if first.handed_over().is_some() => 0..3000,
             Fault::AllLinks => 7000..12_000,
             _ if rng.random_bool(0.15) => 500..3000,
             _ => 7000..11_000,
@@ -212,7 +217,18 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
     programs.end(children);
     programs.end((0..3).map(|node| programs.start(node, Part::Look)).collect());
 
-    let mut summary = explain(&programs.calls(), &injector, origin_us);
+    let calls = programs.calls();
+    let elsewhere = calls
+        .iter()
+        .filter(|call| !plan.faults.iter().any(|fault| fault.hits(call.node)));
+    if let Some(call) = elsewhere.max_by_key(|call| call.end_us - call.start_us) {
+        let took = Duration::from_micros(call.end_us - call.start_us);
+        eprintln!(
+            "longest call on a healthy node, {took:.1?}: {}",
+            call.describe(origin_us)
+        );
+    }
+    let mut summary = explain(&calls, &injector, origin_us);
     summary.faults = plan.faults.len();
     if !summary.unexplained.is_empty() {
         summary.unexplained = format!(

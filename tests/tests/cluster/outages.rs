@@ -1,14 +1,18 @@
-//! Outages that last longer than a silent node keeps its session, and the leases of a failed leader.
+//! Outages that last longer than a silent node keeps its session, and the leases of a failed or stalled node.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
+use bramble_tests::consistency::handovers::StalledStart;
 use bramble_tests::load::Worker;
 use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, Options, OwnCluster, brief_or_full, full, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, brief_or_full, full, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+const LEASE_VALIDITY: Duration = Duration::from_secs(4);
+/// Healthy nodes wait 6 s for another node. The rest is for a busy machine.
+const WAIT_MAX: Duration = Duration::from_secs(7);
 
 fn cluster_with_links(test: &str) -> OwnCluster {
     Cluster::own(
@@ -100,29 +104,24 @@ struct Failure {
     what: &'static str,
     begin: fn(&Cluster, usize),
     end: fn(&Cluster, usize),
-    /// Longest time until another node can write what the leader had leased.
-    limit: Duration,
 }
 
 const KILLED: Failure = Failure {
     what: "killed",
     begin: |cluster, leader| cluster.node(leader).kill9(),
     end: |cluster, leader| cluster.start(leader),
-    limit: Duration::from_secs(4),
 };
 
 const STOPPED: Failure = Failure {
     what: "stopped",
     begin: |cluster, leader| cluster.node(leader).signal("STOP"),
     end: |cluster, leader| cluster.node(leader).signal("CONT"),
-    limit: Duration::from_secs(7),
 };
 
 const ISOLATED: Failure = Failure {
     what: "isolated",
     begin: |cluster, leader| cluster.network().cut(leader),
     end: |cluster, leader| cluster.network().heal(leader),
-    limit: Duration::from_secs(7),
 };
 
 /// Makes the leader fail, and checks how soon another node can write a file that the leader had leased.
@@ -149,7 +148,12 @@ fn fail_leader(cluster: &Cluster, failure: &Failure) {
     wait_for("the failed leader to see the new text", PATIENCE, || {
         (fs::read_to_string(&path).ok()? == "new").then_some(())
     });
-    assert!(took < failure.limit, "{}: it took {took:?}", failure.what);
+    // Even a refused connection does not prove that the leader has stopped using its leases.
+    assert!(
+        (LEASE_VALIDITY..WAIT_MAX).contains(&took),
+        "{}: it took {took:?}",
+        failure.what
+    );
 }
 
 #[test]
@@ -163,5 +167,76 @@ fn what_a_failed_leader_had_leased_is_soon_free() {
                 fail_leader(&cluster, failure);
             }
         }
+    }
+}
+
+/// Stalls a start of `victim` for `stall`, while another node writes the file `wanted`. The victim has the leases of
+/// `synced` and `unsynced`. Returns whether it has kept its session.
+fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) -> bool {
+    let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
+    // The parent process delays the successor of a daemon that has only just started.
+    std::thread::sleep(Duration::from_secs(1));
+    let (before, leads) = (session(node), cluster.leader() == victim);
+    sh(
+        &node.mount,
+        "echo old >synced; : >unsynced; sync . || sync .; cat synced; echo kept >>unsynced",
+    );
+    let start = Instant::now();
+    let stalled = StalledStart::begin(node);
+    let (mount, script) = (
+        other.mount.clone(),
+        format!("mkdir after-{before}-$$; echo newer >{wanted}; sync {wanted}"),
+    );
+    let writer = std::thread::spawn(move || {
+        sh(&mount, &script);
+        start.elapsed()
+    });
+    wait_for("the healthy node to write", 3 * WAIT_MAX, || {
+        writer.is_finished().then_some(())
+    });
+    let took = writer.join().unwrap();
+    eprintln!("a start stalled (leader: {leads}): its {wanted} file could be written after {took:?}");
+    std::thread::sleep(stall.saturating_sub(start.elapsed()));
+    stalled.end();
+    cluster.wait_healthy();
+    assert_eq!(fs::read_to_string(node.path(wanted)).unwrap(), "newer\n");
+    assert!(took < WAIT_MAX, "it took {took:?}");
+    session(node) == before
+}
+
+#[test]
+fn a_start_that_stalls_does_not_stop_the_others() {
+    let options = Options {
+        parents: true,
+        medium_mib: Some(768),
+        ..Options::default()
+    };
+    let cluster = Cluster::own("stalled_start", options);
+    let victims = [Cluster::leader, Cluster::follower];
+    for victim in &victims[..brief_or_full(1, 2)] {
+        assert!(stall_start(
+            &cluster,
+            victim(&cluster),
+            "synced",
+            Duration::from_secs(8)
+        ));
+        assert_eq!(
+            fs::read_to_string(cluster.node(0).path("unsynced")).unwrap(),
+            "kept\n"
+        );
+        assert!(!stall_start(
+            &cluster,
+            victim(&cluster),
+            "unsynced",
+            Duration::ZERO
+        ));
+    }
+    if full() {
+        assert!(!stall_start(
+            &cluster,
+            cluster.follower(),
+            "synced",
+            Duration::from_secs(25)
+        ));
     }
 }
