@@ -17,6 +17,7 @@ mod consistency;
 mod contention;
 mod crashes;
 mod damage;
+mod databases;
 mod docker;
 mod files;
 mod kernel_cache;
