@@ -157,7 +157,15 @@ fn serve(
     let connection = connection.map_err(|error| explain(&path, &error))?;
     let release = rustix::system::uname();
     let release = release.release().to_string_lossy();
-    let kernel = Arc::new(FuseNotifier::new(session.notifier(), session.as_fd(), &release));
+    let capabilities = session
+        .negotiated()
+        .map_or(InitFlags::empty(), |agreed| agreed.kernel_capabilities);
+    let kernel = Arc::new(FuseNotifier::new(
+        session.notifier(),
+        session.as_fd(),
+        &release,
+        capabilities,
+    ));
     let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;
     vfs.set_notifier(kernel);
     let session = session.spawn().map_err(|error| explain(&path, &error))?;

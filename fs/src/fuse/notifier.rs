@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use fuser::{INodeNo, Notifier};
+use fuser::{INodeNo, InitFlags, Notifier};
 use raftstore::meta::Ino;
 
 use super::notify_process::NotifyProcess;
@@ -39,7 +39,7 @@ pub(super) struct FuseNotifier {
     notifier: Notifier,
     /// For all others. `None` if it could not be started.
     process: Option<NotifyProcess>,
-    /// Linux before 6.2 can only remove a name, and then unmounts what is mounted below it.
+    /// Old kernels can only remove a name, and then unmounts what is mounted below it.
     forgets_names: bool,
     /// Some kernels from 6.19 on ignore notifications about missing names.
     forgets_missing_names: bool,
@@ -47,9 +47,14 @@ pub(super) struct FuseNotifier {
 
 impl FuseNotifier {
     /// `device` is the FUSE connection, and `release` the kernel's version, as `uname` reports it.
-    pub(super) fn new(notifier: Notifier, device: BorrowedFd<'_>, release: &str) -> Self {
+    pub(super) fn new(
+        notifier: Notifier,
+        device: BorrowedFd<'_>,
+        release: &str,
+        capabilities: InitFlags,
+    ) -> Self {
         let version = kernel_version(release);
-        let forgets_names = version.is_some_and(|version| version >= (6, 2));
+        let forgets_names = can_expire_names(version, capabilities);
         let process = NotifyProcess::start(device);
         if let Err(error) = &process {
             tracing::warn!(%error, "cannot start the process that notifies the kernel: web pages become slower");
@@ -94,6 +99,11 @@ impl KernelNotifier for FuseNotifier {
             }
         }
     }
+}
+
+/// Debian's 6.1 has FUSE_EXPIRE_ONLY and announces it. Linux 6.2 has it without the announcement.
+fn can_expire_names(version: Option<(u32, u32)>, capabilities: InitFlags) -> bool {
+    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) || version >= Some((6, 2))
 }
 
 /// FUSE_NOTIFY_INVAL_INODE, for the whole file: offset and length are 0.
@@ -148,6 +158,14 @@ mod tests {
         );
         assert_eq!(&message[32..], b"ab\0");
         assert_eq!(drop_inode(7).len(), 16 + 24);
+    }
+
+    #[test]
+    fn an_old_kernel_expires_names_if_it_announces_that() {
+        assert!(can_expire_names(Some((6, 1)), InitFlags::FUSE_HAS_EXPIRE_ONLY));
+        assert!(!can_expire_names(Some((6, 1)), InitFlags::empty()));
+        assert!(can_expire_names(Some((6, 2)), InitFlags::empty()));
+        assert!(!can_expire_names(None, InitFlags::empty()));
     }
 
     #[test]
