@@ -6,6 +6,7 @@
 mod applied;
 mod apply;
 mod batch;
+mod batch_items;
 mod error;
 mod event;
 mod keys;

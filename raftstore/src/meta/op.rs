@@ -381,6 +381,7 @@ pub enum Op {
     /// next ones still run. Flushes refer to the batch's payload. Answers [`Reply::Batch`].
     Batch {
         /// The operations, at most [`BATCH_ITEMS_MAX`].
+        #[serde(deserialize_with = "super::batch_items::deserialize")]
         items: Vec<BatchItem>,
     },
     /// Commits what a node has written to a file under a lease: truncates the file, then writes the pieces,

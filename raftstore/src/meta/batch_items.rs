@@ -1,0 +1,119 @@
+//! Decodes the items of a batch without recursion, and with a limit on their number.
+//!
+//! The format allows a batch inside a batch, to any depth. `apply` refuses such an item, but a log can contain one, and
+//! every node must be able to read that log. So the decoder skips the contents of an inner batch in a loop.
+//!
+//! This relies on two properties of postcard: a sequence is its length followed by its elements, and an enum is the
+//! number of its variant followed by its fields.
+
+use std::fmt;
+
+use serde::Deserialize;
+use serde::de::value::{EnumAccessDeserializer, U32Deserializer};
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, SeqAccess, VariantAccess, Visitor};
+
+use super::{BATCH_ITEMS_MAX, BatchItem, Op};
+
+/// The number of the variant [`Op::Batch`].
+const BATCH_VARIANT: u32 = 25;
+
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<BatchItem>, D::Error> {
+    // A tuple has no bytes of its own, so the visitor can read as many values as it needs.
+    input.deserialize_tuple(usize::MAX, ItemsVisitor)
+}
+
+struct ItemsVisitor;
+
+impl<'de> Visitor<'de> for ItemsVisitor {
+    type Value = Vec<BatchItem>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the items of a batch")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Self::Value, A::Error> {
+        let count: u64 = required(values.next_element())?;
+        let mut items = Vec::new();
+        for _ in 0..count {
+            let (item, mut inner) = next_item(&mut values)?;
+            while inner > 0 {
+                inner = (inner - 1).saturating_add(next_item(&mut values)?.1);
+            }
+            // One item above the limit is enough for `apply` to refuse the whole batch.
+            if items.len() <= BATCH_ITEMS_MAX {
+                items.push(item);
+            }
+        }
+        Ok(items)
+    }
+}
+
+/// Reads one item. An inner batch is returned empty, with the number of its items, which follow in `values`.
+fn next_item<'de, A: SeqAccess<'de>>(values: &mut A) -> Result<(BatchItem, u64), A::Error> {
+    let time = required(values.next_element())?;
+    let (op, inner) = match required(values.next_element())? {
+        BATCH_VARIANT => (Op::Batch { items: Vec::new() }, required(values.next_element())?),
+        variant => (required(values.next_element_seed(OpVariant(variant)))?, 0),
+    };
+    Ok((BatchItem { time, op }, inner))
+}
+
+fn required<T, E: Error>(value: Result<Option<T>, E>) -> Result<T, E> {
+    value?.ok_or_else(|| E::custom("a batch ends early"))
+}
+
+/// Decodes an operation whose variant number was read already.
+struct OpVariant(u32);
+
+impl<'de> DeserializeSeed<'de> for OpVariant {
+    type Value = Op;
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Op, D::Error> {
+        let variant = self.0;
+        Op::deserialize(EnumAccessDeserializer::new(VariantFields { variant, input }))
+    }
+}
+
+struct VariantFields<D> {
+    variant: u32,
+    input: D,
+}
+
+impl<'de, D: Deserializer<'de>> EnumAccess<'de> for VariantFields<D> {
+    type Error = D::Error;
+    type Variant = Self;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), D::Error> {
+        Ok((
+            seed.deserialize(U32Deserializer::<D::Error>::new(self.variant))?,
+            self,
+        ))
+    }
+}
+
+impl<'de, D: Deserializer<'de>> VariantAccess<'de> for VariantFields<D> {
+    type Error = D::Error;
+
+    fn unit_variant(self) -> Result<(), D::Error> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, D::Error> {
+        seed.deserialize(self.input)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, D::Error> {
+        self.input.deserialize_tuple(len, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.input.deserialize_tuple(fields.len(), visitor)
+    }
+}
+
+#[cfg(test)]
+mod tests;
