@@ -102,7 +102,7 @@ impl Proposer {
                 && !matches!(error, MetaError::Refused(_))
                 && !(only.is_some() && matches!(error, MetaError::SessionExpired(_)))
             {
-                tracing::warn!(%error, ?attempt, ?op, "the cluster rejected a change");
+                tracing::warn!(%error, ?attempt, %op, "the cluster rejected a change");
             }
             return answer.map_err(BackendError::Meta);
         }

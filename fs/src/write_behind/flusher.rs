@@ -295,7 +295,8 @@ impl WriteBehindShared {
         if *error == MetaError::Refused(Refusal::Stale) && inodes.iter().all(is_gone) {
             return;
         }
-        tracing::error!(?item, %error, "the cluster has refused a change that this node had acknowledged");
+        let op = item.map(|item| item.op.to_string());
+        tracing::error!(op, %error, "the cluster has refused a change that this node had acknowledged");
         if !inodes.is_empty() {
             self.losses.add(inodes, names, BackendError::Meta(error.clone()));
         }

@@ -593,7 +593,7 @@ impl WriteBehindState {
             match self.pending.change(&proposal, &change.inodes, now)? {
                 Ok((reply, _)) => self.record(&proposal, &change.inodes, &reply),
                 Err(error) => {
-                    tracing::error!(op = ?change.op, %error, "a change of the last daemon is lost");
+                    tracing::error!(op = %change.op, %error, "a change of the last daemon is lost");
                     self.losses
                         .add(change.inodes.iter().copied(), true, BackendError::Meta(error));
                 }

@@ -11,6 +11,7 @@ mod error;
 mod event;
 mod keys;
 mod op;
+mod op_summary;
 mod overlay;
 mod reader;
 mod store;

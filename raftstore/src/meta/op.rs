@@ -36,7 +36,7 @@ impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}/{} {:?} +{}",
+            "{}/{} {} +{}",
             self.session.0,
             self.seq,
             self.op,

@@ -322,7 +322,7 @@ impl Pending {
                 let op = std::mem::replace(&mut queued.item.op, Op::SetAttr { ino, change });
                 tracing::error!(
                     ino,
-                    ?op,
+                    %op,
                     "a file's data is lost, so its rename or link is cancelled"
                 );
                 inodes.extend(inodes_of(&op));
