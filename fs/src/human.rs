@@ -1,4 +1,6 @@
-//! Formats sizes and times for people, in the same way for every command.
+//! Formats sizes and times for people, in the same way for every command. [`parse`] reads the values that they type.
+
+pub mod parse;
 
 /// Formats a size in binary units, with one decimal below ten, as `df -h` does: `1.5 GiB`, `58 GiB`.
 #[must_use]

@@ -12,6 +12,7 @@ use super::vip_check::DockerArgs;
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::{EngineChoice, OnQuorumLoss};
 use crate::docker::PluginSocket;
+use crate::human::parse::{self, ValueError};
 
 /// The store that `bramble.service` uses.
 pub(super) const DEFAULT_STORE: &str = "/var/lib/bramble/store";
@@ -65,7 +66,7 @@ pub(super) enum Command {
         #[command(flatten)]
         make: MakeArgs,
         /// How long the printed token is valid after this node's first start: 30s, 10m, 1h or 2d.
-        #[arg(long, value_parser = duration, default_value = "24h")]
+        #[arg(long, value_parser = parse::duration, default_value = "24h")]
         token_valid: Duration,
     },
     /// Create a node that joins an existing cluster.
@@ -74,7 +75,7 @@ pub(super) enum Command {
     Join {
         #[command(flatten)]
         make: MakeArgs,
-        /// Address of any node that runs: IP:PORT or NAME:PORT.
+        /// Address of any node that runs: IP or NAME, with :PORT unless the port is 7400.
         #[arg(long)]
         peer: NodeAddress,
         /// Join token. `bramble token` prints one on any node that runs. It admits one node.
@@ -124,7 +125,7 @@ pub(super) enum Command {
         #[command(flatten)]
         store: StoreArg,
         /// How long the token is valid: 30s, 10m, 1h or 2d, at most 30d.
-        #[arg(long, value_parser = duration, default_value = "1h")]
+        #[arg(long, value_parser = parse::duration, default_value = "1h")]
         valid: Duration,
         /// How long the token is valid, in seconds.
         #[arg(long, conflicts_with = "valid")]
@@ -271,6 +272,9 @@ pub(super) enum Command {
         /// Wait at most this long, for example 10m. `no` does not wait [default: without a limit].
         #[arg(long, value_name = "TIME", env = "BRAMBLE_DOCKER_WAIT", value_parser = wait_limit)]
         limit: Option<Duration>,
+        /// Only print the limit, in the form that timeout(1) takes.
+        #[arg(long, hide = true)]
+        print_limit: bool,
     },
     /// Try Bramble: run three nodes on this machine until Ctrl-C.
     ///
@@ -299,7 +303,7 @@ pub(super) enum NodeCommand {
         store: StoreArg,
         /// Name of the node that has a new address. It can be this node.
         node: String,
-        /// The new address: IP:PORT or NAME:PORT.
+        /// The new address: IP or NAME, with :PORT unless the port is 7400.
         listen: NodeAddress,
     },
     /// Remove a node from the cluster for good.
@@ -359,7 +363,7 @@ pub(super) enum VolumeCommand {
         /// Keep the volume's directory with its files and its size limit.
         #[arg(long, conflicts_with = "purge")]
         keep: bool,
-        /// Delete the files even if the volume was created with --keep.
+        /// Delete the files even if the volume was created with --keep, or in an existing directory.
         #[arg(long)]
         purge: bool,
         /// Remove the volume even while it is in use. Programs that use its files then get errors.
@@ -435,16 +439,16 @@ pub(super) struct MakeVolumeArgs {
 /// Options of a volume. They are strings because the daemon checks them.
 #[derive(Debug, Args)]
 pub(super) struct VolumeOptionArgs {
-    /// Maximum size: 500M, 10G or 1T. `none` removes the limit of an existing volume or directory.
+    /// Maximum size: 500M, 1.5G or 1T. `none` means no limit.
     #[arg(long)]
     pub(super) size: Option<String>,
-    /// Maximum number of files and directories. `none` removes the limit, as for --size.
+    /// Maximum number of files and directories. `none` means no limit.
     #[arg(long)]
     pub(super) inodes: Option<String>,
-    /// Owner of the new directory, as a numeric user id. An existing directory keeps its owner.
+    /// Owner of the new directory: a user id, or a user of this machine. An existing directory keeps its owner.
     #[arg(long)]
     pub(super) uid: Option<String>,
-    /// Group of the new directory, as a numeric group id.
+    /// Group of the new directory: a group id, or a group of this machine.
     #[arg(long)]
     pub(super) gid: Option<String>,
     /// Permissions of the new directory, as an octal number such as 0750.
@@ -458,7 +462,7 @@ pub(super) struct VolumeOptionArgs {
     #[arg(long)]
     pub(super) replicas: Option<String>,
     /// Keep the directory and its files when the volume is removed. --keep=false deletes them; this is the
-    /// default.
+    /// default unless the directory exists already.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) keep: Option<String>,
     /// Any of the options above as OPTION=VALUE, for scripts. Can be repeated.
@@ -471,7 +475,7 @@ pub(super) struct VolumeOptionArgs {
 pub(super) struct MakeArgs {
     #[command(flatten)]
     pub(super) store: StoreArg,
-    /// Address at which the other nodes reach this one: IP:PORT or NAME:PORT.
+    /// Address at which the other nodes reach this one: IP or NAME, with :PORT unless the port is 7400.
     #[arg(long)]
     pub(super) listen: NodeAddress,
     /// Where to mount the filesystem: an existing, empty directory.
@@ -481,43 +485,31 @@ pub(super) struct MakeArgs {
     #[arg(long)]
     pub(super) name: Option<String>,
     /// Key-value engine that stores the metadata.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
     pub(super) engine: EngineChoice,
     /// What happens to programs that use the filesystem while the cluster has no quorum.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
     pub(super) on_quorum_loss: OnQuorumLoss,
 }
 
 /// Parses a duration, or `no` for none.
-fn wait_limit(text: &str) -> Result<Duration, String> {
-    match text {
-        "no" => Ok(Duration::ZERO),
+fn wait_limit(text: &str) -> Result<Duration, ValueError> {
+    match parse::trim(text) {
         // The variable is set, but has no value.
         "" => Ok(Duration::MAX),
-        text => duration(text),
+        text if parse::boolean(text) == Ok(false) => Ok(Duration::ZERO),
+        text => parse::duration(text),
     }
 }
 
-/// Parses seconds, or a number with the unit s, m, h or d.
-fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = match text.find(|c: char| !c.is_ascii_digit()) {
-        None => (text, "s"),
-        Some(at) => text.split_at(at),
-    };
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err("give a number with s, m, h or d, such as 90s or 1h".into()),
-    };
-    let number: u64 = number
-        .parse()
-        .map_err(|_| "give a number with s, m, h or d, such as 90s or 1h".to_owned())?;
-    number
-        .checked_mul(seconds)
-        .map(Duration::from_secs)
-        .ok_or_else(|| "this time is too long".to_owned())
+/// The limit of `bramble wait` as an argument of timeout(1), which knows fewer spellings.
+pub(super) fn timeout_argument(limit: Option<Duration>) -> String {
+    match limit {
+        None | Some(Duration::MAX) => "infinity".into(),
+        // For timeout(1), 0 means no limit.
+        Some(Duration::ZERO) => "0.001".into(),
+        Some(limit) => limit.as_secs().to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -531,19 +523,9 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_understood() {
-        assert_eq!(duration("90").unwrap(), Duration::from_secs(90));
-        assert_eq!(duration("2d").unwrap(), Duration::from_secs(172_800));
-        for wrong in [
-            "",
-            "h",
-            "1w",
-            "-1s",
-            "1.5h",
-            "99999999999999999999d",
-            "18446744073709551615d",
-        ] {
-            assert!(duration(wrong).is_err(), "{wrong}");
+    fn both_waits_of_docker_get_the_same_limit() {
+        for (typed, argument) in [("10 min", "600"), ("1", "1"), ("No", "0.001"), ("", "infinity")] {
+            assert_eq!(timeout_argument(Some(wait_limit(typed).unwrap())), argument);
         }
     }
 }

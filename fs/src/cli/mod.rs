@@ -133,7 +133,15 @@ fn dispatch(command: Command) -> CommandResult {
         Command::ProbeWrite { mount, name } => vip_check::probe_write(&mount, &name),
         Command::Recover { store, yes } => recover::recover(&store, yes),
         Command::Export { store, to, snapshots } => recover::export(&store, &to, snapshots),
-        Command::Wait { store, limit } => admin::wait(&store, limit),
+        Command::Wait {
+            limit,
+            print_limit: true,
+            ..
+        } => {
+            println!("{}", args::timeout_argument(limit));
+            Ok(())
+        }
+        Command::Wait { store, limit, .. } => admin::wait(&store, limit),
         Command::Demo { dir } => demo::demo(dir.as_deref()),
     }
 }

@@ -401,7 +401,9 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandR
 /// Parses an address with its prefix length.
 pub(super) fn address(text: &str) -> Result<VirtualAddress, String> {
     let wrong = || "give an IP address with its prefix length, such as 192.168.1.100/24".to_owned();
-    let (ip, prefix) = text.split_once('/').ok_or_else(wrong)?;
+    let (ip, prefix) = crate::human::parse::trim(text)
+        .split_once('/')
+        .ok_or_else(wrong)?;
     let (ip, prefix): (IpAddr, u8) = (
         ip.parse().map_err(|_| wrong())?,
         prefix.parse().map_err(|_| wrong())?,

@@ -7,6 +7,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::human::parse;
+
+/// The port of an address that names none.
+pub const DEFAULT_PORT: u16 = 7400;
 /// Longest host name, bytes.
 const HOST_BYTES_MAX: usize = 253;
 
@@ -22,7 +26,7 @@ pub enum NodeAddress {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not an address: give an IP address or a host name, and a port, as in 192.168.1.11:7400 or pi-1.lan:7400"
+    "{0:?} is not an address: give an IP address or a host name, with or without a port, as in 192.168.1.11 or pi-1.lan:7400"
 )]
 pub struct AddressSyntax(String);
 
@@ -136,12 +140,19 @@ impl FromStr for NodeAddress {
     type Err = AddressSyntax;
 
     fn from_str(text: &str) -> Result<Self, AddressSyntax> {
-        if let Ok(address) = text.parse() {
+        let text = parse::trim(text);
+        if let Ok(address) = text.parse().or_else(|_| format!("{text}:{DEFAULT_PORT}").parse()) {
             return Ok(Self::Ip(address));
         }
+        // An IPv6 address without brackets has colons, but no port.
+        if let Ok(ip) = text.parse() {
+            return Ok(Self::Ip(SocketAddr::new(ip, DEFAULT_PORT)));
+        }
         let wrong = || AddressSyntax(text.to_owned());
-        let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
-        let port = port.parse().map_err(|_| wrong())?;
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) => (host, port.parse().map_err(|_| wrong())?),
+            None => (text, DEFAULT_PORT),
+        };
         if host == "localhost" {
             return Ok(Self::Ip(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)));
         }
@@ -200,17 +211,24 @@ mod tests {
         for text in ["192.0.2.1:7400", "[2001:db8::1]:7400", "pi-1:7400", "pi-1.lan:80"] {
             assert_eq!(text.parse::<NodeAddress>().unwrap().to_string(), text);
         }
-        let local: NodeAddress = "localhost:7400".parse().unwrap();
-        assert_eq!(local.to_string(), "127.0.0.1:7400");
+        for (typed, meant) in [
+            ("localhost:7400", "127.0.0.1:7400"),
+            ("192.0.2.1", "192.0.2.1:7400"),
+            (" 192.0.2.1:99\u{a0}", "192.0.2.1:99"),
+            ("2001:db8::1", "[2001:db8::1]:7400"),
+            ("[2001:db8::1]", "[2001:db8::1]:7400"),
+            ("pi-1", "pi-1:7400"),
+        ] {
+            assert_eq!(typed.parse::<NodeAddress>().unwrap().to_string(), meant);
+        }
         for wrong in [
             "",
-            "pi-1",
+            "7400",
             "192.0.2:7400",
             "pi 1:7400",
             "pi..lan:1",
             ":1",
             "pi-1:x",
-            "::1:7400",
         ] {
             assert!(wrong.parse::<NodeAddress>().is_err(), "{wrong}");
         }

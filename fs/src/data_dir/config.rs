@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::address::NodeAddress;
+use super::config_syntax;
 use super::files;
 use super::layout::Layout;
 
@@ -34,7 +35,7 @@ pub enum OnQuorumLoss {
 }
 
 /// Special files and bits that the kernel ignores in the mounted filesystem.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum MountOption {
     /// Set-user-id and set-group-id bits, and file capabilities.
@@ -48,23 +49,32 @@ pub enum MountOption {
 #[serde(default, deny_unknown_fields)]
 pub struct ResourceLimits {
     /// Log that is kept even if every voter has it and this node has applied it, bytes.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub journal_bytes_max: u64,
     /// One journal segment, bytes.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub journal_segment_bytes: u64,
     /// Journal segments that are created while the device is idle, so that a burst of writes need not wait
     /// for that, bytes. They are kept.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub journal_ready_bytes: u64,
     /// Log entries that are kept for nodes that return.
+    #[serde(deserialize_with = "config_syntax::count")]
     pub journal_entries_max: u64,
     /// The engine's cache, bytes.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub engine_cache_bytes_max: u64,
     /// The engine's write buffers, bytes.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub engine_buffer_bytes_max: u64,
     /// Payloads of proposals that wait for their answers, bytes.
+    #[serde(deserialize_with = "config_syntax::size")]
     pub inflight_bytes_max: u64,
     /// Proposals that wait for their answers.
+    #[serde(deserialize_with = "config_syntax::count")]
     pub inflight_proposals_max: u32,
     /// Kept free on each device, percent of its size.
+    #[serde(deserialize_with = "config_syntax::percent")]
     pub reserve_percent: u8,
 }
 
@@ -109,13 +119,14 @@ pub struct Config {
     /// Where the filesystem is mounted.
     pub mount: PathBuf,
     /// The engine under the metadata.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "config_syntax::word")]
     pub engine: EngineChoice,
     /// What writes do without a quorum.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "config_syntax::word")]
     pub on_quorum_loss: OnQuorumLoss,
     /// Mount options on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "config_syntax::words")]
     pub mount_options: Vec<MountOption>,
     #[serde(default)]
     pub limits: ResourceLimits,
@@ -194,11 +205,11 @@ impl Config {
     /// Reads a store's configuration.
     pub fn load(layout: &Layout) -> Result<Self, ConfigError> {
         let path = layout.config();
-        let text = files::read_text(&**layout.disk(), &path).map_err(|source| ConfigError::Unreadable {
+        let bytes = files::read(&**layout.disk(), &path).map_err(|source| ConfigError::Unreadable {
             path: path.clone(),
             source,
         })?;
-        let mut config: Self = serde_json::from_str(&text).map_err(|error| ConfigError::Malformed {
+        let mut config: Self = config_syntax::from_bytes(&bytes).map_err(|error| ConfigError::Malformed {
             path,
             reason: error.to_string(),
         })?;

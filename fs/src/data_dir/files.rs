@@ -5,6 +5,8 @@ use std::path::Path;
 
 use raftstore::disk::{Disk, DiskFile, Open};
 
+use crate::human::human_bytes;
+
 /// Longer files were not written by this program.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -22,7 +24,10 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
     if len > FILE_BYTES_MAX {
-        let text = format!("it has {len} bytes: this program never writes such a long file");
+        let text = format!(
+            "it has {}: this program never writes such a long file",
+            human_bytes(len)
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];

@@ -4,6 +4,7 @@ pub mod address;
 pub mod addresses;
 pub mod cipher;
 pub mod config;
+mod config_syntax;
 pub mod device;
 pub mod files;
 pub mod layout;

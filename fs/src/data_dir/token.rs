@@ -69,7 +69,9 @@ impl FromStr for JoinToken {
     type Err = TokenSyntax;
 
     fn from_str(text: &str) -> Result<Self, TokenSyntax> {
-        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenSyntax)?;
+        let rest = crate::human::parse::trim(text)
+            .strip_prefix(PREFIX)
+            .ok_or(TokenSyntax)?;
         let (fingerprint, secret) = rest.split_once('-').ok_or(TokenSyntax)?;
         let ca_fingerprint = unhex(fingerprint)
             .and_then(|b| b.try_into().ok())

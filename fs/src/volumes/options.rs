@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use raftstore::meta::{ProjectLimits, VolumeChange, VolumeOptions};
 
+use crate::human::parse::{self, ValueError};
+
 /// All options with their descriptions.
 pub const OPTIONS: [(&str, &str); 8] = [
-    ("size", "largest size of the volume, such as 500M, 10G or 1T"),
+    ("size", "largest size of the volume, such as 500M, 1.5G or none"),
     ("inodes", "largest number of files and directories"),
-    ("uid", "owner of the directory, as a numeric user id"),
-    ("gid", "group of the directory, as a numeric group id"),
+    ("uid", "owner of the directory, as a user id or name"),
+    ("gid", "group of the directory, as a group id or name"),
     (
         "mode",
         "permissions of the directory, as an octal number such as 0750",
@@ -33,14 +35,15 @@ pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, 
     let mut options = VolumeOptions::default();
     let mut limits = ProjectLimits::default();
     for (name, value) in given {
+        let named = |error| invalid(name, &error);
         match name.as_str() {
-            "size" => limits.bytes = parse_size(value)?,
-            "inodes" => limits.inodes = positive(name, value)?,
-            "uid" => options.uid = Some(number(name, value)?),
-            "gid" => options.gid = Some(number(name, value)?),
+            "size" => limits.bytes = limit(name, value, parse::size)?,
+            "inodes" => limits.inodes = limit(name, value, parse::count)?,
+            "uid" => options.uid = Some(parse::user(value).map_err(named)?),
+            "gid" => options.gid = Some(parse::group(value).map_err(named)?),
             "mode" => options.mode = Some(parse_mode(value)?),
             "path" => options.path = parse_path(value)?,
-            "replicas" => options.replicas = Some(number(name, value)?),
+            "replicas" => options.replicas = Some(parse::count(value).map_err(named)?),
             "keep" => options.keep = parse_bool(name, value)?,
             _ => return Err(unknown(name)),
         }
@@ -53,12 +56,10 @@ pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, 
 pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, String> {
     let mut change = VolumeChange::default();
     for (name, value) in given {
-        match (name.as_str(), value.as_str()) {
-            ("size", "none") => change.bytes = Some(0),
-            ("inodes", "none") => change.inodes = Some(0),
-            ("size", value) => change.bytes = Some(parse_size(value)?),
-            ("inodes", value) => change.inodes = Some(positive(name, value)?),
-            ("keep", value) => change.keep = Some(parse_bool(name, value)?),
+        match name.as_str() {
+            "size" => change.bytes = Some(limit(name, value, parse::size)?),
+            "inodes" => change.inodes = Some(limit(name, value, parse::count)?),
+            "keep" => change.keep = Some(parse_bool(name, value)?),
             _ => {
                 return Err(format!(
                     "{name} cannot be changed: only size, inodes and keep can"
@@ -80,54 +81,38 @@ fn unknown(name: &str) -> String {
     )
 }
 
-/// Parses a number of bytes. The units K, M, G and T are powers of 1024; KB and KiB mean the same as K.
-/// Refuses 0.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let bad = || format!("{text:?} is not a size: give a number with K, M, G or T, such as 500M or 10G");
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let shift = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        _ => return Err(bad()),
-    };
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    let bytes = number.checked_mul(1 << shift).ok_or_else(bad)?;
-    if bytes == 0 {
-        return Err("a size of 0 would allow no data: give a larger size".into());
+fn invalid(name: &str, error: &ValueError) -> String {
+    format!("{name}: {error}")
+}
+
+/// Parses a limit. The state stores "no limit" as 0.
+fn limit(name: &str, value: &str, parser: fn(&str) -> Result<u64, ValueError>) -> Result<u64, String> {
+    if parse::is_unlimited(value) {
+        return Ok(0);
     }
-    Ok(bytes)
-}
-
-fn number(name: &str, value: &str) -> Result<u32, String> {
-    value
-        .parse()
-        .map_err(|_| format!("{name}={value:?} is not a number"))
-}
-
-fn positive(name: &str, value: &str) -> Result<u64, String> {
-    let number = value.parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| format!("{name}={value:?} is not a number above 0"))
+    match parser(value).map_err(|error| invalid(name, &error))? {
+        0 => Err(format!(
+            "{name}: a size of 0 would allow nothing: give a larger number, or none for no limit"
+        )),
+        limit => Ok(limit),
+    }
 }
 
 fn parse_mode(value: &str) -> Result<u32, String> {
+    let value = parse::trim(value);
     let digits = value.strip_prefix("0o").unwrap_or(value);
     let plain = digits.chars().all(|c| c.is_ascii_digit());
     let mode = u32::from_str_radix(digits, 8)
         .ok()
         .filter(|mode| plain && *mode <= 0o7777);
-    mode.ok_or_else(|| format!("mode={value:?} is not an octal number of permissions such as 0750"))
+    mode.ok_or_else(|| format!("mode={value:?} is not an octal number of permissions such as 0750. In a compose file, put it in quotes"))
 }
 
 fn parse_bool(name: &str, value: &str) -> Result<bool, String> {
     match value {
         // `-o keep` without a value means true.
-        "" | "true" | "1" | "yes" => Ok(true),
-        "false" | "0" | "no" => Ok(false),
-        _ => Err(format!("{name}={value:?} is neither true nor false")),
+        "" => Ok(true),
+        value => parse::boolean(value).map_err(|error| invalid(name, &error)),
     }
 }
 
@@ -170,9 +155,9 @@ mod tests {
         );
         assert_eq!(options.path, "data/web");
         assert_eq!((options.replicas, options.keep), (Some(3), true));
-        for (text, bytes) in [("1", 1), ("2k", 2048), ("3MiB", 3 << 20), ("4TB", 4 << 40)] {
-            assert_eq!(parse_size(text).unwrap(), bytes);
-        }
+        assert_eq!(parse("size=none,inodes=None,keep=False"), parse(""));
+        let typed = parse("size=1.5 GB,uid=root,gid=root,mode=750 ,keep=True").unwrap();
+        assert_eq!(typed, parse("size=1536M,uid=0,gid=0,mode=0750,keep").unwrap());
     }
 
     #[test]
@@ -197,10 +182,10 @@ mod tests {
             "size=",
             "size=G",
             "size=-1",
-            "size=1.5G",
+            "size=1.500G",
             "size=10X",
             "size=99999999999T",
-            "uid=root",
+            "uid=no such user",
             "uid=-1",
             "mode=0999",
             "mode=10000",

@@ -257,7 +257,7 @@ fn a_medium_that_is_full_from_the_start() {
     } else {
         output
     };
-    assert_refused(&output, &["bytes left", "free some space"]);
+    assert_refused(&output, &["at least 64 MiB", "free some space"]);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn arguments_that_make_no_sense() {
     };
     let (store, mount) = (fresh.store.to_str().unwrap(), fresh.mount.to_str().unwrap());
     case(
-        &["init", "--store", store, "--listen", "here", "--mount", mount],
+        &["init", "--store", store, "--listen", "not here", "--mount", mount],
         &["--listen"],
     );
     case(

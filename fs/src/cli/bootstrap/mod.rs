@@ -30,17 +30,16 @@ use super::{CommandResult, admin, config_of, host_name, text};
 use crate::cli::runtime::Runtime;
 use crate::daemon::create::{self, BootstrapError};
 use crate::daemon::set_address::set_address;
-use crate::data_dir::address::{AddressSyntax, NodeAddress, SystemResolver};
+use crate::data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss};
 use crate::data_dir::layout::{Identity, Layout};
 use crate::data_dir::tls::Credentials;
 use crate::data_dir::token::JoinToken;
 use crate::docker::PluginSocket;
 use crate::fuse::mount_point;
+use crate::human::parse;
 use crate::swarm::{Docker, DockerError, Enroll};
 
-/// Default port of a node.
-const PORT: u16 = 7400;
 /// How long the token for the next machine is valid.
 const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
 /// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
@@ -53,11 +52,11 @@ const JOIN_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct BootstrapArgs {
     /// Address or host name at which the other nodes reach this one. The port is 7400 unless you add another
     /// one [default: the address from which this machine reaches --peer].
-    #[arg(long, value_parser = node_address)]
+    #[arg(long)]
     listen: Option<NodeAddress>,
     /// Address or host name of any node that runs. Without this option, a machine that has no store yet
     /// creates a new cluster.
-    #[arg(long, requires = "token", value_parser = node_address)]
+    #[arg(long)]
     peer: Option<NodeAddress>,
     /// Join token. `bramble token` prints one on any node that runs. It admits one node.
     #[arg(long, requires = "peer")]
@@ -89,7 +88,7 @@ pub(super) struct BootstrapArgs {
     #[arg(long)]
     no_swarm: bool,
     /// How the daemon is started.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
     start: StartMode,
     /// Socket of the Docker volume plugin, as for `bramble run`. The Docker daemon that uses this socket
     /// joins the Swarm; with `off`, none does. bramble.service always serves the plugin as with `auto`.
@@ -186,7 +185,7 @@ impl Bootstrap<'_> {
     fn check_name(&self) -> CommandResult {
         let config = Config {
             name: self.args.name.clone().unwrap_or_else(host_name),
-            listen: SocketAddr::from(([192, 0, 2, 1], PORT)).into(),
+            listen: SocketAddr::from(([192, 0, 2, 1], DEFAULT_PORT)).into(),
             mount: self.args.mount.clone(),
             engine: EngineChoice::default(),
             on_quorum_loss: OnQuorumLoss::default(),
@@ -203,7 +202,7 @@ impl Bootstrap<'_> {
             (Some(listen), _) => listen.clone(),
             (None, Some(peer)) => {
                 let peer = peer.resolve(&SystemResolver).map_err(text)?;
-                SocketAddr::new(source_address(peer)?, PORT).into()
+                SocketAddr::new(source_address(peer)?, DEFAULT_PORT).into()
             }
             (None, None) => {
                 return Err(
@@ -256,7 +255,7 @@ impl Bootstrap<'_> {
                 "The address of {} is {}. Change it to {listen}? (yes/no)",
                 config.name, config.listen
             );
-            if self.machine.ask(&question).as_deref() != Some("yes") {
+            if self.machine.ask(&question).as_deref().map(parse::boolean) != Some(Ok(true)) {
                 return Err(format!(
                     "{}. To change the address, run `bramble node address {} {listen}{}`",
                     differs("address", config.listen.to_string(), listen.to_string()),
@@ -406,13 +405,4 @@ fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
     asked
         .map(|local| local.ip())
         .map_err(|error| format!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
-}
-
-/// Parses an IP address or a host name, with or without a port.
-fn node_address(text: &str) -> Result<NodeAddress, AddressSyntax> {
-    match text.parse::<IpAddr>() {
-        Ok(ip) => Ok(SocketAddr::new(ip, PORT).into()),
-        Err(_) if text.contains(':') => text.parse(),
-        Err(_) => format!("{text}:{PORT}").parse(),
-    }
 }

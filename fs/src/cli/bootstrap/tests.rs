@@ -338,15 +338,7 @@ fn systemd_starts_the_unit_and_serves_its_store_alone() {
 }
 
 #[test]
-fn addresses_may_leave_the_port_out() {
-    assert_eq!(node_address("192.0.2.1").unwrap().to_string(), "192.0.2.1:7400");
-    assert_eq!(node_address("192.0.2.1:99").unwrap().port(), 99);
-    assert_eq!(
-        node_address("2001:db8::1").unwrap().to_string(),
-        "[2001:db8::1]:7400"
-    );
-    assert_eq!(node_address("pi-1").unwrap().to_string(), "pi-1:7400");
-    assert!(node_address("pi 1").is_err());
+fn the_route_to_the_peer_decides_the_address() {
     assert_eq!(
         source_address("127.0.0.1:1".parse().unwrap())
             .unwrap()
