@@ -12,9 +12,10 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::runtime::Runtime;
-use super::{CommandResult, admin, text};
+use super::{CommandResult, admin, text, trusted_dir};
 use crate::daemon::create;
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
+use crate::data_dir::memory_dir::MemoryDir;
 use crate::fuse::mount_point;
 
 const NODES: usize = 3;
@@ -31,10 +32,8 @@ const MARKER: &str = ".bramble-demo";
 
 pub(super) fn demo(dir: Option<&Path>) -> CommandResult {
     mount_point::check_privileges().map_err(text)?;
-    let dir = match dir {
-        Some(dir) => std::path::absolute(dir).map_err(text)?,
-        None => std::env::temp_dir().join("bramble-demo"),
-    };
+    let default = std::env::temp_dir().join("bramble-demo");
+    let dir = std::path::absolute(dir.unwrap_or(&default)).map_err(text)?;
     let runtime = Runtime::new()?;
     let directory = DemoDirectory::take(&dir)?;
     let result = runtime.block_on(run_until_signal(&directory));
@@ -53,7 +52,7 @@ impl DemoDirectory {
     /// Locks the directory, and deletes what a killed demo has left in it.
     fn take(dir: &Path) -> Result<Self, String> {
         let made = !dir.exists();
-        fs::create_dir_all(dir).map_err(|error| format!("cannot use {}: {error}", dir.display()))?;
+        trusted_dir::create(dir).map_err(text)?;
         let marker = dir.join(MARKER);
         let left_over = marker.exists();
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
@@ -120,6 +119,10 @@ impl DemoDirectory {
             let _ = fs::remove_dir(mount);
             let _ = fs::remove_dir_all(self.store(n));
             let _ = fs::remove_file(self.log(n));
+            // It has copies of the node's keys.
+            let memory = MemoryDir::of(&self.store(n));
+            let _ = mount_point::detach(&memory.tmpfs());
+            let _ = fs::remove_dir_all(memory.copies().root());
         }
     }
 

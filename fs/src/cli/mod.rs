@@ -12,6 +12,7 @@ mod parent;
 mod recover;
 mod runtime;
 mod tree;
+mod trusted_dir;
 mod upgrade;
 mod vip;
 mod vip_check;

@@ -23,6 +23,7 @@ mod files;
 mod kernel_cache;
 mod limits;
 mod links;
+mod local_users;
 mod locks;
 mod machine_boot;
 mod membership;
