@@ -5,14 +5,13 @@
 //! that the nodes need.
 
 use crate::task::SpawnBoxed as _;
-use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse, FusedFuture as _};
 use futures::{FutureExt, StreamExt};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
@@ -26,15 +25,20 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpIncoming};
 
+use super::caller_places::CallerPlaces;
 use crate::cluster::silent_peers;
 use crate::data_dir::tls;
 
-/// Concurrent TLS handshakes. If there are more, the oldest is aborted: an honest caller needs milliseconds.
+/// Concurrent TLS handshakes. If there are more, an old one is aborted: an honest caller needs milliseconds.
 const HANDSHAKES_MAX: usize = 256;
 /// A caller that takes longer for the TLS handshake is dropped.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections without a certificate. If there are more, the oldest is closed.
-pub const JOINERS_MAX: usize = 8;
+/// Connections without a certificate. If there are more, an old one is closed.
+const JOINERS_MAX: usize = 64;
+/// Those of them that come from one address.
+const JOINERS_PER_ADDRESS_MAX: usize = 8;
+/// Accepted connections that wait for their server.
+const QUEUED_MAX: usize = 8;
 /// Longer than any join takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// Pause after a failed accept. If no open files are left, the next attempt fails as well, and the loop would
@@ -48,7 +52,7 @@ pub type MemberConnection = TlsStream<TcpStream>;
 /// evicted.
 pub struct JoinerConnection {
     stream: TlsStream<TcpStream>,
-    end: BoxFuture<'static, ()>,
+    end: Fuse<BoxFuture<'static, ()>>,
 }
 
 impl JoinerConnection {
@@ -56,15 +60,15 @@ impl JoinerConnection {
         let end = async move {
             let _ = tokio::time::timeout(JOIN_TIMEOUT, evicted).await;
         };
-        let end = end.boxed();
+        let end = end.boxed().fuse();
         Self { stream, end }
     }
 
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        match self.end.poll_unpin(context) {
-            Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
-            Poll::Pending => Ok(()),
+        if self.end.is_terminated() || self.end.poll_unpin(context).is_ready() {
+            return Err(io::ErrorKind::TimedOut.into());
         }
+        Ok(())
     }
 }
 
@@ -85,14 +89,18 @@ impl AsyncWrite for JoinerConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        // A caller that reads nothing must not keep its connection either.
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
@@ -131,10 +139,10 @@ pub fn accept(
     tls: Arc<ServerConfig>,
     chunk_runtime: Handle,
 ) -> Accepted<impl Future<Output = ()> + Send> {
-    let (members, accepted_members) = mpsc::channel(JOINERS_MAX);
-    let (chunk_callers, accepted_chunk_callers) = mpsc::channel(JOINERS_MAX);
-    let (joiners, found_joiners) = mpsc::channel(JOINERS_MAX);
-    let (admitted, accepted_joiners) = mpsc::channel(JOINERS_MAX);
+    let (members, accepted_members) = mpsc::channel(QUEUED_MAX);
+    let (chunk_callers, accepted_chunk_callers) = mpsc::channel(QUEUED_MAX);
+    let (joiners, found_joiners) = mpsc::channel(QUEUED_MAX);
+    let (admitted, accepted_joiners) = mpsc::channel(QUEUED_MAX);
     let senders = ConnectionSenders {
         members,
         chunk_callers,
@@ -181,7 +189,7 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
     let mut incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     // Dropping this future aborts the handshakes.
     let mut tasks = JoinSet::new();
-    let mut running: VecDeque<AbortHandle> = VecDeque::new();
+    let mut running = CallerPlaces::new(HANDSHAKES_MAX, HANDSHAKES_MAX);
     loop {
         let accepted = tokio::select! {
             accepted = incoming.next() => accepted,
@@ -196,20 +204,12 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
             }
             None => return,
         };
-        if silent_peers::close_accepted(&stream).is_err() {
+        let Ok(caller) = silent_peers::close_accepted(&stream).and_then(|()| stream.peer_addr()) else {
             // The caller has gone.
             continue;
-        }
-        if running.len() >= HANDSHAKES_MAX {
-            running.retain(|handshake| !handshake.is_finished());
-        }
-        if running.len() >= HANDSHAKES_MAX
-            && let Some(oldest) = running.pop_front()
-        {
-            oldest.abort();
-        }
+        };
         let (handshakes, senders) = (handshakes.clone(), senders.clone());
-        running.push_back(tasks.spawn_boxed(async move {
+        let task = tasks.spawn_boxed(async move {
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshakes.accept(stream));
             let Ok(Ok((stream, is_for_chunks))) = handshake.await else {
                 return;
@@ -222,7 +222,10 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
             } else {
                 let _ = senders.members.send(Ok(stream)).await;
             }
-        }));
+        });
+        if let Some(evicted) = running.admit(caller.ip(), task, AbortHandle::is_finished) {
+            evicted.abort();
+        }
     }
 }
 
@@ -230,15 +233,14 @@ async fn admit_joiners(
     mut found: mpsc::Receiver<TlsStream<TcpStream>>,
     admitted: mpsc::Sender<io::Result<JoinerConnection>>,
 ) {
-    let mut open: VecDeque<oneshot::Sender<()>> = VecDeque::new();
+    let mut open = CallerPlaces::new(JOINERS_MAX, JOINERS_PER_ADDRESS_MAX);
     while let Some(stream) = found.recv().await {
-        open.retain(|joiner| !joiner.is_closed());
-        if open.len() >= JOINERS_MAX {
-            // Dropping its sender ends the connection.
-            open.pop_front();
-        }
+        let Ok(caller) = stream.get_ref().0.peer_addr() else {
+            continue;
+        };
         let (end, evicted) = oneshot::channel();
-        open.push_back(end);
+        // Dropping its sender ends a connection.
+        drop(open.admit(caller.ip(), end, oneshot::Sender::is_closed));
         if admitted
             .send(Ok(JoinerConnection::new(stream, evicted)))
             .await

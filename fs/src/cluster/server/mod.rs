@@ -2,6 +2,7 @@
 
 pub mod accept;
 pub mod auth;
+mod caller_places;
 pub mod chunk;
 pub mod cluster;
 mod join_room;

@@ -14,6 +14,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct TestCaller {
     authority: Authority,
     address: std::net::SocketAddr,
+    /// The last byte of the caller's own loopback address.
+    machine: u8,
 }
 
 impl TestCaller {
@@ -43,7 +45,9 @@ impl TestCaller {
                 config.with_client_auth_cert(vec![certificate], key).unwrap()
             }
         };
-        let stream = TcpStream::connect(self.address).await.unwrap();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, self.machine], 0).into()).unwrap();
+        let stream = socket.connect(self.address).await.unwrap();
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let connector = TlsConnector::from(Arc::new(config));
         connector.connect(name, stream).await
@@ -65,14 +69,23 @@ async fn callers_without_a_certificate_are_few_and_take_nothing_from_members() {
     let accepted = accept(listener, credentials.server_config().unwrap(), Handle::current());
     tokio::spawn(accepted.accept);
     let (mut members, mut joiners) = (accepted.members, accepted.joiners);
-    let caller = TestCaller { authority, address };
+    let mut caller = TestCaller {
+        authority,
+        address,
+        machine: 2,
+    };
+    let mut first_call = caller.call(None).await;
+    let mut first = joiners.next().await.unwrap().unwrap();
+    caller.machine = 1;
 
     let mut calls = Vec::new();
-    for _ in 0..=JOINERS_MAX {
+    for _ in 0..=JOINERS_PER_ADDRESS_MAX {
         calls.push(caller.call(None).await);
         tokio::spawn(drain(joiners.next().await.unwrap().unwrap()));
     }
-    // The newest has taken the place of the oldest.
+    first_call.write_u8(7).await.unwrap();
+    assert_eq!(first.read_u8().await.unwrap(), 7);
+    // The newest has taken the place of the oldest from the same address.
     let ended = tokio::time::timeout(PATIENCE, calls[0].read_u8()).await;
     assert!(ended.unwrap().is_err());
     let open = tokio::time::timeout(Duration::from_millis(100), calls[1].read_u8()).await;
@@ -105,7 +118,11 @@ async fn another_runtime_polls_connections_for_chunks() {
     let accepted = accept(listener, tls, chunk_runtime.handle().clone());
     tokio::spawn(accepted.accept);
     let (mut members, mut chunk_callers) = (accepted.members, accepted.chunk_callers);
-    let caller = TestCaller { authority, address };
+    let caller = TestCaller {
+        authority,
+        address,
+        machine: 1,
+    };
 
     let other = caller.call_by_name(&tls::node_name(2), Some(&credentials)).await;
     assert!(other.is_err(), "the certificate is not valid for another node");
