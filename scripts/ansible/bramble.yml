@@ -133,7 +133,9 @@
       ansible.builtin.command:
         argv: >-
           {{ [program, 'bootstrap'] + options + ['--listen', bramble_address | default(ansible_host), '--peer', bramble_peer,
-          '--token', bramble_token] }}
+          '--token-file', '-'] }}
+        # Other users of the machine could see an argument.
+        stdin: "{{ bramble_token }}"
       when: inventory_hostname not in bramble_seeds
       register: bramble_done
       changed_when: bramble_done.stdout is search(changes)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use super::bootstrap::BootstrapArgs;
+use super::token::{TokenCommand, TokenSource};
 use super::vip::VipArgs;
 use super::vip_check::DockerArgs;
 use crate::data_dir::address::NodeAddress;
@@ -78,9 +79,8 @@ pub(super) enum Command {
         /// Address of any node that runs: IP or NAME, with :PORT unless the port is 7400.
         #[arg(long)]
         peer: NodeAddress,
-        /// Join token. `bramble token` prints one on any node that runs. It admits one node.
-        #[arg(long)]
-        token: String,
+        #[command(flatten)]
+        token: TokenSource,
     },
     /// Set up this machine as a node, in one command.
     ///
@@ -120,8 +120,11 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Print a join token, which admits one node to the cluster.
+    /// Print a join token, which admits one node to the cluster. Or list or remove tokens.
+    #[command(args_conflicts_with_subcommands = true)]
     Token {
+        #[command(subcommand)]
+        command: Option<TokenCommand>,
         #[command(flatten)]
         store: StoreArg,
         /// How long the token is valid: 30s, 10m, 1h or 2d, at most 30d.

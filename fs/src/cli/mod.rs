@@ -11,6 +11,7 @@ mod generate;
 mod parent;
 mod recover;
 mod runtime;
+mod token;
 mod tree;
 mod trusted_dir;
 mod upgrade;
@@ -82,6 +83,11 @@ fn dispatch(command: Command) -> CommandResult {
         } => run(&store, die_with_parent, docker_plugin),
         Command::Status { store, .. } => admin::print_status_json(&store),
         Command::Token {
+            command: Some(command),
+            ..
+        } => token::run(command),
+        Command::Token {
+            command: None,
             store,
             valid,
             valid_s,
@@ -210,8 +216,8 @@ fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     Ok(())
 }
 
-fn join(make: MakeArgs, peer: &NodeAddress, token: &str) -> CommandResult {
-    let token = token.parse().map_err(text)?;
+fn join(make: MakeArgs, peer: &NodeAddress, token: &token::TokenSource) -> CommandResult {
+    let token = token.read()?;
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;
     let node = runtime

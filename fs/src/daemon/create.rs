@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_proto::JoinRequest;
-use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::{FinishJoinRequest, JoinRequest};
 use raftstore::disk::{Disk, Space};
 use raftstore::meta::{FEATURE_LEVEL, NodeId};
 use raftstore::raft::Member;
 use rand::TryRngCore;
 
-use crate::cluster::client::peers;
+use crate::cluster::client::joiner;
 use crate::cluster::client::wire::WireError;
+use crate::cluster::leader::join_timers::CONFIRM_WITHIN;
 use crate::data_dir::address::{NameError, NodeAddress, SystemResolver};
 use crate::data_dir::config::{Config, ConfigError};
 use crate::data_dir::files;
@@ -22,6 +22,7 @@ use crate::data_dir::layout::{FORMAT_VERSION, FirstToken, Identity, NewStore, St
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::data_dir::tls::{self, Authority, Credentials, KeyRequest, TlsError};
 use crate::data_dir::token::{JoinToken, hex};
+use crate::human::{human_bytes, human_time};
 
 /// Id of the first node. The state machine counts upwards from it.
 pub const FIRST_NODE: NodeId = 1;
@@ -50,7 +51,9 @@ pub enum BootstrapError {
     #[error("cannot listen on {0}: {1}")]
     Listen(NodeAddress, io::Error),
     #[error(
-        "the device that holds {path} has {available_bytes} bytes left, and a store needs at least {STORE_BYTES_MIN}: free some space, or choose another --store"
+        "the device that holds {path} has {} left, and a store needs at least {}: free some space, or choose another --store",
+        human_bytes(*available_bytes),
+        human_bytes(STORE_BYTES_MIN)
     )]
     Full { path: PathBuf, available_bytes: u64 },
     #[error("the operating system has no random numbers: {0}")]
@@ -61,6 +64,14 @@ pub enum BootstrapError {
     /// The cluster refused for now. Nothing has changed, and the token is still valid.
     #[error("the cluster cannot accept the node now: {0}")]
     NotYet(String),
+    #[error("{0}. The token is used up: `bramble token` prints another one")]
+    NotStored(Box<BootstrapError>),
+    #[error(
+        "the store is complete, but the cluster has not confirmed the join: {0}. Start this node within {time}. After that \
+         the cluster may have removed it: then delete the store, and join with a new token",
+        time = human_time(CONFIRM_WITHIN.as_secs())
+    )]
+    Unconfirmed(WireError),
 }
 
 /// Creates the first node of a new cluster on `disk`. Returns the first join token.
@@ -135,9 +146,7 @@ pub async fn join(
         WireError::NotNow(why) => BootstrapError::NotYet(why),
         error => BootstrapError::Refused(explain(&error, peer)),
     };
-    let endpoint = peers::endpoint(&peer.to_string(), tls::joiner_config(&authority_pem)).map_err(refused)?;
-    let mut client = ClusterClient::new(endpoint.connect_lazy());
-    let call = client.join(JoinRequest {
+    let call = JoinRequest {
         token_secret: token.secret.clone(),
         name: config.name.clone(),
         listen: config.listen.to_string(),
@@ -146,12 +155,11 @@ pub async fn join(
         feature_level: FEATURE_LEVEL,
         room_bytes: room_for_chunks(space, config.limits.reserve_percent),
         capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
-    });
-    let response = match tokio::time::timeout(2 * PEER_TIMEOUT, call).await {
-        Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) => return Err(refused(status.into())),
-        Err(_) => return Err(refused(WireError::Unknown("no answer in time".into()))),
+        can_finish: true,
     };
+    let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
+        .await
+        .map_err(refused)?;
     let authority = Authority {
         certificate_pem: response.ca_certificate_pem,
         key_pem: response.ca_key_pem,
@@ -161,7 +169,6 @@ pub async fn join(
         certificate_pem: response.certificate_pem,
         key_pem: request.key_pem,
     };
-    credentials.save(new.layout())?;
     let identity = Identity {
         format_version: FORMAT_VERSION,
         cluster_id: response.cluster_id,
@@ -181,8 +188,22 @@ pub async fn join(
             },
         )
     });
-    new.commit(config, &identity, &members.collect::<Vec<_>>())?;
-    Ok(response.node_id)
+    let stored = credentials.save(new.layout()).map_err(BootstrapError::from);
+    let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
+    let (node_id, failed) = (response.node_id, stored.is_err());
+    let mut finished = Ok(());
+    if response.is_pending {
+        finished = joiner::finish(
+            peer,
+            credentials.client_config(),
+            FinishJoinRequest { node_id, failed },
+        )
+        .await;
+    }
+    stored.map_err(|error| BootstrapError::NotStored(Box::new(error)))?;
+    // The confirmation may have arrived, so the store must stay.
+    finished.map_err(BootstrapError::Unconfirmed)?;
+    Ok(node_id)
 }
 
 fn explain(error: &WireError, peer: SocketAddr) -> String {
@@ -190,8 +211,8 @@ fn explain(error: &WireError, peer: SocketAddr) -> String {
         WireError::Refused(why) => format!("the cluster refuses: {why}"),
         WireError::Unreachable(why) => TlsError::Unreachable(peer, why.clone()).to_string(),
         WireError::Unknown(why) => format!(
-            "the cluster could not accept the node: {why}. Run `bramble status` there. If it lists this node, remove \
-             that entry with `bramble node rm` before you try again with a new token"
+            "the cluster could not accept the node: {why}. Repeat the command with a new token. If `bramble status` there \
+             lists this node, the next join with the same name replaces that entry"
         ),
         error => format!("the cluster refuses: {error}"),
     }

@@ -39,7 +39,7 @@ use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::addresses;
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Layout;
-use crate::data_dir::token::JoinToken;
+use crate::data_dir::token::{JoinToken, token_id};
 use crate::device::DeviceSpeed;
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::lease::HolderStatus;
@@ -472,6 +472,35 @@ impl Inspector {
             &*self.parts.clock,
         );
         self.propose(proposal).await.map(|()| token)
+    }
+
+    /// The hash and the remaining seconds of each token, also of those that another node has just created.
+    pub async fn tokens(&self) -> Result<Vec<([u8; 32], u64)>, WireError> {
+        let caught_up = async {
+            let index = self.parts.leader.read_index().await?;
+            let mut applied = self.parts.meta.applied();
+            let reached = applied.wait_for(|applied| *applied >= index).await;
+            reached
+                .map(drop)
+                .map_err(|error| WireError::Stopped(error.to_string()))
+        };
+        tokio::time::timeout(CHANGE_TIMEOUT, caught_up)
+            .await
+            .map_err(|_| no_quorum())??;
+        Ok(self.parts.meta.reader().tokens()?)
+    }
+
+    pub async fn remove_token(&self, id: &str) -> Result<(), WireError> {
+        let found = self
+            .tokens()
+            .await?
+            .into_iter()
+            .find(|(hash, _)| token_id(hash) == id);
+        let (hash, _) = found.ok_or_else(|| {
+            WireError::Refused("there is no such token: `bramble token ls` lists the valid ones".into())
+        })?;
+        self.propose(system_proposal(Op::ExpireToken { hash }, &*self.parts.clock))
+            .await
     }
 
     /// Proposes a change to the current leader, and retries until one accepts it.

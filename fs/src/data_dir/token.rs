@@ -52,6 +52,12 @@ pub fn hash_secret(secret: &str) -> [u8; 32] {
     Sha256::digest(secret.as_bytes()).into()
 }
 
+/// The name of a token in `bramble token ls`: the start of its hash. It does not reveal the secret.
+#[must_use]
+pub fn token_id(hash: &[u8; 32]) -> String {
+    hex(&hash[..6])
+}
+
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{PREFIX}{}-{}", hex(&self.ca_fingerprint), self.secret)

@@ -37,6 +37,7 @@ pub(crate) enum Table {
     Node = 0x40,
     Placement = 0x41,
     Token = 0x42,
+    PendingJoin = 0x43,
 }
 
 /// Numbers that are stored under one key each.
@@ -218,6 +219,10 @@ pub(crate) fn node(id: NodeId) -> Vec<u8> {
 
 pub(crate) fn placement(group: u32) -> Vec<u8> {
     Key::new(Table::Placement).bytes(&group.to_be_bytes()).0
+}
+
+pub(crate) fn pending_join(node: NodeId) -> Vec<u8> {
+    Key::new(Table::PendingJoin).u64(node).0
 }
 
 pub(crate) fn token(hash: &[u8; 32]) -> Vec<u8> {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::*;
 use super::error::MetaError;
+use super::join::JoinOp;
 use super::types::*;
 use super::volume::*;
 use crate::clock::Timestamp;
@@ -429,6 +430,8 @@ pub enum Op {
         /// The temporary node.
         node: NodeId,
     },
+    /// Begins or finishes a join, or shortens a token. Needs feature level 4.
+    Join(JoinOp),
 }
 
 impl Op {

@@ -28,6 +28,9 @@ pub const ROOT_INO: Ino = 1;
 /// - 4: the rules of each constant below that has this value.
 pub const FEATURE_LEVEL: u32 = 4;
 
+/// From this feature level on, the leader may propose a [`super::JoinOp`].
+pub const JOIN_OPS_LEVEL: u32 = 4;
+
 /// From this feature level on, names and extents count for the size of their project.
 pub const CHARGED_ROWS_LEVEL: u32 = 4;
 

@@ -41,6 +41,7 @@ mod signals;
 mod stacks;
 mod successors;
 mod suites;
+mod tokens;
 mod units;
 mod upgrades;
 mod vip;

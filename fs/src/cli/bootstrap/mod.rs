@@ -24,6 +24,7 @@ use self::machine::{Machine, ThisMachine};
 use self::register::TreeRegister;
 use self::service::StartMode;
 use super::args::{MakeArgs, StoreArg, store_option};
+use super::token::TokenSource;
 use super::vip::{self, VipArgs, VirtualAddress};
 use super::vip_check::DockerArgs;
 use super::{CommandResult, admin, config_of, host_name, text};
@@ -58,9 +59,8 @@ pub(super) struct BootstrapArgs {
     /// creates a new cluster.
     #[arg(long)]
     peer: Option<NodeAddress>,
-    /// Join token. `bramble token` prints one on any node that runs. It admits one node.
-    #[arg(long, requires = "peer")]
-    token: Option<String>,
+    #[command(flatten)]
+    token: TokenSource,
     /// Name of the node. If it is the name of a dead node, this machine replaces that node [default: the host
     /// name].
     #[arg(long)]
@@ -124,7 +124,7 @@ impl Bootstrap<'_> {
     fn run(&self) -> CommandResult {
         let args = self.args;
         // Arguments are checked before anything is changed.
-        let token: Option<JoinToken> = args.token.as_deref().map(str::parse).transpose().map_err(text)?;
+        let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
         self.check_name()?;
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
         earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
@@ -226,7 +226,8 @@ impl Bootstrap<'_> {
         match (&args.peer, token) {
             (Some(peer), Some(token)) => join(store, &config, peer, token),
             _ => {
-                create::init(Arc::new(RealDisk), store, &config, TOKEN_VALID).map_err(text)?;
+                // This token is never printed, so it need not stay valid.
+                create::init(Arc::new(RealDisk), store, &config, Duration::ZERO).map_err(text)?;
                 say(&format!("{} is the first node of a new cluster", config.name));
                 Ok(())
             }

@@ -4,6 +4,7 @@ pub mod answers;
 pub mod chunk_transport;
 pub mod commit_reports;
 pub mod directory;
+pub mod joiner;
 pub mod leader_client;
 pub mod lease_wire;
 mod names;

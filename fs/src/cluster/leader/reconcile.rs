@@ -15,6 +15,7 @@ use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, Volum
 use raftstore::raft::Member;
 
 use super::error::RoundError;
+use super::join_timers::JoinTimers;
 use super::leadership::Leadership;
 use super::liveness::Liveness;
 use super::membership::{self, MembershipChange, MembershipView};
@@ -64,9 +65,7 @@ pub struct Reconciler {
     clock: Arc<dyn Clock>,
     open_files: Arc<dyn OpenFiles>,
     sessions: SessionWatch,
-    /// When this leader first saw each join token. With a new leader, the time starts again, so a token may
-    /// live a little longer.
-    tokens: BTreeMap<[u8; 32], Duration>,
+    join_timers: JoinTimers,
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Duration>,
     /// The last orphan that was checked. The next round continues after it.
@@ -89,7 +88,7 @@ impl Reconciler {
             peers: parts.peers,
             clock: parts.clock,
             open_files,
-            tokens: BTreeMap::new(),
+            join_timers: JoinTimers::default(),
             temporary_since: BTreeMap::new(),
             orphans_after: 0,
             placed: None,
@@ -106,6 +105,10 @@ impl Reconciler {
             }
             let Some(term) = raft::leading_term(&self.raft) else {
                 led = None;
+                // This node may lead next, so it counts too. Only the leader proposes what is due.
+                let _ = self
+                    .join_timers
+                    .update(&self.meta.reader(), self.clock.monotonic(), |_| false);
                 continue;
             };
             if led != Some(term) {
@@ -147,7 +150,6 @@ impl Reconciler {
     /// anything.
     async fn become_leader(&mut self, term: u64) -> Result<(), RoundError> {
         self.leadership.liveness().become_leader();
-        self.tokens.clear();
         self.temporary_since.clear();
         self.leadership.catch_up().await?;
         self.directory.update(&self.meta.reader())?;
@@ -164,7 +166,7 @@ impl Reconciler {
             .liveness()
             .retain(|id| nodes.iter().any(|node| node.id == id));
         self.release_locks().await?;
-        self.expire_tokens().await?;
+        self.expire_tokens_and_joins().await?;
         self.raise_feature_level(&nodes).await?;
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;
@@ -213,17 +215,14 @@ impl Reconciler {
         Ok(())
     }
 
-    async fn expire_tokens(&mut self) -> Result<(), RoundError> {
-        let now = self.clock.monotonic();
-        let tokens = self.meta.reader().tokens()?;
-        self.tokens
-            .retain(|hash, _| tokens.iter().any(|(known, _)| known == hash));
-        for (hash, valid_s) in tokens {
-            let since = *self.tokens.entry(hash).or_insert(now);
-            if now.saturating_sub(since) >= Duration::from_secs(valid_s) {
-                self.leadership.propose_system(Op::ExpireToken { hash }).await?;
-            }
-        }
+    async fn expire_tokens_and_joins(&mut self) -> Result<(), RoundError> {
+        let has_started =
+            |node| self.leadership.liveness().is_live(node) || members_of(&self.raft).contains(&node);
+        let due = self
+            .join_timers
+            .update(&self.meta.reader(), self.clock.monotonic(), has_started)?;
+        // Proposed at the same time, so that they share the journals' syncs.
+        futures::future::try_join_all(due.into_iter().map(|op| self.leadership.propose_system(op))).await?;
         Ok(())
     }
 

@@ -7,13 +7,16 @@ use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::cluster_server::Cluster;
 use bramble_proto::{
     AddTemporaryNodeRequest, AddTemporaryNodeResponse, CompareJournalRequest, CompareJournalResponse,
-    JoinRequest, JoinResponse, Member, MembersRequest, MembersResponse, RejoinRequest, RejoinResponse,
-    RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse,
-    StartNewProgramRequest, StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
-    SwarmRemoveResponse, VolumeContainersRequest, VolumeContainersResponse,
+    FinishJoinRequest, FinishJoinResponse, JoinRequest, JoinResponse, Member, MembersRequest,
+    MembersResponse, RejoinRequest, RejoinResponse, RemoveNodeRequest, RemoveNodeResponse,
+    RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, StartNewProgramRequest, StartNewProgramResponse,
+    SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest, SwarmRemoveResponse, VolumeContainersRequest,
+    VolumeContainersResponse,
 };
 use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::meta::{MetaError, MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL};
+use raftstore::meta::{
+    JOIN_OPS_LEVEL, JoinOp, MetaError, MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL,
+};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -119,21 +122,8 @@ impl ClusterService {
         Ok(self.meta.reader().nodes()?)
     }
 
-    async fn add_node(
-        &self,
-        name: String,
-        listen: String,
-        token: Option<[u8; 32]>,
-    ) -> Result<NodeInfo, WireError> {
-        match self
-            .leadership
-            .propose_system(Op::AddNode {
-                name,
-                listen,
-                token_hash: token,
-            })
-            .await
-        {
+    async fn add_node(&self, op: Op) -> Result<NodeInfo, WireError> {
+        match self.leadership.propose_system(op).await {
             Ok(Reply::Node(node)) => Ok(node),
             Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
             Err(WireError::Refused(why)) if why == MetaError::BadToken.to_string() => Err(bad_token()),
@@ -153,17 +143,32 @@ impl ClusterService {
 
     /// Like [`ClusterService::check_token`], for a node that does not lead. A caller without a valid token
     /// must not reach the leader.
-    async fn wait_for_token(&self, token: &[u8; 32]) -> Result<(), WireError> {
+    async fn wait_for_token(&self, request: &JoinRequest) -> Result<(), WireError> {
+        let token = hash_secret(&request.token_secret);
+        let check = || {
+            self.check_token(&token)
+                .or_else(|error| self.registered_by(request)?.map(drop).ok_or(error))
+        };
         let known = async {
-            while self.check_token(token).is_err() {
+            while check().is_err() {
                 tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
             }
         };
         let known = tokio::time::timeout(TOKEN_PATIENCE, known).await;
-        known.or_else(|_| self.check_token(token))
+        known.or_else(|_| check())
     }
 
-    async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
+    /// The node that this very request has registered, while its join is pending.
+    fn registered_by(&self, request: &JoinRequest) -> Result<Option<NodeInfo>, WireError> {
+        let (joins, hash) = (self.meta.reader().pending_joins()?, request_hash(request));
+        let Some(join) = joins.iter().find(|join| join.request_hash == hash) else {
+            return Ok(None);
+        };
+        Ok(self.nodes()?.into_iter().find(|node| node.id == join.node))
+    }
+
+    /// Checks the request, uses its token up, and registers the node.
+    async fn register(&self, request: &JoinRequest) -> Result<NodeInfo, WireError> {
         let nodes = self.catch_up().await?;
         // The token is checked first, although it is used up last. A caller without one must neither learn
         // anything about the nodes nor make this node wait.
@@ -205,7 +210,30 @@ impl ClusterService {
         self.authority
             .sign(&request.csr_pem, &request.name, 0)
             .map_err(|e| WireError::Malformed(e.to_string()))?;
-        let node = self.add_node(request.name, request.listen, Some(token)).await?;
+        let (name, listen) = (request.name.clone(), request.listen.clone());
+        let op = if request.can_finish && level >= JOIN_OPS_LEVEL {
+            Op::Join(JoinOp::Begin {
+                name,
+                listen,
+                token_hash: token,
+                request_hash: request_hash(request),
+            })
+        } else {
+            Op::AddNode {
+                name,
+                listen,
+                token_hash: Some(token),
+            }
+        };
+        self.add_node(op).await
+    }
+
+    async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
+        let node = match self.register(&request).await {
+            Ok(node) => node,
+            // A caller that got no answer repeats its request, whose token is used up.
+            Err(error) => self.registered_by(&request)?.ok_or(error)?,
+        };
         let certificate = self.authority.sign(&request.csr_pem, &node.name, node.id);
         // The token is used up by now, so the error must not suggest a retry.
         let nodes = self
@@ -225,6 +253,7 @@ impl ClusterService {
             ca_certificate_pem: self.authority.certificate_pem.clone(),
             ca_key_pem: self.authority.key_pem.clone(),
             members: nodes.into_iter().map(member).collect(),
+            is_pending: self.registered_by(&request)?.is_some(),
         })
     }
 
@@ -285,7 +314,13 @@ impl ClusterService {
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
         // The blank node does not vote until it has caught up, so the others must have a majority without it.
         may_remove(&view, old.id, &self.nodes()?).map_err(WireError::NotNow)?;
-        let node = self.add_node(old.name, old.listen, None).await?;
+        let node = self
+            .add_node(Op::AddNode {
+                name: old.name,
+                listen: old.listen,
+                token_hash: None,
+            })
+            .await?;
         tracing::warn!(
             old = request.node_id,
             new = node.id,
@@ -369,6 +404,11 @@ impl ClusterService {
     }
 }
 
+/// Only the joining machine can repeat its request: each join has a new key, and the request is encrypted.
+fn request_hash(request: &JoinRequest) -> [u8; 32] {
+    hash_secret(&format!("{}\n{}", request.token_secret, request.csr_pem))
+}
+
 fn bad_token() -> WireError {
     WireError::Refused(format!(
         "{}: `bramble token` prints a new one on any running node",
@@ -406,12 +446,33 @@ impl Cluster for ClusterService {
             .into());
         }
         if !self.leadership.leads() {
-            self.wait_for_token(&hash_secret(&request.token_secret)).await?;
+            self.wait_for_token(&request).await?;
         }
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.join(request)).await,
             None => Ok(Response::new(self.join_here(request).await?)),
         }
+    }
+
+    async fn finish_join(
+        &self,
+        request: Request<FinishJoinRequest>,
+    ) -> Result<Response<FinishJoinResponse>, Status> {
+        self.auth.caller(&request)?;
+        let request = request.into_inner();
+        if let Some(mut leader) = self.leader_elsewhere()? {
+            return forwarded(leader.finish_join(request)).await;
+        }
+        self.catch_up().await?;
+        let (node, failed) = (request.node_id, request.failed);
+        // Below `JOIN_OPS_LEVEL` no join is pending, so older nodes never get this operation.
+        let joins = self.meta.reader().pending_joins().map_err(WireError::from)?;
+        if joins.iter().any(|join| join.node == node) {
+            self.leadership
+                .propose_system(Op::Join(JoinOp::Finish { node, failed }))
+                .await?;
+        }
+        Ok(Response::new(FinishJoinResponse {}))
     }
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {

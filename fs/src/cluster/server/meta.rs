@@ -87,6 +87,7 @@ fn is_reserved(op: &Op) -> bool {
         op,
         Op::InitCluster(_)
             | Op::AddNode { .. }
+            | Op::Join(_)
             | Op::RemoveNode { .. }
             | Op::SetPlacement { .. }
             | Op::SetFeatureLevel { .. }

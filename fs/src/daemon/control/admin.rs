@@ -5,15 +5,17 @@ use std::sync::Arc;
 use bramble_proto::admin_server::Admin;
 use bramble_proto::{
     CommitChangesRequest, CommitChangesResponse, CreateTokenRequest, CreateTokenResponse, DrainRequest,
-    DrainResponse, HealthRequest, HealthResponse, KeepNodeRequest, KeepNodeResponse, ReloadAddressesRequest,
-    ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse, ScrubRequest, ScrubResponse,
-    StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
+    DrainResponse, HealthRequest, HealthResponse, KeepNodeRequest, KeepNodeResponse, ListTokensRequest,
+    ListTokensResponse, ListedToken, ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest,
+    RemoveNodeResponse, RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, StatusRequest,
+    StatusResponse, VolumeRequest, VolumeResponse,
 };
 use tonic::{Request, Response, Status};
 
 use super::volumes::VolumesSlot;
 use crate::cluster::client::wire::WireError;
 use crate::daemon::inspect::Inspector;
+use crate::data_dir::token::token_id;
 
 /// The Admin service. It checks no permissions, because only root can open its socket.
 pub struct AdminService {
@@ -53,6 +55,29 @@ impl Admin for AdminService {
             token: token.to_string(),
             valid_s,
         }))
+    }
+
+    async fn list_tokens(
+        &self,
+        _request: Request<ListTokensRequest>,
+    ) -> Result<Response<ListTokensResponse>, Status> {
+        let tokens = self.inspector.tokens().await?.into_iter();
+        let mut tokens: Vec<_> = tokens
+            .map(|(hash, valid_s)| ListedToken {
+                id: token_id(&hash),
+                valid_s,
+            })
+            .collect();
+        tokens.sort_by_key(|token| token.valid_s);
+        Ok(Response::new(ListTokensResponse { tokens }))
+    }
+
+    async fn remove_token(
+        &self,
+        request: Request<RemoveTokenRequest>,
+    ) -> Result<Response<RemoveTokenResponse>, Status> {
+        self.inspector.remove_token(&request.into_inner().id).await?;
+        Ok(Response::new(RemoveTokenResponse {}))
     }
 
     async fn remove_node(

@@ -20,6 +20,7 @@ use crate::data_dir::layout::Store;
 use crate::data_dir::token::JoinToken;
 
 mod addresses;
+mod joins;
 mod leases;
 mod ownership;
 mod power_cuts;

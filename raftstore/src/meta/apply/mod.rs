@@ -7,6 +7,7 @@ mod cluster;
 mod data;
 mod extents;
 mod flush;
+mod joins;
 mod locks;
 mod merge;
 mod namespace;
@@ -195,5 +196,6 @@ fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
         Op::MergeFiles { chunk, files } => merge::merge_files(step, *chunk, files),
         Op::AddTemporaryNode { owner } => temporary::add(step, *owner),
         Op::RemoveTemporaryNode { node } => temporary::remove(step, *node),
+        Op::Join(op) => joins::run(step, op),
     }
 }

@@ -8,6 +8,7 @@ mod data;
 mod entry_limits;
 mod flush;
 mod golden;
+mod joins;
 mod locks;
 mod model;
 mod namespace;

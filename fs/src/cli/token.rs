@@ -1,0 +1,94 @@
+//! Join tokens on the command line: where `join` and `bootstrap` find one, and `bramble token ls` and `rm`.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use bramble_proto::{ListTokensRequest, RemoveTokenRequest};
+use clap::{Args, Subcommand};
+
+use super::admin::{TIMEOUT, ask};
+use super::args::StoreArg;
+use super::{CommandResult, text};
+use crate::data_dir::token::{JoinToken, token_id};
+use crate::human::{human_time, parse};
+
+/// Far more than a token takes.
+const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+
+#[derive(Debug, Args)]
+pub(super) struct TokenSource {
+    /// Join token. `bramble token` prints one on any node that runs. It admits one node. Other users of this machine can
+    /// see this option, but not --token-file or the variable [default: the variable BRAMBLE_TOKEN].
+    #[arg(long, requires = "peer")]
+    token: Option<String>,
+    /// File that contains the join token, or - for the standard input.
+    #[arg(long, value_name = "FILE", requires = "peer", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenSource {
+    pub(super) fn read(&self) -> Result<JoinToken, String> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => read_file(path)
+                .map_err(|error| format!("cannot read the token from {}: {error}", path.display()))?,
+            (None, None) => std::env::var("BRAMBLE_TOKEN")
+                .map_err(|_| "a join token is needed: add --token or --token-file, or set BRAMBLE_TOKEN")?,
+        };
+        token.parse().map_err(text)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the user's file, which can be a pipe")]
+fn read_file(path: &Path) -> std::io::Result<String> {
+    let source: Box<dyn std::io::Read> = if path == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path)?)
+    };
+    let mut bytes = Vec::new();
+    source.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum TokenCommand {
+    /// List the tokens that can still admit a node.
+    Ls {
+        #[command(flatten)]
+        store: StoreArg,
+    },
+    /// Make a token invalid.
+    Rm {
+        #[command(flatten)]
+        store: StoreArg,
+        /// The token, or its id from `bramble token ls`.
+        token: String,
+    },
+}
+
+pub(super) fn run(command: TokenCommand) -> CommandResult {
+    match command {
+        TokenCommand::Ls { store } => {
+            let listed = ask(&store, TIMEOUT, async |mut client| {
+                client.list_tokens(ListTokensRequest {}).await
+            })?;
+            println!("{:<14}EXPIRES WITHIN", "ID");
+            for token in listed.into_inner().tokens {
+                println!("{:<14}{}", token.id, human_time(token.valid_s));
+            }
+        }
+        TokenCommand::Rm { store, token } => {
+            let id = match token.parse::<JoinToken>() {
+                Ok(token) => token_id(&token.hash()),
+                Err(_) => parse::trim(&token).to_owned(),
+            };
+            let request = RemoveTokenRequest { id: id.clone() };
+            ask(&store, TIMEOUT, async |mut client| {
+                client.remove_token(request).await
+            })?;
+            println!("the token {id} was removed");
+        }
+    }
+    Ok(())
+}

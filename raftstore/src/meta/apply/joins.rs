@@ -1,0 +1,46 @@
+//! Begins and finishes joins, and shortens join tokens.
+
+use crate::meta::{JoinOp, PendingJoin, Reply, keys, tables, value};
+
+use super::cluster;
+use super::step::{Fail, Step};
+
+pub(super) fn run(step: &mut Step<'_, '_>, op: &JoinOp) -> Result<Reply, Fail> {
+    match op {
+        JoinOp::Begin {
+            name,
+            listen,
+            token_hash,
+            request_hash,
+        } => {
+            let reply = cluster::add_node(step, name, listen, Some(*token_hash))?;
+            if let Reply::Node(node) = &reply {
+                let join = PendingJoin {
+                    node: node.id,
+                    request_hash: *request_hash,
+                };
+                step.txn
+                    .put(keys::pending_join(node.id).into(), value::encode(&join)?);
+            }
+            return Ok(reply);
+        }
+        JoinOp::Finish { node, failed } => {
+            let key = keys::pending_join(*node);
+            if tables::get::<PendingJoin>(step.txn, "a pending join", &key)?.is_some() {
+                step.txn.delete(key.into());
+                let runs = tables::sessions(step.txn)?
+                    .iter()
+                    .any(|session| session.node == *node);
+                if *failed && !runs {
+                    cluster::remove_node(step, *node)?;
+                }
+            }
+        }
+        JoinOp::ShortenToken { hash, valid_s } => {
+            if tables::token(step.txn, hash)?.is_some_and(|old_s| *valid_s < old_s) {
+                step.txn.put(keys::token(hash).into(), value::encode(valid_s)?);
+            }
+        }
+    }
+    Ok(Reply::Done)
+}
