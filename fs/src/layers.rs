@@ -68,7 +68,7 @@ fn imports(path: &Path) -> BTreeSet<String> {
 
 fn is_test(path: &Path) -> bool {
     let name = path.file_stem().and_then(|name| name.to_str());
-    matches!(name, Some("tests" | "testing" | "layers"))
+    matches!(name, Some("tests" | "testing" | "fuzz" | "layers"))
         || path.components().any(|part| part.as_os_str() == "tests")
 }
 

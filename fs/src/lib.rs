@@ -3,6 +3,8 @@
 //! Only [`cli`] is public: the compiler reports everything that neither it nor a test uses.
 
 #[cfg(test)]
+mod fuzz;
+#[cfg(test)]
 mod layers;
 
 mod backend;

@@ -6,6 +6,8 @@
 pub mod blocking;
 pub mod clock;
 pub mod disk;
+#[cfg(test)]
+mod fuzz;
 pub mod journal;
 pub mod kv;
 pub mod meta;

@@ -558,4 +558,11 @@ mod tests {
             assert!(read(wrong).is_err(), "{wrong:?}");
         }
     }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<VipSettings>(
+            r#"{"address": {"ip": "192.0.2.9", "prefix": 24}, "docker": {"no_docker": true}}"#,
+        );
+    }
 }

@@ -93,4 +93,9 @@ mod tests {
             "{refused}"
         );
     }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<Failures>(r#"["write error"]"#);
+    }
 }

@@ -255,4 +255,9 @@ mod tests {
                 .is_err()
         );
     }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<Vec<Leftover>>(r#"[{"name": "a", "bytes": 1, "hours": 2, "stays": false}]"#);
+    }
 }

@@ -179,4 +179,9 @@ mod tests {
         disk.power_off();
         assert!(matches!(repairs.begin("journal"), Err(RepairError::Store(_))));
     }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<Vec<Repair>>(r#"[{"at_s": 1, "what": "the journal", "done": true}]"#);
+    }
 }

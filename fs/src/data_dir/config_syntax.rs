@@ -98,4 +98,11 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn fuzz_the_configuration() {
+        crate::fuzz::run("config.json", &[PLAIN.into(), TYPED.into()], &|bytes| {
+            from_bytes::<Config>(bytes).is_ok_and(|config| config.validate().is_ok())
+        });
+    }
 }

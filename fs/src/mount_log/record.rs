@@ -131,3 +131,17 @@ pub(super) fn next_record(log: &[u8]) -> Option<(Record, &[u8])> {
     let record = postcard::from_bytes(contents).ok().filter(|_| is_whole)?;
     Some((record, rest))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_records() {
+        crate::fuzz::postcard::<Record>(&[]);
+        let log = [Record::BatchDone, Record::Lease(1, true)].map(|record| frame(&record).unwrap());
+        crate::fuzz::run("the mount log", &[log.concat()], &|bytes| {
+            next_record(bytes).is_some()
+        });
+    }
+}

@@ -81,6 +81,15 @@ mod tests {
     }
 
     #[test]
+    fn fuzz_the_file() {
+        let sample = b"bramble-metadata 1\nengine sled\ngeneration 1234567\n".to_vec();
+        crate::fuzz::run(CURRENT, &[sample], &|bytes| {
+            let last = format!("crc32 {:08x}\n", crc32fast::hash(bytes));
+            CurrentFile::parse(&[bytes, last.as_bytes()].concat()).is_ok()
+        });
+    }
+
+    #[test]
     fn a_later_version_is_not_damage() {
         let later = b"bramble-metadata 2\nsomething new\n";
         assert!(matches!(CurrentFile::parse(later), Err(KvError::Unsupported(text)) if text.contains('2')));

@@ -158,3 +158,30 @@ fn decode_pairs(mut body: Bytes) -> Result<SnapshotFrame, SnapshotError> {
     }
     Ok(SnapshotFrame::Pairs(pairs))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_frames() {
+        let frames = [
+            SnapshotFrame::Header(Box::default()),
+            SnapshotFrame::Pairs(vec![("key".into(), "value".into()); 2]),
+            SnapshotFrame::End(Totals::default()),
+        ];
+        let samples = frames.map(|frame| {
+            frame
+                .encode(0)
+                .unwrap()
+                .split_last_chunk::<4>()
+                .unwrap()
+                .0
+                .to_vec()
+        });
+        crate::fuzz::run("snapshot frames", &samples, &|bytes| {
+            let frame = [bytes, &crc32fast::hash(bytes).to_le_bytes()].concat();
+            SnapshotFrame::decode(&frame.into(), 0).is_ok()
+        });
+    }
+}

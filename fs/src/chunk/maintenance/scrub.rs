@@ -209,3 +209,13 @@ impl Maintainer {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<ScrubProgress>(r#"{"waited_s": 1, "after": [1, 2], "last": {"read": 3}}"#);
+    }
+}

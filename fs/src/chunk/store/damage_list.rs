@@ -76,6 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn fuzz_the_list() {
+        crate::fuzz::run(NAME, &[vec![1; 2 * ENTRY_BYTES]], &|entries| {
+            let crc = crc32fast::hash(entries).to_le_bytes();
+            decode(entries).is_some() | decode(&[&MAGIC[..], &crc, &[0; 4], entries].concat()).is_some()
+        });
+    }
+
+    #[test]
     fn a_list_survives_a_round_trip_and_a_damaged_one_is_ignored() {
         let id = |seq| ChunkId { session: 7, seq };
         let mut bytes = encode(&[(id(1), Location::new(3, 17, 5)), (id(2), Location::new(4, 1, 9))]);

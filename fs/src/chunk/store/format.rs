@@ -369,6 +369,9 @@ fn get_u64(block: &[u8], at: usize) -> u64 {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 

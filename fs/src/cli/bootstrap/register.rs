@@ -163,3 +163,13 @@ impl SwarmRegister for TreeRegister<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<SwarmRecord>(r#"{"swarm_id": "abc", "by": "pi-1"}"#);
+    }
+}

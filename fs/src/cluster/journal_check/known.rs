@@ -339,4 +339,11 @@ mod tests {
         }
         assert_eq!(state.known.len(), NODES_MAX);
     }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<BTreeMap<NodeId, KnownJournal>>(
+            r#"{"1": {"start": {"starts": 1, "nonce": 2}, "frames": 3}}"#,
+        );
+    }
 }

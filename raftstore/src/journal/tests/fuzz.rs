@@ -4,13 +4,61 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::disk::Open;
-use crate::journal::batch::records;
+use crate::fuzz;
+use crate::journal::batch::{HeadState, PurgeBody, records};
 use crate::journal::format::{
     ChecksumSeed, FrameHeader, FrameKind, RecordKind, SegmentHeader, decode_record, encode_record,
 };
 
 fn seed() -> ChecksumSeed {
     ChecksumSeed::new(&identity(), 0, 1)
+}
+
+/// The checksums are made right, so that the decoders read the fields behind them.
+#[test]
+fn headers_and_records_with_valid_checksums() {
+    let segment = SegmentHeader {
+        version: 1,
+        generation: 1,
+        capacity_bytes: 1 << 20,
+        slot: 0,
+        identity: identity(),
+    };
+    fuzz::run("segment headers", &[segment.encode().to_vec()], &|bytes| {
+        bytes.first_chunk().copied().is_some_and(|mut sector: [u8; 512]| {
+            let crc = crc32fast::hash(&[&sector[..12], &sector[16..]].concat());
+            sector[12..16].copy_from_slice(&crc.to_le_bytes());
+            SegmentHeader::decode(&sector).is_some()
+        })
+    });
+    let mut body = Vec::new();
+    encode_record(&mut body, seed(), RecordKind::Entry, 1, b"body", b"payload");
+    let frame = FrameHeader {
+        kind: FrameKind::Records,
+        generation: 1,
+        sequence: 1,
+        oldest_generation: 1,
+        body_bytes: body.len() as u32,
+        body_crc: 0,
+        records: 1,
+        committed: None,
+    };
+    fuzz::run(
+        "journal frames",
+        &[[&frame.encode(seed())[..], &body].concat()],
+        &|bytes| {
+            bytes
+                .split_first_chunk::<64>()
+                .is_some_and(|(&(mut head), body)| {
+                    let crc = seed().crc(&[&head[8..]]);
+                    head[4..8].copy_from_slice(&crc.to_le_bytes());
+                    FrameHeader::decode(&head, |_| seed())
+                        .is_some_and(|header| records(header, body, seed()).count() > 0)
+                })
+        },
+    );
+    fuzz::postcard::<HeadState>(&[]);
+    fuzz::postcard::<PurgeBody>(&[]);
 }
 
 proptest! {

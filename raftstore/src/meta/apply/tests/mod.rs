@@ -7,6 +7,7 @@ mod damage;
 mod data;
 mod entry_limits;
 mod flush;
+mod fuzz;
 mod golden;
 mod joins;
 mod locks;
