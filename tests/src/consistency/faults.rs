@@ -123,8 +123,23 @@ impl Fault {
         matches!(self, Self::Full(_)) && !matches!(other, Self::Full(_) | Self::AllLinks)
     }
 
-    /// Chooses a fault. `kind` 0 cuts all links, 1 isolates a node, 2 kills daemons, and 3 ends one that another
-    /// daemon follows. Any other number allows every kind that can begin without a majority.
+    /// Chooses a fault after which another daemon continues the mount. Consecutive turns give all kinds.
+    pub(super) fn handover(rng: &mut StdRng, turn: u64) -> Self {
+        let node = rng.random_range(0..3);
+        let kinds = [
+            Self::Crash(node),
+            Self::CrashInTakeover(node, TAKEOVER_STEPS[rng.random_range(0..3)]),
+            Self::StalledStart(node),
+            Self::Restart(node),
+            Self::SlowManager(node),
+            Self::RefusedWrite(node),
+            Self::TwoDaemons(node),
+        ];
+        kinds[usize::try_from(turn).unwrap() % kinds.len()]
+    }
+
+    /// Chooses a fault. `kind` 0 cuts all links, 1 isolates a node, and 2 kills daemons. Any other number allows every
+    /// kind that can begin without a majority.
     #[must_use]
     pub fn random(rng: &mut StdRng, kind: u64) -> Self {
         let node = rng.random_range(0..3);
@@ -144,15 +159,6 @@ impl Fault {
                 Self::Kill(node),
                 Self::OldStore(node),
             ][rng.random_range(0..4)],
-            3 => [
-                Self::Crash(node),
-                Self::CrashInTakeover(node, TAKEOVER_STEPS[rng.random_range(0..3)]),
-                Self::StalledStart(node),
-                Self::Restart(node),
-                Self::SlowManager(node),
-                Self::RefusedWrite(node),
-                Self::TwoDaemons(node),
-            ][rng.random_range(0..7)],
             _ => [
                 Self::Crash(node),
                 Self::Kill(node),

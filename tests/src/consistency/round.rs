@@ -61,7 +61,10 @@ impl Plan {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let first = Fault::random(&mut rng, seed % 4);
+        let first = match seed % 4 {
+            3 => Fault::handover(&mut rng, seed / 4),
+            kind => Fault::random(&mut rng, kind),
+        };
         let mut faults = vec![first];
         if first == Fault::AllLinks && rng.random_bool(0.5) {
             // The other two nodes then need each other for a majority.

@@ -34,12 +34,14 @@ fn whatever_fails_programs_see_what_they_were_promised() {
     };
     let cluster = Cluster::own("consistency", options);
     let seed = Seed::new();
+    // With 4, all rounds have the same group of faults as the first.
+    let step = std::env::var("BRAMBLE_TEST_SEED_STEP").map_or(1, |text| text.parse().unwrap());
     let start = Instant::now();
     let (mut round, mut calls, mut faults, mut undecided) = (0, 0, 0, 0);
     let mut failed = Vec::new();
     while round < ROUNDS || start.elapsed() < lasts {
         // Each round has its own seed, so that it can be repeated as the first one.
-        let seed = seed.value + round;
+        let seed = seed.value + round * step;
         let found = play(&cluster, "consistency::programs_of_a_node", &Plan::new(seed));
         round += 1;
         calls += found.calls;
