@@ -144,11 +144,12 @@ impl Inserter {
     fn start(dir: &Path, notes: &Path, mode: &str) -> Self {
         let acknowledged = notes.join(format!("acknowledged-{mode}"));
         fs::write(&acknowledged, "0").unwrap();
+        // With `full`, SQLite does not sync the removal of its journal, so the last transaction can be rolled back.
         let script = format!(
             "sqlite3 db 'pragma journal_mode={mode}; create table t(n integer primary key, x);' >/dev/null
              n=0; while test ! -e {0}.stop; do
                  n=$((n + 1))
-                 sqlite3 -cmd '.timeout 60000' db \"pragma synchronous=full; insert into t values($n, hex(randomblob(300)))\"
+                 sqlite3 -cmd '.timeout 60000' db \"pragma synchronous=extra; insert into t values($n, hex(randomblob(300)))\"
                  echo $n >{0}
              done",
             acknowledged.display()
