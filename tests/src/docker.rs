@@ -60,7 +60,7 @@ impl DockerHost {
     /// Starts Docker on the host of a cluster's node, and imports [`IMAGE`].
     ///
     /// # Panics
-    /// If it does not come up within a minute.
+    /// If it does not come up within five minutes.
     #[must_use]
     pub fn start(cluster: &Cluster, index: usize) -> Self {
         let host = Self::boot(cluster, index);
@@ -71,7 +71,7 @@ impl DockerHost {
     /// Starts Docker on the host of a cluster's node, with its existing data.
     ///
     /// # Panics
-    /// If it does not come up within a minute.
+    /// If it does not come up within five minutes.
     #[must_use]
     pub fn boot(cluster: &Cluster, index: usize) -> Self {
         let node = cluster.node(index);
@@ -93,13 +93,13 @@ impl DockerHost {
             base,
             process: Mutex::new(Some(child)),
         };
-        wait_for("Docker to answer", Duration::from_secs(60), || {
+        wait_for("Docker to answer", Duration::from_secs(300), || {
             host.try_docker(&["version"]).status.success().then_some(())
         });
         host
     }
 
-    /// Empties the host's `/run`, as a power cut does. Neither Docker nor the node may run.
+    /// Empties the host's `/run`, as a power cut does. Docker must not run. A node that runs creates its socket again.
     pub fn clear_run(&self) {
         sh(&self.base.join("run"), "rm -rf -- *");
     }

@@ -44,6 +44,7 @@ use crate::device::DeviceSpeed;
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::lease::HolderStatus;
 use crate::task::SpawnBoxed as _;
+use crate::volumes::full_volume_warnings;
 
 /// Each part of a health check must succeed within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -126,6 +127,7 @@ impl Inspector {
                 oldest_ms: held.oldest.map(millis),
             },
             warnings: self.warnings(),
+            volume_warnings: self.volume_warnings(),
             config: Some(parts.config.clone()),
         }
     }
@@ -370,6 +372,13 @@ impl Inspector {
             repair_left_s: repair.pace().map(|(_, left)| left.as_secs()),
             scrub: self.parts.maintenance.scrub_progress(),
         }
+    }
+
+    fn volume_warnings(&self) -> Vec<String> {
+        let full = full_volume_warnings(&self.parts.meta.reader());
+        let mut warnings = full.unwrap_or_else(|error| vec![format!("the volumes cannot be read: {error}")]);
+        warnings.extend(self.parts.mount.cut_off.start_warning());
+        warnings
     }
 
     fn warnings(&self) -> Vec<String> {

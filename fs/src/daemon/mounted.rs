@@ -98,6 +98,7 @@ impl MountedFilesystem {
             patience,
             mounted: Arc::clone(&backend) as Arc<dyn Backend>,
             vfs: Arc::clone(&vfs),
+            mount: mount.to_owned(),
             nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
             open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
         }));
@@ -129,14 +130,14 @@ impl MountedFilesystem {
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
-        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, &node.store().config.name).await;
+        let (name, shown) = (&node.store().config.name, Arc::clone(&node.mount().cut_off));
+        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
         if let Some(docker) = docker.clone() {
             let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
             let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(_)));
             task::spawn(local_volumes::watch(docker, is_known, found));
         }
         if let Some(docker) = docker.filter(|_| !containers.is_empty()) {
-            let shown = Arc::clone(&node.mount().cut_off);
             task::spawn(cut_off::restart(docker, containers, shown));
         }
         Ok(Self {
@@ -182,6 +183,13 @@ impl MountedFilesystem {
             Err(_) => {
                 tracing::warn!("no quorum to commit the last changes: the next daemon continues with them")
             }
+        }
+    }
+
+    /// Answers Docker's last requests. Later ones wait for the next daemon.
+    pub(super) async fn stop_plugin(&mut self) {
+        if let Some(plugin) = self.plugin.take() {
+            plugin.stop().await;
         }
     }
 

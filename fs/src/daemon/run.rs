@@ -574,13 +574,14 @@ async fn finish(
 /// Prepares the end of this process, and leaves its mount and its session to the next daemon.
 async fn leave(
     node: &RunningNode,
-    mounted: MountedFilesystem,
+    mut mounted: MountedFilesystem,
     signals: &mut Signals,
     device: &OwnDevice,
 ) -> DaemonEnd {
     notify(&[NotifyState::Stopping]);
     tracing::info!("stopping; the next daemon continues the mount");
     let orderly = async {
+        mounted.stop_plugin().await;
         let _ = tokio::time::timeout(STOP_TIMEOUT, node.prepare_successor()).await;
         mounted.commit().await;
         let _ = tokio::time::timeout(STOP_TIMEOUT, device.give_back(node)).await;

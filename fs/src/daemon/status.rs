@@ -36,6 +36,9 @@ pub struct Status {
     pub pending: PendingStatus,
     /// Problems for the administrator.
     pub warnings: Vec<String>,
+    /// Problems of single volumes and containers. They do not prevent an upgrade.
+    #[serde(default)]
+    pub volume_warnings: Vec<String>,
     pub config: Option<Config>,
 }
 
@@ -355,7 +358,12 @@ impl Status {
         for device in &self.cluster.full_devices {
             let _ = writeln!(text, "{device}");
         }
-        for warning in self.warnings.iter().chain(&self.problems()) {
+        for warning in self
+            .warnings
+            .iter()
+            .chain(&self.volume_warnings)
+            .chain(&self.problems())
+        {
             let _ = writeln!(text, "WARNING   {warning}");
         }
         text

@@ -1,21 +1,24 @@
-//! Tells the volumes which nodes have problems, and which have a file open.
+//! Tells the volumes which nodes have problems, containers, or open files.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_proto::OpenInodesRequest;
+use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::meta_client::MetaClient;
+use bramble_proto::{OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse};
 use raftstore::meta::{Ino, MetaStore, NodeId};
 
 use crate::cluster::client::directory::Directory;
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::SessionKeeper;
-use crate::volumes::{Nodes, OpenFileSearch};
+use crate::volumes::{Nodes, OpenFileSearch, VolumeContainers};
 
 /// A node that does not answer within this time counts as down, with no open files.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node has this time to ask its Docker.
+const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node counts as down if the leader has not heard from it for this time.
 const DOWN_AFTER_MS: u64 = 6000;
 
@@ -51,7 +54,22 @@ impl VolumeHost {
     }
 }
 
+#[async_trait]
 impl Nodes for VolumeHost {
+    async fn containers(&self, node: NodeId, volume: &str) -> Option<VolumeContainers> {
+        let channel = self
+            .peers
+            .channel(&self.directory.listen(node)?, Lane::Urgent)
+            .ok()?;
+        let mut client = ClusterClient::new(channel);
+        let request = VolumeContainersRequest {
+            volume: volume.to_owned(),
+        };
+        let answer = tokio::time::timeout(CONTAINERS_TIMEOUT, client.volume_containers(request)).await;
+        let VolumeContainersResponse { active, stopped } = answer.ok()?.ok()?.into_inner();
+        Some(VolumeContainers { active, stopped })
+    }
+
     fn problems(&self) -> Vec<String> {
         let view = self.session.view().borrow().clone();
         let Ok(nodes) = self.meta.reader().nodes() else {

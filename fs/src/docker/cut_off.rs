@@ -18,12 +18,24 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The names of the containers that still have to be restarted, for `status`.
 #[derive(Debug, Default)]
-pub struct CutOffContainers(Mutex<Vec<String>>);
+pub struct CutOffContainers {
+    /// They run with a dead mount.
+    running: Mutex<Vec<String>>,
+    /// Neither Docker nor this daemon could start them.
+    pub(super) given_up: Mutex<Vec<String>>,
+}
 
 impl CutOffContainers {
     #[must_use]
+    pub fn start_warning(&self) -> Option<String> {
+        let names = self.given_up.lock().join(" ");
+        (!names.is_empty())
+            .then(|| format!("containers cannot start with their volumes: `docker start {names}` says why"))
+    }
+
+    #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let names = self.0.lock();
+        let names = self.running.lock();
         (!names.is_empty()).then(|| {
             format!(
                 "these containers cannot use the filesystem until they are restarted: {}",
@@ -58,7 +70,7 @@ pub async fn find(docker: &DockerSocket, mount: &Path) -> Vec<Container> {
 
 /// Restarts the containers, one after the other.
 pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Arc<CutOffContainers>) {
-    *shown.0.lock() = containers.iter().map(Container::name).collect();
+    *shown.running.lock() = containers.iter().map(Container::name).collect();
     for container in containers {
         let name = container.name();
         tracing::warn!(
@@ -66,7 +78,7 @@ pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Ar
             "restarting a container that has lost the filesystem"
         );
         match restart_one(&docker, &container).await {
-            Ok(()) => shown.0.lock().retain(|other| *other != name),
+            Ok(()) => shown.running.lock().retain(|other| *other != name),
             Err(error) => tracing::error!(
                 container = name,
                 %error,

@@ -14,13 +14,14 @@ use super::refusal::{NoAnswer, Refusal};
 use super::store::VolumeStore;
 use super::tree::{DirectoryError, VolumeMount};
 use crate::task;
-use crate::volumes::{VolumeStatus, VolumesError, parse_options};
+use crate::volumes::{NewVolume, VolumeStatus, VolumesError};
 
-/// For lookups. Docker waits for a minute. The plugin closes the connection earlier, so that Docker repeats
-/// the request.
+/// For lookups. Docker waits for a minute.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(50);
 /// For Create and Mount. Docker waits for them for two minutes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(110);
+/// Between two attempts to carry out a request.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for concurrent mounts. They count until they have ended, even if the client has disconnected.
 const MOUNTS_MAX: usize = 64;
 /// Longer ids are cut off. Docker's ids have 64 bytes.
@@ -121,15 +122,32 @@ impl VolumeDriver {
     /// Answers a request. A refusal is an answer, too: `{"Err": ...}`. The error means that the connection
     /// must be closed without an answer.
     pub async fn answer(&self, call: Call, body: &[u8]) -> Result<Value, NoAnswer> {
-        let work = async { self.carry_out(call, &request(call, body)?).await };
-        match tokio::time::timeout(call.timeout(), work).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(refusal)) if call == Call::Get => refusal.to_get_answer(),
-            Ok(Err(refusal)) => refusal.to_answer(),
-            Err(_) => Err(NoAnswer(
-                "the cluster does not answer: `bramble status` says why".into(),
-            )),
+        if body.is_empty() && call.names_a_volume() {
+            // After a broken connection, Docker repeats the request for up to 30 s, but without its body. An error as
+            // the answer would make it forget the volume.
+            return Err(NoAnswer("Docker has repeated a request without its body".into()));
         }
+        let request = match request(call, body) {
+            Ok(request) => request,
+            Err(refusal) => return refusal.to_answer(),
+        };
+        let mut last = NoAnswer("the cluster does not answer: `bramble status` says why".into());
+        // Only the plugin can repeat the request, so it keeps the connection as long as Docker waits.
+        let attempts = async {
+            loop {
+                let answer = match self.carry_out(call, &request).await {
+                    Err(refusal) if call == Call::Get => refusal.to_get_answer(),
+                    other => other.or_else(|refusal| refusal.to_answer()),
+                };
+                match answer {
+                    Ok(answer) => return answer,
+                    Err(why) => last = why,
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        let answer = tokio::time::timeout(call.timeout(), attempts).await;
+        answer.map_err(|_| last)
     }
 
     async fn carry_out(&self, call: Call, request: &DriverRequest) -> Result<Value, Refusal> {
@@ -141,8 +159,8 @@ impl VolumeDriver {
             Call::Capabilities => Ok(json!({ "Capabilities": { "Scope": "global" }, "Err": "" })),
             Call::Create => {
                 let given = request.opts.clone().unwrap_or_default();
-                let options = parse_options(&given).map_err(Refusal::BadOption)?;
-                self.volumes.create(name, options).await?;
+                let new = NewVolume::parse(&given).map_err(Refusal::BadOption)?;
+                self.volumes.create(name, new).await?;
                 Ok(done())
             }
             Call::Remove => self.remove(name).await,
@@ -153,7 +171,9 @@ impl VolumeDriver {
             },
             Call::Path => {
                 let volume = self.volumes.get(name).await?;
-                Ok(mount_answer(&self.mount_point.directory(path(&volume)?).await?))
+                Ok(mount_answer(
+                    &self.mount_point.directory(path(&volume)?, volume.root).await?,
+                ))
             }
             Call::Get => {
                 let volume = self.volumes.get(name).await?;
@@ -171,25 +191,12 @@ impl VolumeDriver {
     }
 
     async fn remove(&self, name: &str) -> Result<Value, Refusal> {
-        let Err(error) = self.volumes.remove(name).await.map_err(Refusal::from) else {
-            return Ok(done());
-        };
-        // Docker repeats the request if the answer was lost.
-        if error.is_unknown() {
-            return Ok(done());
+        match self.volumes.remove(name).await {
+            Err(VolumesError::InUse { volume, users }) => Err(Refusal::InUse { volume, users }),
+            // An earlier attempt or another node may have removed it.
+            Err(error) if !error.is_unknown() => Err(error.into()),
+            _ => Ok(done()),
         }
-        // The error of the state machine contains only the node's id. Find the names.
-        if error.is_in_use()
-            && let Ok(volume) = self.volumes.get(name).await
-        {
-            let mut nodes: Vec<_> = volume.users.into_iter().map(|user| user.node).collect();
-            nodes.dedup();
-            if !nodes.is_empty() {
-                let (volume, nodes) = (volume.name, nodes.join(", "));
-                return Err(Refusal::InUse { volume, nodes });
-            }
-        }
-        Err(error)
     }
 
     /// Records that a container uses the volume, and returns the path. Releases the volume again if the
@@ -198,7 +205,7 @@ impl VolumeDriver {
         // Check first. Without a quorum this fails here, so that no proposal to hold the volume remains that
         // could still commit later.
         let volume = self.volumes.get(name).await?;
-        self.mount_point.directory(path(&volume)?).await?;
+        self.mount_point.directory(path(&volume)?, volume.root).await?;
         let permit = Arc::clone(&self.mounts).acquire_owned().await;
         let permit = permit.map_err(|_| Refusal::Stopping)?;
         let (volumes, mount_point) = (Arc::clone(&self.volumes), Arc::clone(&self.mount_point));
@@ -213,7 +220,10 @@ impl VolumeDriver {
             };
             // Check again: the filesystem may have been unmounted meanwhile.
             let directory = match path(&volume) {
-                Ok(path) => mount_point.directory(path).await.map_err(Refusal::from),
+                Ok(path) => mount_point
+                    .directory(path, volume.root)
+                    .await
+                    .map_err(Refusal::from),
                 Err(refusal) => Err(refusal),
             };
             let usable = directory.is_ok();
@@ -226,7 +236,7 @@ impl VolumeDriver {
                     tracing::warn!(
                         volume = name,
                         %error,
-                        "cannot release the volume, which stays in use: `bramble volume rm --force` removes it"
+                        "cannot release the volume now"
                     );
                 }
             }

@@ -6,6 +6,7 @@
 //! that Docker never gets a path on the local disk.
 
 mod announce;
+mod container_watch;
 pub mod cut_off;
 mod driver;
 pub mod local_volumes;

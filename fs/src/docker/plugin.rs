@@ -4,10 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
 use super::announce::Announcer;
+use super::container_watch::ContainerWatch;
+use super::cut_off::CutOffContainers;
 use super::driver::{LocalNode, VolumeDriver};
 use super::server;
 use super::socket::{PluginSocket, SocketFile};
@@ -19,18 +21,40 @@ use crate::volumes::Volumes;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The same, until Docker has discovered the plugin.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// When the plugin stops, requests have this time to complete.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The plugin, which runs in the background until [`DockerPlugin::stop`].
 pub struct DockerPlugin {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
+    watch: Option<JoinHandle<()>>,
 }
 
 /// The socket, and the task that serves it.
 struct ActiveServer {
-    file: SocketFile,
+    /// `None` while the plugin stops.
+    file: Option<SocketFile>,
+    closing: Arc<Notify>,
     server: JoinHandle<()>,
     announcer: Announcer,
+}
+
+impl ActiveServer {
+    /// Docker cannot repeat a request whose connection breaks. It does repeat one that finds no socket.
+    async fn drain(&mut self) {
+        self.file = None;
+        // The runtime must first notice the last connections.
+        tokio::task::yield_now().await;
+        self.closing.notify_one();
+        if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.server)
+            .await
+            .is_err()
+        {
+            self.server.abort();
+            let _ = (&mut self.server).await;
+        }
+    }
 }
 
 impl Drop for ActiveServer {
@@ -47,6 +71,7 @@ impl DockerPlugin {
         volumes: Arc<Volumes>,
         mount: &Path,
         node: &str,
+        shown: Arc<CutOffContainers>,
     ) -> Option<Self> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let local = LocalNode {
@@ -55,7 +80,14 @@ impl DockerPlugin {
         };
         match VolumeMount::at(mount) {
             Ok(volume_mount) => {
-                Some(Self::start(setting, VolumeDriver::new(volumes, volume_mount, local)).await)
+                let watch = setting
+                    .docker()
+                    .map(|docker| ContainerWatch::new(docker, Arc::clone(&volumes), mount, shown));
+                let plugin = Self::start(setting, VolumeDriver::new(volumes, volume_mount, local)).await;
+                Some(Self {
+                    watch: watch.map(|watch| task::spawn(watch.run())),
+                    ..plugin
+                })
             }
             Err(error) => {
                 tracing::error!(%error, "Docker cannot use Bramble's volumes on this node");
@@ -83,15 +115,21 @@ impl DockerPlugin {
                 _ = stopped => {}
             }
             if let Some(active) = &mut supervisor.active {
-                active.server.abort();
-                let _ = (&mut active.server).await;
+                active.drain().await;
             }
         });
-        Self { stop, task }
+        Self {
+            stop,
+            task,
+            watch: None,
+        }
     }
 
-    /// Closes all connections and removes the socket.
+    /// Removes the socket, and answers the requests that have arrived.
     pub async fn stop(self) {
+        if let Some(watch) = self.watch {
+            watch.abort();
+        }
         let _ = self.stop.send(());
         let _ = self.task.await;
     }
@@ -129,7 +167,8 @@ impl PluginSupervisor {
 
     /// Creates the socket and serves it, if Docker needs it and it does not exist.
     async fn ensure_served(&mut self) {
-        if self.active.as_ref().is_some_and(|active| active.file.is_there()) {
+        let file = self.active.as_ref().and_then(|active| active.file.as_ref());
+        if file.is_some_and(SocketFile::is_there) {
             return;
         }
         self.active = None;
@@ -139,10 +178,16 @@ impl PluginSupervisor {
         match SocketFile::bind(&path).await {
             Ok((listener, file)) => {
                 tracing::info!(socket = %path.display(), "serving Docker's volume plugin");
-                let server = task::spawn(server::serve(listener, Arc::clone(&self.driver)));
+                let closing = Arc::new(Notify::new());
+                let server = task::spawn(server::serve(
+                    listener,
+                    Arc::clone(&self.driver),
+                    Arc::clone(&closing),
+                ));
                 let announcer = Announcer::new(&path);
                 self.active = Some(ActiveServer {
-                    file,
+                    file: Some(file),
+                    closing,
                     server,
                     announcer,
                 });

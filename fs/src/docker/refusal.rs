@@ -1,6 +1,5 @@
 //! Errors of the plugin, and the answers to Docker that they become.
 
-use raftstore::meta::VolumeError;
 use serde_json::{Value, json};
 
 use super::tree::DirectoryError;
@@ -11,7 +10,7 @@ use crate::volumes::{OPTIONS, VolumesError};
 /// The connection must be closed without an answer, for this reason.
 ///
 /// If the *answer* to `Get` is an error, Docker assumes that the volume does not exist, and forgets it. If
-/// the connection breaks, Docker repeats the request for half a minute.
+/// the connection breaks, Docker keeps the volume, but its command fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NoAnswer(pub String);
@@ -23,17 +22,17 @@ pub(super) enum Refusal {
     #[error("{0}")]
     BadRequest(String),
     /// An option is unknown or has an invalid value.
-    #[error("{}; the options are: {}", .0, options())]
+    #[error("{}", with_options(.0))]
     BadOption(String),
     /// Containers use the volume.
     #[error(
-        "volume {volume} is in use on {nodes}: first remove the containers that use it. If there are none, \
+        "volume {volume} is in use on {users}: first remove the containers that use it. If there are none, \
          run `bramble volume rm --force {volume}`"
     )]
     InUse {
         volume: String,
-        /// Names of nodes.
-        nodes: String,
+        /// Names of nodes, each with its containers.
+        users: String,
     },
     /// [`VolumeStore`](super::store::VolumeStore) refused the request.
     #[error(transparent)]
@@ -54,7 +53,9 @@ impl Refusal {
             Self::BadRequest(_) | Self::BadOption(_) | Self::InUse { .. } => true,
             Self::Directory(error) => *error != DirectoryError::Silent,
             Self::Stopping => false,
-            Self::Volumes(VolumesError::Refused(_) | VolumesError::Open { .. }) => true,
+            Self::Volumes(
+                VolumesError::Refused(_) | VolumesError::Open { .. } | VolumesError::InUse { .. },
+            ) => true,
             Self::Volumes(VolumesError::Filesystem(error)) => matches!(
                 error,
                 FsError::Refused(_) | FsError::Backend(BackendError::NoSpace)
@@ -71,29 +72,20 @@ impl Refusal {
     /// does not exist.
     pub(super) fn to_get_answer(&self) -> Result<Value, NoAnswer> {
         match self {
-            Self::BadRequest(_) => self.to_answer(),
             Self::Volumes(error) if error.is_unknown() => self.to_answer(),
             other => Err(NoAnswer(other.to_string())),
         }
     }
-
-    pub(super) fn is_unknown(&self) -> bool {
-        matches!(self, Self::Volumes(error) if error.is_unknown())
-    }
-
-    pub(super) fn is_in_use(&self) -> bool {
-        matches!(
-            self,
-            Self::Volumes(VolumesError::Refused(VolumeError::InUse { .. }))
-        )
-    }
 }
 
-/// All options with their descriptions.
-fn options() -> String {
+/// Appends all options with their descriptions, unless the message has them already.
+fn with_options(message: &str) -> String {
+    if OPTIONS.iter().all(|(_, takes)| message.contains(takes)) {
+        return message.to_owned();
+    }
     let known: Vec<String> = OPTIONS
         .iter()
         .map(|(name, takes)| format!("{name} ({takes})"))
         .collect();
-    known.join(", ")
+    format!("{message}; the options are: {}", known.join(", "))
 }

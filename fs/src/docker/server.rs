@@ -14,7 +14,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
 use super::driver::{Call, VolumeDriver};
@@ -31,8 +31,9 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit for concurrent connections. Further ones wait.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Serves `driver` on `listener`. Dropping the future closes all connections.
-pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>) {
+/// Serves `driver` on `listener`. After `closing`, it returns once all requests are answered. Dropping the future closes
+/// all connections.
+pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>, closing: Arc<Notify>) {
     let mut connections = JoinSet::new();
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
@@ -40,7 +41,16 @@ pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>) {
             return;
         };
         let stream = loop {
-            match listener.accept().await {
+            let accepted = tokio::select! {
+                // Docker has already sent its request on a connection that waits.
+                biased;
+                accepted = listener.accept() => accepted,
+                () = closing.notified() => {
+                    while connections.join_next().await.is_some() {}
+                    return;
+                }
+            };
+            match accepted {
                 Ok((stream, _)) => break stream,
                 Err(error) => {
                     // Most likely too many files are open. Try again when others have been closed.
@@ -101,7 +111,7 @@ where
     match driver.answer(call, &body).await {
         Ok(value) => Ok(response(StatusCode::OK, &value)),
         Err(error) => {
-            tracing::warn!(?call, %error, "cannot answer Docker now; it will repeat the request");
+            tracing::warn!(?call, %error, "cannot answer Docker, so its command fails");
             Err(error)
         }
     }

@@ -1,15 +1,14 @@
 //! What the plugin needs from [`Volumes`]. Tests replace it by volumes in memory.
 
 use async_trait::async_trait;
-use raftstore::meta::VolumeOptions;
 
-use crate::volumes::{VolumeStatus, Volumes, VolumesError};
+use crate::volumes::{NewVolume, VolumeStatus, Volumes, VolumesError};
 
 /// Manages volumes by name. All calls can be repeated. Without a quorum, they wait or return an error.
 #[async_trait]
 pub trait VolumeStore: Send + Sync + 'static {
     /// Creates a volume. Succeeds if it already exists with the same options, and fails if it has others.
-    async fn create(&self, name: &str, options: VolumeOptions) -> Result<(), VolumesError>;
+    async fn create(&self, name: &str, new: NewVolume) -> Result<(), VolumesError>;
 
     /// Returns [`VolumesError::is_unknown`] only if there is a quorum and the volume does not exist.
     async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError>;
@@ -29,9 +28,9 @@ pub trait VolumeStore: Send + Sync + 'static {
 
 #[async_trait]
 impl VolumeStore for Volumes {
-    async fn create(&self, name: &str, options: VolumeOptions) -> Result<(), VolumesError> {
+    async fn create(&self, name: &str, new: NewVolume) -> Result<(), VolumesError> {
         let labels = std::collections::BTreeMap::new();
-        Volumes::create(self, name, options, labels).await.map(drop)
+        Volumes::create(self, name, new, labels).await.map(drop)
     }
 
     async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError> {

@@ -73,8 +73,9 @@ impl VolumeMount {
         self.mount.join(path)
     }
 
-    /// Like [`VolumeMount::path`], but first checks that the path leads to a directory on this mount.
-    pub async fn directory(&self, path: &str) -> Result<PathBuf, DirectoryError> {
+    /// Like [`VolumeMount::path`], but first checks that the path leads to the directory with the inode
+    /// `ino` on this mount, and through no symbolic link.
+    pub async fn directory(&self, path: &str, ino: u64) -> Result<PathBuf, DirectoryError> {
         let (directory, device, mount) = (self.path(path), self.device, self.mount.clone());
         let (checks, uses_process) = (std::sync::Arc::clone(&self.checks), self.uses_process);
         let check = async move {
@@ -94,14 +95,19 @@ impl VolumeMount {
             checking.await.map_err(|_| DirectoryError::Silent)?
         };
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
-            Ok(found) => found,
+            Ok(Ok(found)) if found == ino => Ok(self.path(path)),
+            Ok(Ok(_)) => Err(DirectoryError::NoDirectory(
+                self.path(path),
+                "another directory has its name".into(),
+            )),
+            Ok(Err(error)) => Err(error),
             Err(_) => Err(DirectoryError::Silent),
         }
     }
 }
 
 /// Starts another process that runs [`describe`], and parses its output.
-async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Result<PathBuf, DirectoryError> {
+async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Result<u64, DirectoryError> {
     let output = Command::new(probe::THIS_PROGRAM)
         .args([probe::COMMAND, "--device", &device.to_string(), "--mount"])
         .arg(mount)
@@ -111,15 +117,17 @@ async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Resu
         .await;
     let output = output.map_err(|_| DirectoryError::Silent)?;
     let said = String::from_utf8_lossy(&output.stdout);
+    if let Some(ino) = said.strip_prefix(FOUND).and_then(|ino| ino.trim().parse().ok()) {
+        return Ok(ino);
+    }
     match said.trim() {
-        FOUND => Ok(directory),
         NOT_MOUNTED => Err(DirectoryError::NotMounted(mount.to_owned())),
         why if output.status.success() => Err(DirectoryError::NoDirectory(directory, why.to_owned())),
         _ => Err(DirectoryError::Silent),
     }
 }
 
-/// Output of [`describe`] if the directory is on the mount.
+/// Output of [`describe`] if the directory is on the mount. Its inode follows.
 const FOUND: &str = "found";
 /// Output of [`describe`] if the filesystem is not mounted.
 const NOT_MOUNTED: &str = "not mounted";
@@ -128,27 +136,34 @@ const NOT_MOUNTED: &str = "not mounted";
 #[must_use]
 pub fn describe(mount: &Path, directory: &Path, device: u64) -> String {
     match check(mount, directory.to_owned(), device) {
-        Ok(_) => FOUND.to_owned(),
+        Ok(ino) => format!("{FOUND} {ino}"),
         Err(DirectoryError::NoDirectory(_, why)) => why,
         Err(_) => NOT_MOUNTED.to_owned(),
     }
 }
 
-fn check(mount: &Path, directory: PathBuf, device: u64) -> Result<PathBuf, DirectoryError> {
+/// Returns the inode of `directory`.
+fn check(mount: &Path, directory: PathBuf, device: u64) -> Result<u64, DirectoryError> {
     let root = std::fs::metadata(mount).map_err(|_| DirectoryError::NotMounted(mount.to_owned()))?;
     if root.dev() != device {
         return Err(DirectoryError::NotMounted(mount.to_owned()));
     }
-    match std::fs::metadata(&directory) {
-        Err(error) => Err(DirectoryError::NoDirectory(directory, error.to_string())),
-        // The path contains a symbolic link, or another filesystem is mounted below ours.
-        Ok(found) if found.dev() != device => Err(DirectoryError::NoDirectory(
-            directory,
-            "the path leads to another filesystem".into(),
-        )),
-        Ok(found) if !found.is_dir() => Err(DirectoryError::NoDirectory(directory, "it is a file".into())),
-        Ok(_) => Ok(directory),
+    let steps: Vec<&Path> = directory.ancestors().take_while(|step| *step != mount).collect();
+    let mut ino = root.ino();
+    for step in steps.into_iter().rev() {
+        let why = match std::fs::symlink_metadata(step) {
+            Err(error) => error.to_string(),
+            Ok(found) if found.is_symlink() => format!("{} is a symbolic link", step.display()),
+            Ok(found) if found.dev() != device => "the path leads to another filesystem".into(),
+            Ok(found) if !found.is_dir() => "it is a file".into(),
+            Ok(found) => {
+                ino = found.ino();
+                continue;
+            }
+        };
+        return Err(DirectoryError::NoDirectory(directory.clone(), why));
     }
+    Ok(ino)
 }
 
 #[cfg(test)]
@@ -166,13 +181,21 @@ mod tests {
         std::fs::create_dir_all(dir.path().join("volumes/db")).unwrap();
         std::fs::write(dir.path().join("volumes/file"), "x").unwrap();
         std::os::unix::fs::symlink("/proc", dir.path().join("volumes/out")).unwrap();
+        std::os::unix::fs::symlink("volumes", dir.path().join("link")).unwrap();
+        let ino = std::fs::metadata(dir.path().join("volumes/db")).unwrap().ino();
         let tree = VolumeMount::new(dir.path(), device_of(dir.path()));
         assert_eq!(
-            tree.directory("volumes/db").await,
+            tree.directory("volumes/db", ino).await,
             Ok(dir.path().join("volumes/db"))
         );
-        for bad in ["volumes/none", "volumes/file", "volumes/out"] {
-            let refused = tree.directory(bad).await;
+        for bad in [
+            "volumes/none",
+            "volumes/file",
+            "volumes/out",
+            "link/db",
+            "volumes",
+        ] {
+            let refused = tree.directory(bad, ino).await;
             assert!(
                 matches!(refused, Err(DirectoryError::NoDirectory(..))),
                 "{bad}: {refused:?}"
@@ -185,13 +208,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("volumes/db")).unwrap();
         let elsewhere = VolumeMount::new(dir.path(), device_of(Path::new("/proc")));
-        let refused = elsewhere.directory("volumes/db").await;
+        let refused = elsewhere.directory("volumes/db", 0).await;
         assert_eq!(refused, Err(DirectoryError::NotMounted(dir.path().into())));
         assert!(VolumeMount::at(dir.path()).is_err(), "nothing is mounted there");
         let directory = dir.path().join("volumes/db");
-        assert_eq!(describe(dir.path(), &directory, device_of(dir.path())), FOUND);
+        assert!(describe(dir.path(), &directory, device_of(dir.path())).starts_with(FOUND));
         assert_eq!(describe(dir.path(), &directory, 0), NOT_MOUNTED);
-        let none = describe(dir.path(), Path::new("/none"), device_of(dir.path()));
+        let none = describe(dir.path(), &dir.path().join("none"), device_of(dir.path()));
         assert!(none.contains("No such file"), "{none}");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 /// Name of Bramble's volume driver in Docker.
 const DRIVER: &str = "bramble";
@@ -70,5 +71,79 @@ impl Container {
         self.labels
             .as_ref()
             .is_some_and(|labels| labels.contains_key("com.docker.swarm.task.id"))
+    }
+}
+
+/// The output of `docker inspect` for a container.
+#[derive(Debug, Deserialize)]
+pub struct ContainerDetails(Value);
+
+impl ContainerDetails {
+    /// Whether the container has a restart policy, and its last start failed for lack of the filesystem at `mount`.
+    /// A container that a person has stopped has no such error.
+    #[must_use]
+    pub fn awaits_filesystem(&self, mount: &Path) -> bool {
+        let policy = self.0["HostConfig"]["RestartPolicy"]["Name"].as_str();
+        let state = &self.0["State"];
+        let error = state["Error"].as_str().unwrap_or_default();
+        let signs = [
+            &format!("\"{DRIVER}\""),
+            "VolumeDriver.",
+            "no such volume",
+            &*mount.to_string_lossy(),
+        ]
+        .map(|sign| error.contains(sign));
+        // A container that is only created has never run, and its creator has seen the error.
+        state["Status"] == "exited"
+            && matches!(policy, Some("always" | "unless-stopped" | "on-failure"))
+            && signs.contains(&true)
+    }
+
+    /// The cluster's volumes for which the container's definition has options, with these options.
+    #[must_use]
+    pub fn volume_options(&self) -> Vec<(String, BTreeMap<String, String>)> {
+        let mounts = self.0["HostConfig"]["Mounts"].as_array().into_iter().flatten();
+        let options = |mount: &Value| {
+            let driver =
+                Some(&mount["VolumeOptions"]["DriverConfig"]).filter(|driver| driver["Name"] == DRIVER)?;
+            Some((
+                mount["Source"].as_str()?.to_owned(),
+                BTreeMap::deserialize(&driver["Options"]).ok()?,
+            ))
+        };
+        mounts.filter_map(options).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failed_restarts_await_the_filesystem() {
+        let no_plugin = r#"get db: plugin "bramble" not found"#;
+        for (status, policy, error, awaits) in [
+            ("exited", "always", no_plugin, true),
+            (
+                "exited",
+                "unless-stopped",
+                "mkdir /mnt/cluster/db: operation not permitted",
+                true,
+            ),
+            ("exited", "always", "", false),
+            ("exited", "always", "port is already allocated", false),
+            ("exited", "no", no_plugin, false),
+            ("created", "always", no_plugin, false),
+        ] {
+            let details = ContainerDetails(serde_json::json!({
+                "State": { "Status": status, "Error": error },
+                "HostConfig": { "RestartPolicy": { "Name": policy } },
+            }));
+            assert_eq!(
+                details.awaits_filesystem(Path::new("/mnt/cluster")),
+                awaits,
+                "{details:?}"
+            );
+        }
     }
 }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-use super::containers::Container;
+use super::containers::{Container, ContainerDetails};
 use super::docker::{Docker, DockerError, JoinTokens, OwnSwarm, SwarmNode, SwarmState};
 
 /// Docker itself gives up joining a Swarm after 20 s.
@@ -98,6 +98,16 @@ impl DockerSocket {
     pub async fn restart_container(&self, id: &str) -> Result<(), DockerError> {
         let path = format!("/containers/{id}/restart?t=10");
         self.call(Method::POST, &path, None).await.map(drop)
+    }
+
+    pub async fn inspect_container(&self, id: &str) -> Result<ContainerDetails, DockerError> {
+        self.get(&format!("/containers/{id}/json")).await
+    }
+
+    pub async fn start_container(&self, id: &str) -> Result<(), DockerError> {
+        self.call(Method::POST, &format!("/containers/{id}/start"), None)
+            .await
+            .map(drop)
     }
 
     pub async fn kill_container(&self, id: &str) -> Result<(), DockerError> {

@@ -3,13 +3,19 @@
 //! Each change is one operation of the replicated state machine, which also checks it. [`Volumes`] finds the
 //! directories for these operations, and reports the state of the volumes.
 
+mod full;
 mod options;
+mod request;
 mod service;
 pub mod status;
 #[cfg(test)]
 mod tests;
+mod users;
 
+pub use full::full_volume_warnings;
 pub use options::{OPTIONS, parse_change, parse_options};
+pub use request::NewVolume;
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
 pub(crate) use status::rfc3339;
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};
+pub use users::VolumeContainers;

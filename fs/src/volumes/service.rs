@@ -1,6 +1,7 @@
 //! Creates, changes, removes and lists volumes and their snapshots.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -9,11 +10,14 @@ use raftstore::kv::KvError;
 use raftstore::meta::{
     FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
     Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume, VolumeChange,
-    VolumeError, VolumeOp, VolumeOptions,
+    VolumeError, VolumeOp,
 };
 
+use super::request::{NewVolume, below_mount};
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus, rfc3339};
+use super::users::{StoppedContainers, VolumeContainers};
 use crate::backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
+use crate::human::human_bytes;
 use crate::posix::{FsError, Vfs};
 
 /// How many directory entries or inodes are checked at a time.
@@ -28,6 +32,13 @@ pub enum VolumesError {
     /// The filesystem refused a call, or there is no quorum.
     #[error("{0}")]
     Filesystem(#[from] FsError),
+    /// Containers use the volume.
+    #[error("volume {volume} is in use on node {users}: end that first, or add --force")]
+    InUse {
+        volume: String,
+        /// Names of nodes, each with its containers.
+        users: String,
+    },
     /// Files in the volume are open.
     #[error("volume {volume} is in use: files in it are open on node {node}. Close them, or add --force")]
     Open {
@@ -60,10 +71,14 @@ impl From<KvError> for VolumesError {
     }
 }
 
-/// Reports on the nodes that store the copies.
+/// Reports on the nodes of the cluster.
+#[async_trait]
 pub trait Nodes: Send + Sync + 'static {
     /// Problems with copies, in a few words each. Empty if all copies exist.
     fn problems(&self) -> Vec<String>;
+
+    /// The containers on a node that have the volume. `None` if the node or its Docker does not answer.
+    async fn containers(&self, node: NodeId, volume: &str) -> Option<VolumeContainers>;
 }
 
 /// Finds out which files are open on any node.
@@ -85,7 +100,9 @@ pub struct VolumesParts {
     pub mounted: Arc<dyn Backend>,
     /// The mounted filesystem.
     pub vfs: Arc<Vfs>,
-    /// Problems of the nodes.
+    /// Its mount point.
+    pub mount: PathBuf,
+    /// Problems and containers of the nodes.
     pub nodes: Arc<dyn Nodes>,
     /// Open files on all nodes.
     pub open: Arc<dyn OpenFileSearch>,
@@ -94,7 +111,7 @@ pub struct VolumesParts {
 /// Manages the volumes of the cluster. Without a quorum, all calls wait, or fail if `on_quorum_loss` is
 /// `error`. The answers are the same on all nodes.
 pub struct Volumes {
-    parts: VolumesParts,
+    pub(super) parts: VolumesParts,
 }
 
 impl Volumes {
@@ -125,10 +142,10 @@ impl Volumes {
     pub async fn create(
         &self,
         name: &str,
-        options: VolumeOptions,
+        new: NewVolume,
         labels: BTreeMap<String, String>,
     ) -> Result<VolumeStatus, VolumesError> {
-        self.make(name, options, labels, None).await
+        self.make(name, new, labels, None).await
     }
 
     /// Creates a volume with the files of another volume or of a snapshot. Shares the data, and copies only
@@ -137,29 +154,32 @@ impl Volumes {
         &self,
         source: TreeSource,
         name: &str,
-        options: VolumeOptions,
+        new: NewVolume,
         labels: BTreeMap<String, String>,
     ) -> Result<VolumeStatus, VolumesError> {
-        self.make(name, options, labels, Some(source)).await
+        self.make(name, new, labels, Some(source)).await
     }
 
     async fn make(
         &self,
         name: &str,
-        options: VolumeOptions,
+        new: NewVolume,
         labels: BTreeMap<String, String>,
         source: Option<TreeSource>,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
+        let is_purged = new.is_purged;
+        let options = new.resolve(&reader, &self.parts.mount)?;
         self.check_size(options.limits).await?;
-        let path = match options.path.as_str() {
-            "" => format!("{VOLUMES_DIRECTORY}/{name}"),
-            path => path.to_owned(),
-        };
+        let path = options.path_for(name);
         let (above, entry) = path.rsplit_once('/').unwrap_or(("", &path));
         // The state machine refuses an invalid name. No directories are created before that.
         let usable = raftstore::meta::is_volume_name(name);
         let parent = match reader.volume(name)? {
+            Some(volume) if is_purged && volume.options.keep && source.is_none() => {
+                let (name, option) = (volume.name, "keep".into());
+                return Err(VolumeError::Differs { name, option }.into());
+            }
             Some(volume) => reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent),
             None if usable => self.directory(above).await?,
             None => ROOT_INO,
@@ -172,7 +192,16 @@ impl Volumes {
             labels,
             source,
         };
-        self.submit_for_volume(op).await
+        let made = self.submit_for_volume(op).await?;
+        if is_purged && made.keep {
+            // The directory existed. The operation has no way to say that the user wants it deleted all the same.
+            let change = VolumeChange {
+                keep: Some(false),
+                ..VolumeChange::default()
+            };
+            return self.set(name, change).await;
+        }
+        Ok(made)
     }
 
     /// Refuses a size that is larger than the cluster.
@@ -180,8 +209,9 @@ impl Volumes {
         let space = self.parts.cluster.space().await?;
         if limits.bytes > space.capacity_bytes {
             let what = format!(
-                "a size of {} bytes is more than the cluster holds, which is {} bytes",
-                limits.bytes, space.capacity_bytes
+                "a size of {} is more than the cluster holds, which is {}",
+                human_bytes(limits.bytes),
+                human_bytes(space.capacity_bytes)
             );
             return Err(VolumeError::BadOption(what).into());
         }
@@ -260,6 +290,10 @@ impl Volumes {
     pub async fn remove(&self, name: &str, keep: Option<bool>, force: bool) -> Result<(), VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
+        if !force {
+            self.check_no_containers(&reader, name, StoppedContainers::Count)
+                .await?;
+        }
         if !force && !keep.unwrap_or(volume.options.keep) {
             self.check_not_open(&reader, &volume).await?;
         }
@@ -297,6 +331,8 @@ impl Volumes {
         let reader = self.reader().await?;
         let found = known(&reader, volume)?;
         if !force {
+            self.check_no_containers(&reader, volume, StoppedContainers::Ignore)
+                .await?;
             self.check_not_open(&reader, &found).await?;
         }
         self.submit_for_volume(VolumeOp::Restore {
@@ -334,7 +370,7 @@ impl Volumes {
 
     /// Limits the size of the directory at `path` with everything below it. 0 means no limit.
     pub async fn set_quota(&self, path: &str, limits: ProjectLimits) -> Result<Project, VolumesError> {
-        self.reader().await?;
+        let path = below_mount(&self.reader().await?, &self.parts.mount, path)?;
         self.check_size(limits).await?;
         let mut directory = ROOT_INO;
         for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -346,7 +382,7 @@ impl Volumes {
         }
     }
 
-    async fn submit_without_result(&self, op: VolumeOp) -> Result<(), VolumesError> {
+    pub(super) async fn submit_without_result(&self, op: VolumeOp) -> Result<(), VolumesError> {
         match self.submit(op).await? {
             Reply::Done => Ok(()),
             other => Err(unexpected(&other)),
@@ -420,7 +456,8 @@ impl Volumes {
         let problems = self.parts.nodes.problems();
         Ok(VolumeStatus {
             name: volume.name.clone(),
-            path: path_of(reader, volume)?,
+            path: reader.volume_path(volume)?,
+            root: volume.root,
             size_bytes: some(limits.bytes),
             used_bytes: usage.allocated_bytes.saturating_add(pending.allocated_bytes),
             inodes_max: some(limits.inodes),
@@ -453,22 +490,6 @@ fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> {
     let nodes = reader.nodes()?;
     let node = nodes.into_iter().find(|node| node.id == id);
     Ok(node.map_or_else(|| id.to_string(), |node| node.name))
-}
-
-/// The path of a volume. `None` if it no longer leads to the volume's directory.
-fn path_of(reader: &Reader, volume: &Volume) -> Result<Option<String>, KvError> {
-    let path = match volume.options.path.as_str() {
-        "" => format!("{VOLUMES_DIRECTORY}/{}", volume.name),
-        path => path.to_owned(),
-    };
-    let mut at = ROOT_INO;
-    for name in path.split('/') {
-        match reader.lookup(at, name.as_bytes())? {
-            Some(entry) => at = entry.ino,
-            None => return Ok(None),
-        }
-    }
-    Ok((at == volume.root).then_some(path))
 }
 
 fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus, VolumesError> {

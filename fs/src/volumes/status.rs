@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use raftstore::clock::Timestamp;
+use raftstore::meta::Ino;
 use serde::{Deserialize, Serialize};
 
 use crate::human::human_bytes;
@@ -14,6 +15,9 @@ pub struct VolumeStatus {
     /// Directory of the volume, relative to the mount point. `None` if a directory above it was renamed after
     /// the volume was created.
     pub path: Option<String>,
+    /// Inode of that directory.
+    #[serde(skip)]
+    pub root: Ino,
     /// Size limit, bytes.
     pub size_bytes: Option<u64>,
     /// Used size, bytes.

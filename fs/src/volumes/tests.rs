@@ -21,9 +21,15 @@ const CAPACITY_BYTES: u64 = 1 << 30;
 struct FakeNodes {
     problems: Mutex<Vec<String>>,
     open: Mutex<Vec<Ino>>,
+    containers: Mutex<BTreeMap<NodeId, VolumeContainers>>,
 }
 
+#[async_trait]
 impl Nodes for FakeNodes {
+    async fn containers(&self, node: NodeId, _volume: &str) -> Option<VolumeContainers> {
+        self.containers.lock().get(&node).cloned()
+    }
+
     fn problems(&self) -> Vec<String> {
         self.problems.lock().clone()
     }
@@ -61,6 +67,7 @@ impl Bench {
             patience: QuorumTimeout::default(),
             mounted: backend,
             vfs: vfs.clone(),
+            mount: "/mnt/cluster".into(),
             nodes: nodes.clone(),
             open: nodes.clone(),
         });
@@ -74,7 +81,7 @@ impl Bench {
 
     async fn create(&self, name: &str, options: &[(&str, &str)]) -> Result<VolumeStatus, VolumesError> {
         let options = options.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
-        let options = parse_options(&options).unwrap();
+        let options = NewVolume::parse(&options).unwrap();
         self.volumes.create(name, options, BTreeMap::new()).await
     }
 
@@ -179,12 +186,7 @@ async fn snapshots_clones_and_restores_follow_each_other() {
     };
     let clone = bench
         .volumes
-        .clone_of(
-            source,
-            "c",
-            parse_options(&BTreeMap::new()).unwrap(),
-            BTreeMap::new(),
-        )
+        .clone_of(source, "c", NewVolume::default(), BTreeMap::new())
         .await
         .unwrap();
     assert_eq!((clone.used_bytes, clone.inodes), (1202, 2));
@@ -249,6 +251,87 @@ async fn volumes_can_keep_their_directories() {
     };
     bench.volumes.set_quota("/volumes/v", limits).await.unwrap();
     bench.create("v", &[]).await.unwrap();
-    bench.volumes.remove("v", Some(false), false).await.unwrap();
+    bench.volumes.remove("v", None, false).await.unwrap();
+    assert!(bench.ino("volumes/v/file").await.is_some());
+    for _ in 0..2 {
+        assert!(!bench.create("v", &[("keep", "false")]).await.unwrap().keep);
+    }
+    bench.volumes.remove("v", None, false).await.unwrap();
     assert!(bench.ino("volumes/v").await.is_none());
+}
+
+#[tokio::test]
+async fn containers_count_as_far_as_their_nodes_answer() {
+    let bench = Bench::new();
+    bench.create("v", &[]).await.unwrap();
+    bench.volumes.snapshot("v", "s").await.unwrap();
+    let stopped = VolumeContainers {
+        stopped: vec!["web".into()],
+        ..VolumeContainers::default()
+    };
+    bench.nodes.containers.lock().insert(1, stopped);
+    let remove = async || {
+        bench
+            .volumes
+            .remove("v", None, false)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    let why = remove().await.unwrap_err();
+    assert!(why.contains("on node local by web (stopped)"), "{why}");
+    bench.volumes.restore("v", "s", false).await.unwrap();
+    bench.nodes.containers.lock().clear();
+    for _ in 0..2 {
+        bench.volumes.hold("v", "a@boot").await.unwrap();
+    }
+    let why = remove().await.unwrap_err();
+    assert!(why.contains("cannot be asked"), "{why}");
+    bench
+        .nodes
+        .containers
+        .lock()
+        .insert(2, VolumeContainers::default());
+    remove().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_path_below_the_mount_point_means_that_directory() {
+    let bench = Bench::new();
+    for (name, given, meant) in [
+        ("a", "/mnt/cluster/data/photos/", "data/photos"),
+        ("a", "data/photos", "data/photos"),
+        ("b", "/mnt/cluster2/x", "mnt/cluster2/x"),
+        // An earlier version has made this volume from the absolute path.
+        ("c", "mnt/cluster/old", "mnt/cluster/old"),
+        ("c", "/mnt/cluster/old", "mnt/cluster/old"),
+    ] {
+        let made = bench.create(name, &[("path", given)]).await.unwrap();
+        assert_eq!(made.path.as_deref(), Some(meant));
+    }
+    for bad in ["/mnt/cluster", "/mnt/cluster/.snapshots/x"] {
+        bench.create("bad", &[("path", bad)]).await.unwrap_err();
+    }
+    bench.volumes.remove("a", Some(true), false).await.unwrap();
+    let project = bench
+        .volumes
+        .set_quota("/mnt/cluster/data/photos", Default::default())
+        .await
+        .unwrap();
+    assert_eq!(Some(project.root), bench.ino("data/photos").await);
+}
+
+#[tokio::test]
+async fn full_volumes_are_named() {
+    let bench = Bench::new();
+    for (name, limit) in [
+        ("a", ("size", "4K")),
+        ("b", ("inodes", "2")),
+        ("c", ("size", "8K")),
+    ] {
+        bench.create(name, &[limit]).await.unwrap();
+        bench.write(&format!("volumes/{name}"), "file", 3800).await;
+    }
+    let warnings = full_volume_warnings(&bench.cluster.reader()).unwrap();
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[0].contains("volume set a --size") && warnings[1].contains("b is full (2 of 2 files)"));
 }

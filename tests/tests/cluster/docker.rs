@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
+use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, make_swarm};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, wait_for};
+use bramble_tests::{Cluster, Options, full, sh, wait_for};
 use serde_json::Value;
 
 fn inspect(host: &DockerHost, volume: &str) -> Value {
@@ -82,9 +83,12 @@ fn containers_use_volumes_with_options() {
     assert_eq!(size_kib, "16384", "df shows the volume's size");
     let full = host.sh(
         "db",
-        "dd if=/dev/zero of=/data/big bs=1M count=32 conv=fsync 2>&1 || rm /data/big",
+        "dd if=/dev/zero of=/data/big bs=1M count=32 conv=fsync 2>&1 || sync /data/big",
     );
     assert!(full.to_lowercase().contains("quota exceeded"), "{full}");
+    let status = node.status_text();
+    assert!(status.contains("volume db is full"), "{status}");
+    host.sh("db", "rm /data/big; dd if=/dev/zero of=/data/next bs=1M count=4");
 
     // `docker cp` works with a container that was only created, and with a running one.
     let local = cluster.local_dir("copies");
@@ -104,7 +108,10 @@ fn containers_use_volumes_with_options() {
     host.refused(&["volume", "rm", "db"]);
     let refused = node.cli(&["volume", "rm", "db"]);
     let why = describe(&refused);
-    assert!(!refused.status.success() && why.contains("in use"), "{why}");
+    assert!(
+        !refused.status.success() && why.contains("in use on node node1 by box"),
+        "{why}"
+    );
     host.docker(&["rm", "-f", "box"]);
     wait_for("all uses to be counted back", Duration::from_secs(30), || {
         let users = inspect(&host, "db")["Status"]["in_use_on"].clone();
@@ -124,8 +131,14 @@ fn containers_use_volumes_with_options() {
     host.sh("web", "echo kept >/data/page");
     host.docker(&["volume", "rm", "web"]);
     assert_eq!(fs::read(node.path("apps/web/page")).unwrap(), b"kept\n");
-    host.docker(&[&create[..], &["-o", "path=apps/web", "web"]].concat());
+    // A directory that is older than its volume stays without `keep`.
+    let path = format!("path={}", node.path("apps/web").display());
+    host.docker(&[&create[..], &["-o", &path, "web"]].concat());
     assert_eq!(host.sh("web", "cat /data/page"), "kept");
+    let moved = fs::rename(node.path("apps"), node.path("moved"));
+    assert_eq!(moved.unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
+    host.docker(&["volume", "rm", "web"]);
+    assert!(node.path("apps/web/page").exists());
 }
 
 #[test]
@@ -200,7 +213,18 @@ fn containers_that_lose_the_filesystem_are_restarted() {
     host.docker(&["volume", "create", "-d", "bramble", "site"]);
     host.sh("site", "echo page >/data/page; sync /data/page");
     let bind = format!("{}:/data", node.path("volumes/site").display());
-    let run = ["run", "-d", "--network", "none"];
+    make_swarm(&cluster, std::slice::from_ref(&host));
+    host.shell(&cluster.local_dir("service"), &format!(
+        "docker service create --detach --no-resolve-image --name web --restart-delay 1s --stop-signal KILL \
+         --mount source=site,target=/data,volume-driver=bramble,volume-opt=size=64M {IMAGE} sleep 1000"));
+    let tasks = || host.docker(&["ps", "-q", "--filter", "label=com.docker.swarm.task.id"]);
+    let next_task = |old: &str| {
+        wait_for("Swarm to start a task", Duration::from_secs(90), || {
+            tasks().lines().find(|task| *task != old).map(str::to_owned)
+        })
+    };
+    let mut task = next_task("");
+    let run = ["run", "-d", "--network", "none", "--stop-signal", "KILL"];
     for (name, volume) in [("volume", "site:/data"), ("bind", &bind), ("other", "/tmp:/data")] {
         let container = ["--name", name, "-v", volume, IMAGE, "sleep", "1000"];
         host.docker(&[&run[..], &container].concat());
@@ -213,7 +237,8 @@ fn containers_that_lose_the_filesystem_are_restarted() {
             _ => node.stop(),
         }
         cluster.start(0);
-        for name in ["volume", "bind"] {
+        task = next_task(&task);
+        for name in ["volume", "bind", &task] {
             wait_for("the container to read its file", Duration::from_secs(60), || {
                 let command = host
                     .command(&["exec", name, "cat", "/data/page"])
@@ -222,7 +247,16 @@ fn containers_that_lose_the_filesystem_are_restarted() {
                 (command.stdout == b"page\n").then_some(())
             });
         }
+        assert_eq!(tasks(), task, "{how}: the service runs twice");
     }
+    wait_for(
+        "the log to name the size that Docker ignores",
+        Duration::from_secs(60),
+        || {
+            node.log_contains("size=64M, but volume site has no limit")
+                .then_some(())
+        },
+    );
     assert_eq!(
         started("other"),
         other,
@@ -231,6 +265,60 @@ fn containers_that_lose_the_filesystem_are_restarted() {
     wait_for("status to end its warning", Duration::from_secs(60), || {
         (!node.status_text().contains("until they are restarted")).then_some(())
     });
+}
+
+#[test]
+fn containers_and_volumes_recover_from_a_crash_of_docker() {
+    let cluster = docker_cluster("docker_crash", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    for (name, policy) in [
+        ("wanted", "always"),
+        ("stopped", "unless-stopped"),
+        ("removed", "no"),
+        ("idle", "no"),
+    ] {
+        host.shell(
+            &cluster.local_dir(name),
+            &format!(
+                "docker run -d --network none --stop-signal KILL --name {name} --restart {policy} \
+             --volume-driver bramble -v {name}:/data {IMAGE} sleep 1000"
+            ),
+        );
+    }
+    host.docker(&["stop", "stopped"]);
+    host.kill9();
+    if full() {
+        // Docker starts first. It waits 15 s for the missing plugin, several times.
+        node.kill9();
+    } else {
+        // The plugin refuses a covered directory, so Docker gives up at once.
+        cluster.janitor().add_mount(&node.path("volumes/wanted"));
+        sh(&node.mount, "mount -t tmpfs tmpfs volumes/wanted");
+    }
+    host.clear_run();
+    let host = DockerHost::boot(&cluster, 0);
+    let state = |name: &str| host.docker(&["inspect", "-f", "{{.State.Status}} {{.State.Error}}", name]);
+    let given_up = state("wanted");
+    assert!(given_up.starts_with("exited "), "{given_up}");
+    if full() {
+        cluster.start(0);
+    } else {
+        sh(&node.mount, "umount volumes/wanted");
+    }
+
+    wait_for("the container to start", Duration::from_secs(90), || {
+        (state("wanted") == "running").then_some(())
+    });
+    // Docker has unmounted none of these volumes.
+    host.docker(&["rm", "removed"]);
+    host.docker(&["volume", "rm", "removed"]);
+    let is_held = |volume: &str| inspect(&host, volume)["Status"]["in_use_on"] != Value::Array(vec![]);
+    wait_for("the use to end", Duration::from_secs(60), || {
+        (!is_held("idle")).then_some(())
+    });
+    assert!(is_held("wanted"));
+    assert_eq!([state("stopped"), state("idle")], ["exited", "exited"]);
 }
 
 #[test]
@@ -286,6 +374,27 @@ fn containers_run_on_when_the_daemon_ends() {
             (written().lines().count() > lines + 5).then_some(())
         });
     };
+    // The daemon dies with a request of Docker, which then repeats it without its body.
+    host.docker(&["volume", "create", "-d", "bramble", "asked"]);
+    node.signal("STOP");
+    let asking = host
+        .command(&["volume", "inspect", "asked"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_for("Docker to send its request", Duration::from_secs(30), || {
+        let sockets = sh(
+            Path::new("/"),
+            &format!("ss -N {} -Hxl", node.netns.as_ref().unwrap()),
+        );
+        let plugin = sockets.lines().find(|line| line.contains("bramble.sock"))?;
+        (plugin.split_whitespace().nth(2) != Some("0")).then_some(())
+    });
+    node.crash();
+    let answer = describe(&asking.wait_with_output().unwrap());
+    assert!(!answer.to_lowercase().contains("no such volume"), "{answer}");
+    assert!(node.log_contains("without its body"), "{answer}");
     for round in 0..4 {
         wait_for_more();
         let pid = node.pid();

@@ -195,6 +195,23 @@ fn services_come_up_on_another_node_with_their_data() {
         "{why}"
     );
 
+    // A container that does not run keeps its volume on all nodes, until it is removed.
+    hosts[first].docker(&[
+        "create",
+        "--name=idle",
+        "--volume-driver=bramble",
+        "--volume=kept:/data",
+        IMAGE,
+        "true",
+    ]);
+    let why = hosts[others[0]].refused(&["volume", "rm", "kept"]);
+    assert!(
+        why.contains(&format!("{} by idle (stopped)", cluster.node(first).name)),
+        "{why}"
+    );
+    hosts[first].docker(&["rm", "idle"]);
+    hosts[others[0]].docker(&["volume", "rm", "kept"]);
+
     let shop = Shop::open(&cluster, others[0], 1);
     shop.wait_orders(20);
     let database = hosts[first].docker(&[

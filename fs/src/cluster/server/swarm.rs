@@ -77,7 +77,7 @@ impl SwarmHost {
     ///
     /// # Errors
     /// If Docker does not run or does not answer.
-    pub async fn volume_containers(
+    pub(super) async fn volume_containers(
         &self,
         volume: &str,
     ) -> Result<proto::VolumeContainersResponse, WireError> {

@@ -9,7 +9,7 @@ use raftstore::meta::{ProjectLimits, TreeSource};
 use serde::Serialize;
 
 use crate::cluster::client::wire::WireError;
-use crate::volumes::{Volumes, VolumesError, parse_change, parse_options};
+use crate::volumes::{NewVolume, Volumes, VolumesError, parse_change};
 
 /// Longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,7 +79,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
 }
 
 async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, WireError> {
-    let options = parse_options(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
+    let options = NewVolume::parse(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
     let labels = request.labels.into_iter().collect();
     let volume = request.source_volume;
     let source = match (volume.is_empty(), request.source_snapshot) {

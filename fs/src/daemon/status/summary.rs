@@ -117,7 +117,8 @@ impl Status {
         if cluster.waiting_for.is_some() || !self.node.mounted {
             return None;
         }
-        let files = if self.warnings.is_empty() && self.chunks.damaged == 0 {
+        let files = if self.warnings.is_empty() && self.volume_warnings.is_empty() && self.chunks.damaged == 0
+        {
             "All files are"
         } else {
             "The filesystem is"
@@ -182,6 +183,11 @@ impl Status {
             warnings
                 .chain(defects)
                 .map(|(urgency, what)| Finding::new(urgency, what, "")),
+        );
+        findings.extend(
+            self.volume_warnings
+                .iter()
+                .map(|what| Finding::new(Urgency::Look, what, "")),
         );
         findings.sort_by_key(|finding| Reverse(finding.urgency));
         findings

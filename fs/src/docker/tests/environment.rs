@@ -8,45 +8,62 @@ use super::*;
 const ABOUT_VOLUMES: [&str; 7] = ["Create", "Remove", "Mount", "Unmount", "Path", "Get", "List"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_the_connection_breaks() {
+async fn a_request_without_its_body_gets_no_answer() {
     let host = TestPlugin::new().await;
-    host.ok("Create", name("db")).await;
-    host.volumes.set_mood(Mood::Fail);
     for call in ABOUT_VOLUMES {
-        for volume in ["db", "none"] {
-            let body = mount(volume, "a").to_string();
-            let answer = host.post(&format!("/VolumeDriver.{call}"), body.as_bytes()).await;
-            assert_eq!(answer, None, "{call} {volume}");
-        }
+        let answer = host.post(&format!("/VolumeDriver.{call}"), b"").await;
+        assert_eq!(answer.is_some(), call == "List", "{call}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plugin_that_stops_answers_its_last_requests() {
+    let mut host = TestPlugin::new().await;
+    host.ok("Create", name("db")).await;
+    host.volumes.set_mood(Mood::WaitToHold);
+    let plugin = host.plugin.take().unwrap();
+    let stop = async {
+        host.volumes.has_begun(1).await;
+        plugin.stop().await;
+    };
+    let answer = async {
+        until("the socket to be gone", async || !host.socket().exists()).await;
+        host.volumes.set_mood(Mood::Answer);
+    };
+    tokio::join!(host.ok("Mount", mount("db", "a")), stop, answer);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plugin_describes_itself_without_a_quorum() {
+    let host = TestPlugin::new().await;
+    host.volumes.set_mood(Mood::Fail);
     // Without these answers, Docker would assume that volumes are local, or that there is no plugin.
     host.call("Plugin.Activate", json!({})).await;
     assert_eq!(
         host.ok("Capabilities", json!({})).await["Capabilities"]["Scope"],
         "global"
     );
-    host.volumes.set_mood(Mood::Answer);
-    host.ok("Get", name("db")).await;
-    assert!(host.volumes.holds("db").await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_waits_for_the_quorum() {
     let host = Arc::new(TestPlugin::new().await);
     host.ok("Create", name("db")).await;
-    host.volumes.set_mood(Mood::Wait);
-    let waiting = tokio::spawn({
-        let host = Arc::clone(&host);
-        async move { host.ok("Get", name("db")).await }
-    });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!waiting.is_finished());
-    host.volumes.set_mood(Mood::Answer);
-    assert_eq!(waiting.await.unwrap()["Volume"]["Name"], "db");
+    for mood in [Mood::Wait, Mood::Fail] {
+        host.volumes.set_mood(mood);
+        let waiting = tokio::spawn({
+            let host = Arc::clone(&host);
+            async move { host.ok("Get", name("db")).await }
+        });
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(!waiting.is_finished());
+        host.volumes.set_mood(Mood::Answer);
+        assert_eq!(waiting.await.unwrap()["Volume"]["Name"], "db");
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_does_not_wait_for_ever() {
+async fn without_a_quorum_the_connection_breaks() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = Arc::new(MemoryVolumes::new(dir.path().into()));
     let device = std::fs::metadata(dir.path()).unwrap().dev();
@@ -56,10 +73,15 @@ async fn a_request_does_not_wait_for_ever() {
         tree,
         local_node("boot"),
     );
-    volumes.set_mood(Mood::Wait);
-    for call in [Call::Get, Call::List, Call::Create, Call::Mount, Call::Remove] {
-        let body = mount("db", "a").to_string();
-        assert!(driver.answer(call, body.as_bytes()).await.is_err(), "{call:?}");
+    for mood in [Mood::Wait, Mood::Fail] {
+        volumes.set_mood(mood);
+        for call in ABOUT_VOLUMES {
+            let call = Call::at(&format!("/VolumeDriver.{call}")).unwrap();
+            let (body, start) = (mount("db", "a").to_string(), tokio::time::Instant::now());
+            assert!(driver.answer(call, body.as_bytes()).await.is_err(), "{call:?}");
+            // Until then, Docker would repeat the request without its body.
+            assert!(start.elapsed() > Duration::from_secs(30), "{call:?}");
+        }
     }
 }
 

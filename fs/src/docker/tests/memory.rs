@@ -1,6 +1,7 @@
 //! Volumes in memory, with their directories in a temporary directory.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
@@ -11,7 +12,7 @@ use crate::backend::BackendError;
 use crate::docker::store::VolumeStore;
 use crate::posix::FsError;
 use crate::volumes::status::UserStatus;
-use crate::volumes::{VolumeStatus, VolumesError};
+use crate::volumes::{NewVolume, VolumeStatus, VolumesError};
 
 /// Name of the node on which the plugin runs.
 pub const NODE: &str = "pi-1";
@@ -32,6 +33,7 @@ pub enum Mood {
 #[derive(Debug, Clone)]
 struct MemoryVolume {
     options: VolumeOptions,
+    root: u64,
     holds: BTreeMap<String, u32>,
 }
 
@@ -90,10 +92,6 @@ impl MemoryVolumes {
 }
 
 fn describe(name: &str, volume: &MemoryVolume) -> VolumeStatus {
-    let path = match volume.options.path.as_str() {
-        "" => format!("volumes/{name}"),
-        path => path.to_owned(),
-    };
     let user = |(id, count): (&String, &u32)| UserStatus {
         node: NODE.into(),
         id: id.clone(),
@@ -101,7 +99,8 @@ fn describe(name: &str, volume: &MemoryVolume) -> VolumeStatus {
     };
     VolumeStatus {
         name: name.into(),
-        path: Some(path),
+        path: Some(volume.options.path_for(name)),
+        root: volume.root,
         size_bytes: Some(volume.options.limits.bytes).filter(|bytes| *bytes > 0),
         used_bytes: 4096,
         inodes: 1,
@@ -120,7 +119,8 @@ fn unknown(name: &str) -> VolumesError {
 
 #[async_trait]
 impl VolumeStore for MemoryVolumes {
-    async fn create(&self, name: &str, options: VolumeOptions) -> Result<(), VolumesError> {
+    async fn create(&self, name: &str, new: NewVolume) -> Result<(), VolumesError> {
+        let options = new.options;
         self.ready(&[Mood::Wait]).await?;
         let mut all = self.volumes.lock().await;
         if let Some(volume) = all.get(name) {
@@ -130,11 +130,13 @@ impl VolumeStore for MemoryVolumes {
             }
             return Ok(());
         }
+        let directory = self.root.join(options.path_for(name));
+        std::fs::create_dir_all(&directory).unwrap();
         let volume = MemoryVolume {
             options,
+            root: directory.metadata().unwrap().ino(),
             holds: BTreeMap::new(),
         };
-        std::fs::create_dir_all(self.root.join(describe(name, &volume).path.unwrap())).unwrap();
         all.insert(name.into(), volume);
         Ok(())
     }
@@ -156,9 +158,9 @@ impl VolumeStore for MemoryVolumes {
         self.ready(&[Mood::Wait]).await?;
         let mut all = self.volumes.lock().await;
         let volume = all.get(name).ok_or_else(|| unknown(name))?;
-        if let Some(id) = volume.holds.keys().next() {
-            let (volume, id) = (name.into(), id.clone());
-            return Err(VolumeError::InUse { volume, node: 1, id }.into());
+        if !volume.holds.is_empty() {
+            let (volume, users) = (name.into(), NODE.into());
+            return Err(VolumesError::InUse { volume, users });
         }
         if !volume.options.keep {
             std::fs::remove_dir_all(self.root.join(describe(name, volume).path.unwrap())).unwrap();

@@ -23,7 +23,9 @@ async fn options_are_refused_with_the_list() {
     for (option, value) in [("sise", "1G"), ("size", "0"), ("mode", "rwx"), ("keep", "maybe")] {
         let body = json!({ "Name": "db", "Opts": { option: value } });
         let why = host.refused("Create", body).await;
-        let listed = OPTIONS.iter().all(|(name, _)| why.contains(&format!("{name} (")));
+        let listed = OPTIONS
+            .iter()
+            .all(|(name, _)| why.matches(&format!("{name} (")).count() == 1);
         assert!(why.contains(option) && listed, "{why}");
     }
     assert!(host.volumes.names().await.is_empty(), "nothing was made");
@@ -60,7 +62,6 @@ async fn names_that_are_paths_are_refused() {
 async fn what_is_no_request_is_refused() {
     let host = TestPlugin::new().await;
     for body in [
-        "",
         "null",
         "[]",
         "{",

@@ -169,3 +169,10 @@ fn a_cluster_of_one_node_needs_more() {
             .starts_with("ACT: The filesystem is not mounted")
     );
 }
+
+#[test]
+fn a_full_volume_needs_a_look() {
+    let mut status = three();
+    status.volume_warnings.push("volume db is full".into());
+    assert!(status.headline().starts_with("LOOK: volume db is full."));
+}

@@ -1,0 +1,63 @@
+//! Interprets what a user has asked for, where that depends on the node or on the filesystem.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use raftstore::kv::KvError;
+use raftstore::meta::{NO_PROJECT, ROOT_INO, Reader, VolumeError, VolumeOptions};
+
+use super::{VolumesError, parse_options};
+
+/// The valid options for a new volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NewVolume {
+    pub options: VolumeOptions,
+    /// The option `path` as the user gave it.
+    given_path: Option<String>,
+    /// The user gave `keep=false`, which also holds for a directory that exists already.
+    pub(super) is_purged: bool,
+}
+
+impl NewVolume {
+    pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
+        let options = parse_options(given)?;
+        Ok(Self {
+            given_path: given.get("path").cloned(),
+            is_purged: given.contains_key("keep") && !options.keep,
+            options,
+        })
+    }
+
+    /// The options, with a path that is relative to `mount`.
+    pub(super) fn resolve(mut self, reader: &Reader, mount: &Path) -> Result<VolumeOptions, VolumesError> {
+        if let Some(given) = &self.given_path {
+            let path = BTreeMap::from([("path".into(), below_mount(reader, mount, given)?.into())]);
+            self.options.path = parse_options(&path).map_err(VolumeError::BadOption)?.path;
+        }
+        Ok(self.options)
+    }
+}
+
+/// Removes the mount point from the start of a path.
+pub(super) fn below_mount<'a>(reader: &Reader, mount: &Path, path: &'a str) -> Result<&'a str, KvError> {
+    Ok(
+        match Path::new(path).strip_prefix(mount).ok().and_then(Path::to_str) {
+            // Earlier versions took the whole path as relative. A volume or a quota that is there keeps its directory.
+            Some(_) if is_in_project(reader, path)? => path,
+            Some("") => "/",
+            Some(rest) => rest,
+            None => path,
+        },
+    )
+}
+
+fn is_in_project(reader: &Reader, path: &str) -> Result<bool, KvError> {
+    let mut at = ROOT_INO;
+    for name in path.split('/').filter(|name| !name.is_empty()) {
+        match reader.lookup(at, name.as_bytes())? {
+            Some(entry) => at = entry.ino,
+            None => return Ok(false),
+        }
+    }
+    Ok(reader.inode(at)?.is_some_and(|inode| inode.project != NO_PROJECT))
+}

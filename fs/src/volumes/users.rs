@@ -1,0 +1,100 @@
+//! Finds the containers that keep a volume from being removed or restored.
+//!
+//! A hold exists only while Docker has mounted the volume, and it stays if Docker crashes. So each node also asks its
+//! Docker. For a node that gives no answer, the holds decide.
+
+use raftstore::meta::{Reader, VolumeHold, VolumeOp};
+
+use super::{Volumes, VolumesError};
+
+/// Names of the containers on one machine that have a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeContainers {
+    pub active: Vec<String>,
+    pub stopped: Vec<String>,
+}
+
+/// Whether stopped containers count as users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoppedContainers {
+    Count,
+    Ignore,
+}
+
+impl Volumes {
+    /// Fails if a container on any node uses the volume. Ends the holds of containers that do not exist.
+    pub(super) async fn check_no_containers(
+        &self,
+        reader: &Reader,
+        volume: &str,
+        stopped: StoppedContainers,
+    ) -> Result<(), VolumesError> {
+        // The holds are read first, so that Docker's answer contains the container of each one.
+        let holds = reader.holds(volume)?;
+        let nodes = reader.nodes()?;
+        let asked = nodes
+            .iter()
+            .map(|node| self.parts.nodes.containers(node.id, volume));
+        let answers = futures::future::join_all(asked).await;
+        let mut users = Vec::new();
+        for (node, answer) in nodes.iter().zip(answers) {
+            let held: Vec<_> = holds.iter().filter(|hold| hold.node == node.id).collect();
+            if answer == Some(VolumeContainers::default()) {
+                for hold in held {
+                    self.release_abandoned(volume, hold).await?;
+                }
+                continue;
+            }
+            let found = answer.unwrap_or_default();
+            let mut names = found.active;
+            if stopped == StoppedContainers::Count || !held.is_empty() {
+                names.extend(found.stopped.iter().map(|name| format!("{name} (stopped)")));
+            }
+            if !names.is_empty() {
+                users.push(format!("{} by {}", node.name, names.join(", ")));
+            } else if !held.is_empty() {
+                users.push(format!("{}, whose Docker cannot be asked now", node.name));
+            }
+        }
+        if users.is_empty() {
+            return Ok(());
+        }
+        Err(VolumesError::InUse {
+            volume: volume.to_owned(),
+            users: users.join(", and on "),
+        })
+    }
+
+    /// The holds of this node with the names of their volumes. Needs no quorum.
+    pub fn own_holds(&self) -> Result<Vec<(String, VolumeHold)>, VolumesError> {
+        let reader = self.parts.cluster.reader();
+        let mut found = Vec::new();
+        for volume in reader.volumes()? {
+            let own = reader
+                .holds(&volume.name)?
+                .into_iter()
+                .filter(|hold| hold.node == self.parts.node);
+            found.extend(own.map(|hold| (volume.name.clone(), hold)));
+        }
+        Ok(found)
+    }
+
+    /// Ends the uses that `hold` counts. A use that has begun since stays.
+    pub async fn release_abandoned(&self, volume: &str, hold: &VolumeHold) -> Result<(), VolumesError> {
+        tracing::info!(
+            volume,
+            node = hold.node,
+            "releasing a volume that Docker has not unmounted"
+        );
+        for _ in 0..hold.count {
+            let op = VolumeOp::Release {
+                volume: volume.to_owned(),
+                node: hold.node,
+                id: hold.id.clone(),
+                all: false,
+            };
+            self.submit_without_result(op).await?;
+        }
+        Ok(())
+    }
+}
