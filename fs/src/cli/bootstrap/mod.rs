@@ -1,6 +1,7 @@
 //! `bramble bootstrap`: sets a machine up as a node, in one command. Each step first checks whether it is
 //! already done, so the command can be repeated.
 
+mod advice;
 mod daemons;
 mod disk;
 mod earlier_setup;
@@ -167,6 +168,9 @@ impl Bootstrap<'_> {
             self.swarm(&store, &config)?;
         }
         let silent = settle::wait(&store, &say)?;
+        for advice in advice::for_machine(Path::new("/"), &config.mount) {
+            say(&format!("note: {advice}"));
+        }
         if silent.is_empty() {
             say("done: the cluster is complete and clean");
         } else {
