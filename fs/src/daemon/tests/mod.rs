@@ -27,6 +27,7 @@ mod power_cuts;
 mod recording_disk;
 mod recovery;
 mod replicas;
+mod successors;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
