@@ -172,6 +172,8 @@ fn check_wake_ups(machine: &BootedMachine<'_>) {
             field("syscr", &format!("{daemon}/io")),
         )
     };
+    // systemd must remember not to poll.
+    machine.run("systemctl daemon-reload");
     let before = count();
     machine.run(&requests(2000));
     let after = count();
