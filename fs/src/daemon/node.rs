@@ -331,6 +331,11 @@ impl RunningNode {
     }
 
     #[cfg(test)]
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
+    }
+
+    #[cfg(test)]
     pub fn leads(&self) -> bool {
         self.leadership.leads()
     }

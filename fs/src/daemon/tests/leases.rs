@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::{Clock, SystemClock};
-use raftstore::meta::{Ino, Op, ROOT_INO, SessionId};
+use raftstore::meta::{FEATURE_LEVEL, Ino, Op, ROOT_INO, SessionId};
 
 use super::{Lab, create, show_log, until};
 use crate::backend::{Backend, Propose};
+use crate::cluster::client::lease_wire::REPORT_ONLY;
+use crate::cluster::leader::lease_manager::Hello;
 use crate::cluster::leader::session_timer::VALIDITY;
 use crate::daemon::node::RunningNode;
 use crate::lease::{KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader};
@@ -238,4 +240,29 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     for node in nodes {
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_starting_node_reports_leases_and_only_a_mounted_one_its_level() {
+    let mut lab = Lab::new();
+    lab.init();
+    let node = lab.start(0).await;
+    let puppet = Puppet::on(&node);
+    puppet.ask(1, &[(7, LeaseMode::Exclusive)]);
+    puppet.granted(1).await;
+    until("a keep-alive", async || puppet.state().valid.is_some()).await;
+    let late = Hello {
+        session: node.backend().session(),
+        held: Vec::new(),
+        log_index: REPORT_ONLY,
+    };
+    let (orders, _received) = tokio::sync::mpsc::channel(1);
+    let taken = node.leadership().leases().hello(node.id(), true, late, orders);
+    assert!(taken.is_err(), "a late report has freed a lease that is in use");
+
+    let level = || node.leadership().liveness().common_feature_level([node.id()]);
+    assert_eq!(level(), 0);
+    node.mount().set_mounted(true);
+    until("the feature level", async || level() == FEATURE_LEVEL).await;
+    node.stop().await;
 }
