@@ -332,3 +332,13 @@ fn mount_answer(directory: &std::path::Path) -> Value {
 fn done() -> Value {
     json!({ "Err": "" })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_requests() {
+        crate::fuzz::json::<DriverRequest>(r#"{"Name": "web", "Opts": {"size": "1G"}, "ID": "abc"}"#);
+    }
+}
