@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Options};
+use bramble_tests::{Cluster, Options, brief_or_full};
 
 use super::successors::Tenant;
 
@@ -105,7 +105,7 @@ fn nodes_of_two_releases_work_together() {
         // The programs of two releases share the work for a while.
         workers
             .iter()
-            .for_each(|worker| worker.wait_progress(200, PATIENCE));
+            .for_each(|worker| worker.wait_progress(brief_or_full(30, 200), PATIENCE));
         for (other, worker) in workers.iter().enumerate().filter(|(other, _)| *other != index) {
             assert_eq!(worker.errors(), errors[other], "{}", nodes[other].name);
         }
