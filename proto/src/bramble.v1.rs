@@ -73,6 +73,7 @@ pub struct KeepAliveRequest {
     pub applied_index: u64,
     #[prost(string, tag = "4")]
     pub version: ::prost::alloc::string::String,
+    /// Absent while the daemon starts.
     #[prost(message, optional, tag = "5")]
     pub stats: ::core::option::Option<NodeStats>,
     /// The address on which the caller listens now. The leader records a changed one for all nodes.
@@ -129,7 +130,7 @@ pub struct Lease {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseRequest {
     /// The log index that the caller has applied. It covers all changes made under leases that the caller has
-    /// released.
+    /// released. 0 means that the daemon is starting: it only reports its leases.
     #[prost(uint64, tag = "1")]
     pub log_index: u64,
     #[prost(oneof = "lease_request::Said", tags = "2, 3, 4, 5, 6")]
@@ -743,6 +744,7 @@ pub struct HealthResponse {
     pub healthy: bool,
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
+    /// The node refuses the virtual address: it is draining, or has found a second cluster.
     #[prost(bool, tag = "3")]
     pub draining: bool,
 }
