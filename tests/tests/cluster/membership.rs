@@ -127,8 +127,11 @@ fn a_removed_node_is_replaced_by_a_new_one() {
         let removed = cluster.node(0).cli(&["node", "rm", "node3"]);
         removed.status.success().then_some(())
     });
-    let list = cluster.node(1).cli_ok(&["node", "ls"]);
-    assert!(list.contains("node2") && !list.contains("node3"), "{list}");
+    // A node lists its own copy of the state, and a follower applies the removal after the leader.
+    wait_for("node2 to list the remaining nodes", PATIENCE, || {
+        let list = cluster.node(1).cli_ok(&["node", "ls"]);
+        (list.contains("node2") && !list.contains("node3")).then_some(())
+    });
     cluster.grow();
     let list = cluster.node(1).cli_ok(&["node", "ls"]);
     assert!(list.contains("node4"), "{list}");
