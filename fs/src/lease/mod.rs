@@ -34,7 +34,7 @@ pub const SESSION_LEASES_MAX: usize = 65_536;
 pub const REQUEST_LEASES_MAX: usize = 1024;
 /// Requests of one session that may wait at a time.
 pub const SESSION_REQUESTS_MAX: usize = 4096;
-/// The kernel may store an answer this late, and so keep it this much longer than it was told.
+/// The kernel may store an answer this late, and so keep it this much longer than its TTL.
 pub const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

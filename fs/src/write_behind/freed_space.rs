@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Removed files that are read for one refused change.
 const ORPHANS_MAX: usize = 1024;
 
-/// Removed files for which a change has waited in vain, each with the time of that.
+/// Removed files that the leader did not free while a change waited, each with the time of that wait.
 #[derive(Default)]
 pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Duration>>);
 
