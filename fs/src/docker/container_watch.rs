@@ -165,7 +165,7 @@ impl ContainerWatch {
                     tracing::warn!(
                         container = container.name(),
                         "a container asks for {option}={value}, but volume {name} has {}. Docker does not change an existing \
-                         volume: run `bramble volume set {name} --{option} '{value}'`",
+                         volume: run `bramble volume set {name}` with --{option} '{value}'",
                         shown.as_deref().unwrap_or("no limit")
                     );
                 }

@@ -41,7 +41,7 @@ pub fn full_volume_warnings(reader: &Reader) -> Result<Vec<String>, KvError> {
         }
         let name = volume.name;
         warnings.push(format!(
-            "volume {name} is full ({used}): delete files in it, or run `bramble volume set {name} {option}`"
+            "volume {name} is full ({used}): delete files in it, or run `bramble volume set {name}` with {option}"
         ));
     }
     Ok(warnings)

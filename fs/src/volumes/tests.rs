@@ -333,5 +333,7 @@ async fn full_volumes_are_named() {
     }
     let warnings = full_volume_warnings(&bench.cluster.reader()).unwrap();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert!(warnings[0].contains("volume set a --size") && warnings[1].contains("b is full (2 of 2 files)"));
+    assert!(
+        warnings[0].contains("volume set a` with --size") && warnings[1].contains("b is full (2 of 2 files)")
+    );
 }
