@@ -68,11 +68,19 @@ impl Mounts {
         self.other.path().join(name)
     }
 
-    fn end(self) {
-        assert_eq!(self.one.unmount().unwrap(), Unmounted::Clean);
-        assert_eq!(self.other.unmount().unwrap(), Unmounted::Clean);
+    fn end(self) -> [Unmounted; 2] {
+        let outcomes = [self.one, self.other].map(unmount);
         drop(self.runtime);
+        outcomes
     }
+}
+
+/// The mount can still be in use: each new mount namespace on this machine gets a copy of it.
+fn unmount(mount: MountHandle) -> Unmounted {
+    let path = mount.path().to_owned();
+    let outcome = mount.unmount().unwrap();
+    assert!(!super::mount_point::is_mounted(&path).unwrap());
+    outcome
 }
 
 fn read_write(path: &Path) -> File {
@@ -322,5 +330,19 @@ fn a_mount_in_use_is_taken_out_of_the_tree() {
     assert_eq!(fs::read_dir(path).unwrap().count(), 0);
     busy.write_all_at(b"still works", 0).unwrap();
     drop(busy);
-    assert_eq!(mounts.other.unmount().unwrap(), Unmounted::Clean);
+    unmount(mounts.other);
+}
+
+#[test]
+fn an_unused_mount_ends_cleanly() {
+    // Other tests create mount namespaces, but not during each attempt.
+    for _ in 0..10 {
+        let Some(mounts) = Mounts::new() else { return };
+        fs::write(mounts.one("f"), "used").unwrap();
+        if mounts.end() == [Unmounted::Clean; 2] {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    panic!("each mount was still in use");
 }
