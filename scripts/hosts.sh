@@ -1,4 +1,4 @@
-# Simulates hosts on this machine. scripts/drill sources this file after lib.sh. Each host has its own
+# Simulates hosts on this machine. Scripts source this file after lib.sh. Each host has its own
 # network, mount, host name and process namespaces, its own /run, and Docker. A bridge in another network
 # namespace connects them. They have no connection to other machines.
 #

@@ -111,6 +111,18 @@ need_fuse() {
     [ -c /dev/fuse ] || die "/dev/fuse is missing: load the kernel module with 'modprobe fuse'; in a container, add the device to it"
 }
 
+# Prints the version that `bramble --version` reports.
+program_version() {
+    sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' Cargo.toml | grep . || die "Cargo.toml has no version"
+}
+
+# Prints the version of the Debian package. It grows with each commit, so that apt replaces any earlier build.
+package_version() {
+    commit=$(TZ=UTC git log -1 --date=format-local:%Y%m%d.%H%M%S --format=+git%cd.%h 2>/dev/null || true)
+    # dpkg sorts 1.0.0~rc1 before 1.0.0, but 1.0.0-rc1 after it.
+    echo "$(program_version | tr - '~')$commit"
+}
+
 # triple ARCH: prints Rust's name for a Debian architecture.
 triple() {
     case $1 in

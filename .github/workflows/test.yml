@@ -2,7 +2,10 @@
 name: test
 on:
   push:
+    branches: ["**"]
   pull_request:
+  # release.yml runs the tests for a tag.
+  workflow_call:
 permissions:
   contents: read
 jobs:

@@ -1,0 +1,85 @@
+# Publishes the apt repository on GitHub Pages for each version tag. CONTRIBUTING.md lists the required settings.
+name: release
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+concurrency: release
+jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
+  build:
+    runs-on: ubuntu-latest
+    # A program that is linked against this C library runs on all supported systems.
+    container: debian:12
+    timeout-minutes: 120
+    steps:
+      - name: Install git, from which the package gets its version
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git
+          git config --system safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+      - name: Compare the tag with Cargo.toml
+        run: |
+          . scripts/lib.sh
+          [ "$GITHUB_REF_NAME" = "v$(program_version)" ] || die "the tag of this commit must be v$(program_version)"
+      - run: scripts/package amd64 arm64
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: target/packages/*.deb
+
+  # A separate job, so that the build scripts of dependencies cannot read the key.
+  sign:
+    needs: [test, build]
+    runs-on: ubuntu-latest
+    permissions:
+      contents: write
+      pages: read
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages
+          path: target/packages
+      - uses: actions/configure-pages@v5
+        id: pages
+      - run: sudo apt-get update && sudo apt-get install -y apt-utils gnupg
+      - name: Get the earlier versions from the branch apt
+        run: |
+          branch=$(git ls-remote origin refs/heads/apt)
+          if [ -n "$branch" ]; then
+            git fetch --depth 1 origin apt:apt
+            git worktree add target/repository apt
+          else
+            git worktree add --orphan -b apt target/repository
+          fi
+      - name: Add the packages and sign
+        env:
+          APT_SIGNING_KEY: ${{ secrets.APT_SIGNING_KEY }}
+          REPOSITORY: ${{ steps.pages.outputs.base_url }}
+        run: |
+          echo "${APT_SIGNING_KEY:?add this secret as CONTRIBUTING.md describes}" | gpg --batch --import
+          scripts/release --url "$REPOSITORY" --key "Bramble releases" target/packages/*.deb
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: target/repository
+      - name: Save the repository in the branch apt
+        working-directory: target/repository
+        run: |
+          git add --all
+          git -c user.name="$GITHUB_ACTOR" -c user.email="$GITHUB_ACTOR@users.noreply.github.com" commit -m "Release $GITHUB_REF_NAME"
+          git push origin apt
+
+  publish:
+    needs: sign
+    runs-on: ubuntu-latest
+    permissions:
+      id-token: write
+      pages: write
+    environment: github-pages
+    steps:
+      - uses: actions/deploy-pages@v4
