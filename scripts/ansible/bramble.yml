@@ -1,5 +1,5 @@
 # Makes all machines of the group `bramble` nodes of one cluster. It does for an inventory what
-# scripts/bootstrap does for one machine. You can repeat it at any time. If a blank machine has the name of a
+# `bramble bootstrap` does for one machine. You can repeat it at any time. If a blank machine has the name of a
 # dead one, it replaces the dead one.
 #
 #   ansible-playbook -i inventory.yml bramble.yml
@@ -7,11 +7,12 @@
 # You can set these variables for all machines or for single ones. inventory.example.yml has examples.
 # Defaults are in brackets.
 #
-#   bramble_deb        package file on this machine. Leave it out if the package is already installed
+#   bramble_apt_url    address of the apt repository from which to install the package
+#   bramble_deb        package file on this machine. Leave out both if the package is already installed
 #   bramble_address    address at which the other nodes reach the machine [ansible_host]
 #   bramble_name       name of the node [inventory_hostname]. Use the machine's host name, as Docker does
 #   bramble_vip        virtual address that is always on a healthy node, such as 192.168.1.100/24.
-#                      Installs keepalived if bramble_deb is set
+#                      Installs keepalived if bramble_apt_url or bramble_deb is set
 #   bramble_disk       partition or disk for the store. A disk with data is an error
 #   bramble_yes_erase  true if the disk may be erased although it has data
 #   bramble_options    list of other options for `bramble bootstrap`
@@ -42,6 +43,19 @@
       joined the cluster|first node of a new|joining the Swarm as|making a |removing the dead|and started|is started|now and
       at each boot|is written
   tasks:
+    - name: Add the apt repository
+      ansible.builtin.get_url:
+        url: "{{ bramble_apt_url }}/bramble.sources"
+        dest: /etc/apt/sources.list.d/bramble.sources
+        mode: "0644"
+      when: bramble_apt_url is defined
+
+    - name: Install the package from the repository
+      ansible.builtin.apt:
+        name: bramble
+        update_cache: true
+      when: bramble_apt_url is defined
+
     - name: Copy the package
       ansible.builtin.copy:
         src: "{{ bramble_deb }}"
@@ -58,7 +72,7 @@
       ansible.builtin.apt:
         name: keepalived
         install_recommends: false
-      when: bramble_vip is defined and bramble_deb is defined
+      when: bramble_vip is defined and (bramble_apt_url is defined or bramble_deb is defined)
 
     # This does not find a store on a disk that is not mounted yet. The playbook then treats the machine as
     # new, and `bramble bootstrap` finds the store.

@@ -6,7 +6,8 @@ bramble:
     pi-3: { ansible_host: 192.168.1.13 }
   vars:
     ansible_user: pi
-    bramble_deb: ../../target/packages/bramble_0.1.0_arm64.deb
+    # Replace REPOSITORY with the address of the apt repository: see docs/INSTALL.md.
+    bramble_apt_url: REPOSITORY
     bramble_vip: 192.168.1.100/24
     # Uncomment the first line to use a separate USB stick for the store. If the stick has data, also uncomment
     # the second line, which allows to erase it.
