@@ -424,6 +424,31 @@ pub struct JoinResponse {
     #[prost(bool, tag = "7")]
     pub is_pending: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SilentNodesRequest {
+    #[prost(string, tag = "1")]
+    pub token_secret: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SilentNodesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<SilentNode>,
+    /// The version of the leader's program.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// The feature level that the cluster uses.
+    #[prost(uint32, tag = "3")]
+    pub feature_level: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SilentNode {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub listen: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub silent_s: u64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishJoinRequest {
     #[prost(uint64, tag = "1")]
@@ -681,6 +706,9 @@ pub struct StatusResponse {
 pub struct CreateTokenRequest {
     #[prost(uint64, tag = "1")]
     pub valid_s: u64,
+    /// The token is for a spare card: it never expires, and can only replace a dead node.
+    #[prost(bool, tag = "2")]
+    pub for_card: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenResponse {
@@ -2781,7 +2809,7 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Exchanges a one-time token for a certificate. This is the only call that accepts a caller without a
+        /// Exchanges a one-time token for a certificate. Only this call and SilentNodes accept a caller without a
         /// certificate.
         pub async fn join(
             &mut self,
@@ -2799,6 +2827,31 @@ pub mod cluster_client {
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Cluster/Join");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Cluster", "Join"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the nodes that a spare card could replace. Needs a valid token, and does not use it up.
+        pub async fn silent_nodes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SilentNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SilentNodesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/SilentNodes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "SilentNodes"));
             self.inner.unary(req, path, codec).await
         }
         /// The new node reports whether it has stored its certificate. It calls with that certificate.
@@ -3093,12 +3146,20 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Exchanges a one-time token for a certificate. This is the only call that accepts a caller without a
+        /// Exchanges a one-time token for a certificate. Only this call and SilentNodes accept a caller without a
         /// certificate.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
+        /// Lists the nodes that a spare card could replace. Needs a valid token, and does not use it up.
+        async fn silent_nodes(
+            &self,
+            request: tonic::Request<super::SilentNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SilentNodesResponse>,
+            tonic::Status,
+        >;
         /// The new node reports whether it has stored its certificate. It calls with that certificate.
         async fn finish_join(
             &self,
@@ -3293,6 +3354,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Cluster/SilentNodes" => {
+                    #[allow(non_camel_case_types)]
+                    struct SilentNodesSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::SilentNodesRequest>
+                    for SilentNodesSvc<T> {
+                        type Response = super::SilentNodesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SilentNodesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::silent_nodes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SilentNodesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -156,6 +156,7 @@ pub(super) fn new_token(store: &Path, valid: Duration) -> Result<String, String>
 pub(super) async fn create_token(store: &Path, valid: Duration) -> Result<String, String> {
     let request = CreateTokenRequest {
         valid_s: valid.as_secs(),
+        for_card: false,
     };
     let call =
         async |mut client: AdminClient<Channel>| Ok(client.create_token(request).await?.into_inner().token);

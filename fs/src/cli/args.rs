@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use super::bootstrap::BootstrapArgs;
+use super::bootstrap::card::CardArgs;
 use super::token::{TokenCommand, TokenSource};
 use super::vip::VipArgs;
 use super::vip_check::DockerArgs;
@@ -89,6 +90,14 @@ pub(super) enum Command {
     ///
     /// To replace a dead node, run the command on a blank machine with the dead node's name.
     Bootstrap(BootstrapArgs),
+    /// Prepare a spare card. A Pi that boots from it replaces a dead node by itself.
+    ///
+    /// First flash Raspberry Pi OS to the card, and put it into a card reader of this node. The card works once, for
+    /// any node, and does not expire.
+    Card(CardArgs),
+    /// Replace a dead node with this machine. A spare card runs this command.
+    #[command(hide = true)]
+    CardBoot,
     /// Run this node in the foreground and mount the filesystem, until SIGTERM.
     ///
     /// If you have installed the package, use `systemctl start bramble` instead.

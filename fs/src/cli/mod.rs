@@ -76,6 +76,8 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Init { make, token_valid } => init(make, token_valid),
         Command::Join { make, peer, token } => join(make, &peer, &token),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
+        Command::Card(args) => bootstrap::card::prepare(&args),
+        Command::CardBoot => bootstrap::card::boot(),
         Command::Run {
             store,
             die_with_parent,

@@ -3,13 +3,13 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use bramble_proto::{ListTokensRequest, RemoveTokenRequest};
+use bramble_proto::{ListTokensRequest, ListedToken, RemoveTokenRequest};
 use clap::{Args, Subcommand};
 
 use super::admin::{TIMEOUT, ask};
 use super::args::StoreArg;
 use super::{CommandResult, text};
-use crate::data_dir::token::{JoinToken, token_id};
+use crate::data_dir::token::{CARD_VALID_S, JoinToken, token_id};
 use crate::human::{human_time, parse};
 
 /// Far more than a token takes.
@@ -70,12 +70,14 @@ pub(super) enum TokenCommand {
 pub(super) fn run(command: TokenCommand) -> CommandResult {
     match command {
         TokenCommand::Ls { store } => {
-            let listed = ask(&store, TIMEOUT, async |mut client| {
-                client.list_tokens(ListTokensRequest {}).await
-            })?;
+            let tokens = list(&store)?;
             println!("{:<14}EXPIRES WITHIN", "ID");
-            for token in listed.into_inner().tokens {
-                println!("{:<14}{}", token.id, human_time(token.valid_s));
+            for token in tokens {
+                let expiry = match token.valid_s {
+                    CARD_VALID_S => "never (spare card)".into(),
+                    valid_s => human_time(valid_s),
+                };
+                println!("{:<14}{expiry}", token.id);
             }
         }
         TokenCommand::Rm { store, token } => {
@@ -83,12 +85,24 @@ pub(super) fn run(command: TokenCommand) -> CommandResult {
                 Ok(token) => token_id(&token.hash()),
                 Err(_) => parse::trim(&token).to_owned(),
             };
-            let request = RemoveTokenRequest { id: id.clone() };
-            ask(&store, TIMEOUT, async |mut client| {
-                client.remove_token(request).await
-            })?;
+            remove(&store, &id)?;
             println!("the token {id} was removed");
         }
     }
+    Ok(())
+}
+
+pub(super) fn list(store: &Path) -> Result<Vec<ListedToken>, String> {
+    let listed = ask(store, TIMEOUT, async |mut client| {
+        client.list_tokens(ListTokensRequest {}).await
+    })?;
+    Ok(listed.into_inner().tokens)
+}
+
+pub(super) fn remove(store: &Path, id: &str) -> CommandResult {
+    let request = RemoveTokenRequest { id: id.to_owned() };
+    ask(store, TIMEOUT, async |mut client| {
+        client.remove_token(request).await
+    })?;
     Ok(())
 }

@@ -99,6 +99,44 @@ struct VipSettings {
     docker: DockerArgs,
 }
 
+/// The settings that must be the same on all nodes. A spare card carries them.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SharedVip {
+    address: VirtualAddress,
+    password: Option<String>,
+    router_id: Option<u8>,
+}
+
+impl SharedVip {
+    /// `None` if this node has no virtual address.
+    pub(super) fn load(store: &Path) -> Result<Option<Self>, String> {
+        let layout = Layout::new(Arc::new(RealDisk), store);
+        if !layout.vip().exists() {
+            return Ok(None);
+        }
+        let saved = saved_settings(&layout)?;
+        Ok(Some(Self {
+            address: saved.address,
+            password: saved.password_file.as_deref().map(password).transpose()?,
+            router_id: saved.router_id,
+        }))
+    }
+
+    /// Writes keepalived's configuration to `output`, and the password beside it.
+    pub(super) fn configure(&self, store: &Path, output: &Path) -> CommandResult {
+        let mut args = VipArgs::new(store, Some(self.address), None, DockerArgs::default(), output);
+        args.router_id = self.router_id;
+        if let Some(password) = &self.password {
+            let path = args
+                .password_file
+                .insert(output.with_file_name("bramble-password"));
+            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        vip(args)
+    }
+}
+
 /// Everything that determines the configuration.
 struct ConfigurationInput<'a> {
     settings: &'a VipSettings,
@@ -169,6 +207,10 @@ fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings, Strin
     if args.interface.is_some() || args.password_file.is_some() || args.router_id.is_some() {
         return Err("add --address: the other options are used only together with it".into());
     }
+    saved_settings(layout)
+}
+
+fn saved_settings(layout: &Layout) -> Result<VipSettings, String> {
     let saved = files::read(&**layout.disk(), &layout.vip());
     let saved = saved.map_err(|_| {
         "no virtual address is known: add --address 192.168.1.100/24, for example. Later calls remember \

@@ -193,7 +193,7 @@ impl Credentials {
     }
 
     /// For connections from other nodes. A certificate is optional here, since a joiner has none yet. Each
-    /// call other than `Join` requires one.
+    /// call other than `Join` and `SilentNodes` requires one.
     pub fn server_config(&self) -> Result<Arc<rustls::ServerConfig>, TlsError> {
         self.server_config_for(cipher::has_aes())
     }

@@ -43,20 +43,20 @@ struct Lsblk {
 }
 
 #[derive(Debug, Deserialize)]
-struct Device {
-    path: String,
+pub(super) struct Device {
+    pub(super) path: String,
     #[serde(rename = "type")]
     kind: String,
     size: u64,
     #[serde(default)]
     mountpoints: Vec<Option<String>>,
     #[serde(default)]
-    children: Vec<Device>,
+    pub(super) children: Vec<Device>,
 }
 
 impl Device {
     /// Where the device or one of its partitions is mounted.
-    fn mounts(&self) -> Vec<String> {
+    pub(super) fn mounts(&self) -> Vec<String> {
         let own = self.mountpoints.iter().flatten().cloned();
         own.chain(self.children.iter().flat_map(Self::mounts)).collect()
     }
@@ -96,6 +96,35 @@ pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn
     mount(machine, request, earlier.as_deref(), say)
 }
 
+/// Finds the one device that [`prepare`] mounts without erasing anything: it has a store or an empty filesystem.
+pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
+    let (mut usable, mut others) = (Vec::new(), String::new());
+    // blkid fails if it finds no device.
+    let names = machine
+        .run("blkid", &["--cache-file", "/dev/null", "-o", "device"])
+        .unwrap_or_default();
+    for name in names.lines() {
+        let device = find_device(machine, name)?;
+        if device.mounts().is_empty() {
+            match detect_contents(machine, &device)? {
+                DiskContents::Store | DiskContents::Empty => usable.push(name),
+                DiskContents::Data(what) => others.push_str(&format!("; {name} holds {what}")),
+                DiskContents::Blank => {}
+            }
+        }
+    }
+    match usable.as_slice() {
+        [name] => Ok(name.into()),
+        [] => Err(format!(
+            "plug in a disk with the node's store or an empty ext4 filesystem{others}"
+        )),
+        _ => Err(format!(
+            "{} could each hold the store: unplug all but one",
+            usable.join(" and ")
+        )),
+    }
+}
+
 /// Returns fstab's line for the mount point, if the new mount may replace it: it mounts `device`, or an earlier call
 /// has written it for a device that does not exist any more. Fails if another device is mounted there.
 fn earlier_mount(
@@ -133,7 +162,7 @@ fn read_fstab(fstab: &Path) -> Result<String, String> {
     }
 }
 
-fn find_device(machine: &dyn Machine, name: &str) -> Result<Device, String> {
+pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device, String> {
     let columns = "PATH,TYPE,SIZE,MOUNTPOINTS";
     let listed = machine.run("lsblk", &["--json", "--bytes", "--output", columns, name]);
     let none = |why: String| {

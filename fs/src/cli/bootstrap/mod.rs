@@ -2,6 +2,7 @@
 //! already done, so the command can be repeated.
 
 mod advice;
+pub(super) mod card;
 mod daemons;
 mod disk;
 mod earlier_setup;
@@ -42,6 +43,8 @@ use crate::fuse::mount_point;
 use crate::human::parse;
 use crate::swarm::{Docker, DockerError, Enroll};
 
+const FSTAB: &str = "/etc/fstab";
+const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// How long the token for the next machine is valid.
 const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
 /// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
@@ -96,10 +99,10 @@ pub(super) struct BootstrapArgs {
     #[arg(long, value_name = "auto|off|SOCKET", default_value = "auto")]
     docker_plugin: PluginSocket,
     /// File to which the mount of --disk is added.
-    #[arg(long, hide = true, default_value = "/etc/fstab")]
+    #[arg(long, hide = true, default_value = FSTAB)]
     fstab: PathBuf,
     /// keepalived's configuration file.
-    #[arg(long, hide = true, default_value = "/etc/keepalived/keepalived.conf")]
+    #[arg(long, hide = true, default_value = KEEPALIVED_CONFIG)]
     keepalived_config: PathBuf,
 }
 
@@ -165,7 +168,7 @@ impl Bootstrap<'_> {
             self.virtual_address(&store, address)?;
         }
         if !args.no_swarm {
-            self.swarm(&store, &config)?;
+            join_swarm(&store, &config, &args.docker_plugin)?;
         }
         let silent = settle::wait(&store, &say)?;
         for advice in advice::for_machine(Path::new("/"), &config.mount) {
@@ -216,17 +219,7 @@ impl Bootstrap<'_> {
                 );
             }
         };
-        let mount = &args.mount;
-        std::fs::create_dir_all(mount)
-            .map_err(|error| format!("cannot create the mount point {}: {error}", mount.display()))?;
-        let config = config_of(&MakeArgs {
-            store: store.into(),
-            listen,
-            mount: mount.clone(),
-            name: args.name.clone(),
-            engine: EngineChoice::default(),
-            on_quorum_loss: OnQuorumLoss::default(),
-        })?;
+        let config = new_config(store, listen, &args.mount, args.name.clone())?;
         match (&args.peer, token) {
             (Some(peer), Some(token)) => join(store, &config, peer, token),
             _ => {
@@ -304,52 +297,7 @@ impl Bootstrap<'_> {
         let output = &args.keepalived_config;
         let interface = args.vip_interface.clone();
         vip::vip(VipArgs::new(store, Some(address), interface, docker, output))?;
-        if self.machine.has_systemd() {
-            let keepalived = "keepalived.service";
-            if self.machine.run("systemctl", &["cat", keepalived]).is_err() {
-                return Err(
-                    "keepalived is not installed: `apt install keepalived`, then repeat this command".into(),
-                );
-            }
-            self.machine.run("systemctl", &["enable", keepalived])?;
-            self.machine
-                .run("systemctl", &["reload-or-restart", keepalived])?;
-        }
-        Ok(())
-    }
-
-    fn swarm(&self, store: &Path, config: &Config) -> CommandResult {
-        let Some(docker) = self.args.docker_plugin.docker() else {
-            return Ok(());
-        };
-        let runtime = Runtime::new()?;
-        if runtime.block_on(docker.own()) == Err(DockerError::Absent) {
-            say(
-                "Docker is not installed, so this machine does not join the Swarm. To join it later, install \
-                 Docker and repeat this command",
-            );
-            return Ok(());
-        }
-        let enroll = Enroll {
-            docker: &docker,
-            peers: &Daemons::new(store)?,
-            register: &TreeRegister {
-                mount: config.mount.clone(),
-                name: config.name.clone(),
-                say: &say,
-            },
-            advertise: config.listen.resolve(&SystemResolver).map_err(text)?.ip(),
-            say: &say,
-        };
-        let enrolled = runtime
-            .block_on(enroll.run())
-            .map_err(|error| format!("this machine is not in the Swarm yet: {error}"))?;
-        let role = if enrolled.is_manager { "manager" } else { "worker" };
-        say(&format!(
-            "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
-            enrolled.swarm_id, enrolled.nodes, enrolled.managers
-        ));
-        Ok(())
+        start_keepalived(self.machine)
     }
 
     /// Prints the command that adds the next machine, with a new token.
@@ -364,6 +312,73 @@ impl Bootstrap<'_> {
         ));
         Ok(())
     }
+}
+
+fn start_keepalived(machine: &dyn Machine) -> CommandResult {
+    if machine.has_systemd() {
+        let keepalived = "keepalived.service";
+        if machine.run("systemctl", &["cat", keepalived]).is_err() {
+            return Err(
+                "keepalived is not installed: `apt install keepalived`, then repeat this command".into(),
+            );
+        }
+        machine.run("systemctl", &["enable", keepalived])?;
+        machine.run("systemctl", &["reload-or-restart", keepalived])?;
+    }
+    Ok(())
+}
+
+fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandResult {
+    let Some(docker) = plugin.docker() else {
+        return Ok(());
+    };
+    let runtime = Runtime::new()?;
+    if runtime.block_on(docker.own()) == Err(DockerError::Absent) {
+        say(
+            "Docker is not installed, so this machine does not join the Swarm. To join it later, install \
+             Docker and repeat this command",
+        );
+        return Ok(());
+    }
+    let enroll = Enroll {
+        docker: &docker,
+        peers: &Daemons::new(store)?,
+        register: &TreeRegister {
+            mount: config.mount.clone(),
+            name: config.name.clone(),
+            say: &say,
+        },
+        advertise: config.listen.resolve(&SystemResolver).map_err(text)?.ip(),
+        say: &say,
+    };
+    let enrolled = runtime
+        .block_on(enroll.run())
+        .map_err(|error| format!("this machine is not in the Swarm yet: {error}"))?;
+    let role = if enrolled.is_manager { "manager" } else { "worker" };
+    say(&format!(
+        "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
+        enrolled.swarm_id, enrolled.nodes, enrolled.managers
+    ));
+    Ok(())
+}
+
+/// Creates the mount point of a new node, and returns its configuration.
+fn new_config(
+    store: &Path,
+    listen: NodeAddress,
+    mount: &Path,
+    name: Option<String>,
+) -> Result<Config, String> {
+    std::fs::create_dir_all(mount)
+        .map_err(|error| format!("cannot create the mount point {}: {error}", mount.display()))?;
+    config_of(&MakeArgs {
+        store: store.into(),
+        listen,
+        mount: mount.to_owned(),
+        name,
+        engine: EngineChoice::default(),
+        on_quorum_loss: OnQuorumLoss::default(),
+    })
 }
 
 fn config(store: &Path) -> Result<Config, String> {

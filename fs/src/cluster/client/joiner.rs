@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{FinishJoinRequest, JoinRequest, JoinResponse};
+use bramble_proto::{FinishJoinRequest, JoinRequest, JoinResponse, SilentNodesRequest, SilentNodesResponse};
 use tokio::time::Instant;
 use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Response, Status};
@@ -61,6 +61,15 @@ pub async fn finish(
             outcome => return outcome.map(drop),
         }
     }
+}
+
+/// Asks which nodes a spare card could replace.
+pub async fn silent_nodes(
+    peer: SocketAddr,
+    tls: ClientTlsConfig,
+    token_secret: String,
+) -> Result<SilentNodesResponse, WireError> {
+    answer(connect(peer, tls)?.silent_nodes(SilentNodesRequest { token_secret })).await
 }
 
 fn connect(peer: SocketAddr, tls: ClientTlsConfig) -> Result<ClusterClient<Channel>, WireError> {

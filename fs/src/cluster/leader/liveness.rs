@@ -50,6 +50,8 @@ pub struct Liveness {
 struct LivenessState {
     /// When this leader began to receive keep-alives.
     since: Duration,
+    /// When this leader last registered a node.
+    last_join: Duration,
     nodes: BTreeMap<NodeId, LastKeepAlive>,
     sessions: BTreeMap<SessionId, SessionTimer>,
     /// Sessions that are being expired. They get no more keep-alives confirmed: that would let a node use its
@@ -209,6 +211,22 @@ impl Liveness {
         let state = self.state();
         let last = state.nodes.get(&node).map_or(state.since, |last| last.at);
         now.saturating_sub(last) >= LOST_AFTER
+    }
+
+    /// Called before a node is registered, so that it does not seem silent since this leader's election.
+    pub fn note_join(&self) {
+        self.state().last_join = self.clock.monotonic();
+    }
+
+    /// For how long the node has certainly been a member, and silent.
+    #[must_use]
+    pub fn silence(&self, node: NodeId) -> Duration {
+        let state = self.state();
+        let last = state
+            .nodes
+            .get(&node)
+            .map_or(state.since.max(state.last_join), |last| last.at);
+        self.clock.monotonic().saturating_sub(last)
     }
 
     /// False only if the node has certainly been silent for a while. A leader that was elected just now

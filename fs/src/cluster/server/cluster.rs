@@ -9,9 +9,9 @@ use bramble_proto::{
     AddTemporaryNodeRequest, AddTemporaryNodeResponse, CompareJournalRequest, CompareJournalResponse,
     FinishJoinRequest, FinishJoinResponse, JoinRequest, JoinResponse, Member, MembersRequest,
     MembersResponse, RejoinRequest, RejoinResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, StartNewProgramRequest, StartNewProgramResponse,
-    SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest, SwarmRemoveResponse, VolumeContainersRequest,
-    VolumeContainersResponse,
+    RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SilentNodesRequest, SilentNodesResponse,
+    StartNewProgramRequest, StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
+    SwarmRemoveResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::meta::{
@@ -24,6 +24,7 @@ use super::auth::MemberAuth;
 use super::join_room;
 use super::program::RunningProgram;
 use super::removal::{Removals, may_remove};
+use super::spare_cards;
 use super::swarm::SwarmHost;
 use crate::cluster::ClusterParts;
 use crate::cluster::client::directory::Directory;
@@ -37,7 +38,7 @@ use crate::cluster::leader::reconcile::{FOLLOWS_WITHIN, membership_view};
 use crate::cluster::raft::{self, Raft};
 use crate::data_dir::layout::FORMAT_VERSION;
 use crate::data_dir::tls::Authority;
-use crate::data_dir::token::hash_secret;
+use crate::data_dir::token::{CARD_VALID_S, hash_secret};
 
 /// A call that was forwarded to the leader fails after this time.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,6 +61,8 @@ pub struct ClusterService {
     swarm: SwarmHost,
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
+    /// Held while a spare card joins. Two cards must not both replace the same node.
+    card_join: tokio::sync::Mutex<()>,
 }
 
 impl ClusterService {
@@ -85,6 +88,7 @@ impl ClusterService {
             swarm,
             journals,
             program,
+            card_join: tokio::sync::Mutex::default(),
         }
     }
 
@@ -118,11 +122,24 @@ impl ClusterService {
         self.nodes()
     }
 
+    /// Like [`ClusterService::catch_up`], before this node judges who is silent.
+    async fn observed_nodes(&self) -> Result<Vec<NodeInfo>, WireError> {
+        let nodes = self.catch_up().await?;
+        // Until a new leader is ready, it has the keep-alives of its earlier term.
+        if !self.leadership.is_ready() {
+            return Err(WireError::NotNow(
+                "the leader was elected just now: try again".into(),
+            ));
+        }
+        Ok(nodes)
+    }
+
     fn nodes(&self) -> Result<Vec<NodeInfo>, WireError> {
         Ok(self.meta.reader().nodes()?)
     }
 
     async fn add_node(&self, op: Op) -> Result<NodeInfo, WireError> {
+        self.leadership.liveness().note_join();
         match self.leadership.propose_system(op).await {
             Ok(Reply::Node(node)) => Ok(node),
             Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
@@ -210,6 +227,15 @@ impl ClusterService {
         self.authority
             .sign(&request.csr_pem, &request.name, 0)
             .map_err(|e| WireError::Malformed(e.to_string()))?;
+        let _card_join;
+        if self.meta.reader().tokens()?.contains(&(token, CARD_VALID_S)) {
+            _card_join = self.card_join.lock().await;
+            spare_cards::check_name(
+                self.leadership.liveness(),
+                &self.observed_nodes().await?,
+                &request.name,
+            )?;
+        }
         let (name, listen) = (request.name.clone(), request.listen.clone());
         let op = if request.can_finish && level >= JOIN_OPS_LEVEL {
             Op::Join(JoinOp::Begin {
@@ -452,6 +478,29 @@ impl Cluster for ClusterService {
             Some(mut leader) => forwarded(leader.join(request)).await,
             None => Ok(Response::new(self.join_here(request).await?)),
         }
+    }
+
+    async fn silent_nodes(
+        &self,
+        request: Request<SilentNodesRequest>,
+    ) -> Result<Response<SilentNodesResponse>, Status> {
+        let request = request.into_inner();
+        self.check_token(&hash_secret(&request.token_secret))
+            .map_err(|error| match error {
+                WireError::Refused(_) => WireError::Refused(
+                    "the card's token was used or removed: flash and prepare the card again".into(),
+                ),
+                error => error,
+            })?;
+        if let Some(mut leader) = self.leader_elsewhere()? {
+            return forwarded(leader.silent_nodes(request)).await;
+        }
+        let nodes = self.observed_nodes().await?;
+        Ok(Response::new(SilentNodesResponse {
+            nodes: spare_cards::silent_nodes(self.leadership.liveness(), &nodes),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: self.meta.reader().feature_level().map_err(WireError::from)?,
+        }))
     }
 
     async fn finish_join(

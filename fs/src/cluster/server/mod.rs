@@ -12,4 +12,5 @@ mod ownership;
 pub mod program;
 pub mod raft;
 mod removal;
+pub mod spare_cards;
 pub mod swarm;

@@ -43,6 +43,18 @@ fn a_restart_of_all_nodes_adds_at_most_a_tenth_of_the_remaining_time() {
 }
 
 #[test]
+fn the_token_of_a_card_never_causes_a_log_entry() {
+    let (meta, mut timers) = (
+        with_token(crate::data_dir::token::CARD_VALID_S),
+        JoinTimers::default(),
+    );
+    for days in [0, 1, 31, 36_500] {
+        let now = Duration::from_secs(days * 86_400);
+        assert_eq!(timers.update(&meta.reader(), now, |_| false).unwrap(), []);
+    }
+}
+
+#[test]
 fn an_unconfirmed_node_is_removed_unless_it_has_started() {
     for has_started in [false, true] {
         let (meta, mut timers) = (with_token(60), JoinTimers::default());
