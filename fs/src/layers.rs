@@ -7,7 +7,7 @@ use std::path::Path;
 const TOOLS: [&str; 2] = ["human", "task"];
 
 /// Each folder, with all others that its production code may import. `cli` may import everything.
-const MAY_IMPORT: [(&str, &[&str]); 14] = [
+const MAY_IMPORT: [(&str, &[&str]); 15] = [
     ("backend", &[]),
     ("chunk", &["backend", "device"]),
     (
@@ -27,6 +27,7 @@ const MAY_IMPORT: [(&str, &[&str]); 14] = [
             "lease",
             "mount_log",
             "posix",
+            "status",
             "swarm",
             "volumes",
             "write_behind",
@@ -39,6 +40,12 @@ const MAY_IMPORT: [(&str, &[&str]); 14] = [
     ("lease", &["backend", "mount_log"]),
     ("mount_log", &[]),
     ("posix", &["backend", "mount_log"]),
+    (
+        "status",
+        &[
+            "chunk", "cluster", "data_dir", "device", "fuse", "lease", "volumes",
+        ],
+    ),
     ("swarm", &[]),
     ("volumes", &["backend", "posix"]),
     ("write_behind", &["backend", "device", "lease", "mount_log"]),

@@ -20,6 +20,7 @@ mod human;
 mod lease;
 mod mount_log;
 mod posix;
+mod status;
 mod swarm;
 mod task;
 mod volumes;

@@ -20,11 +20,11 @@ use super::runtime::Runtime;
 use super::{CommandResult, text};
 use crate::cluster::client::wire::WireError;
 use crate::daemon::control::socket::short_socket_path;
-use crate::daemon::set_address::{self, ChangedAddress};
-use crate::daemon::status::{Status, Urgency};
+use crate::daemon::offline::set_address::{self, ChangedAddress};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::{Identity, Layout, StoreError};
 use crate::data_dir::memory_dir::served_layout;
+use crate::status::{Status, Urgency};
 
 /// A healthy node answers within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);

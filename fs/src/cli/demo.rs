@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::runtime::Runtime;
 use super::{CommandResult, admin, text, trusted_dir};
-use crate::daemon::create;
+use crate::daemon::offline::create;
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::fuse::mount_point;

@@ -27,8 +27,7 @@ use clap::Parser;
 use raftstore::disk::RealDisk;
 
 use crate::daemon;
-use crate::daemon::run::RunError;
-use crate::daemon::status::Urgency;
+use crate::daemon::run_error::RunError;
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::{Config, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
@@ -36,6 +35,7 @@ use crate::docker::{PluginSocket, describe};
 use crate::fuse::mount_point;
 use crate::fuse::notify_process;
 use crate::fuse::probe::{self, ProbeTarget};
+use crate::status::Urgency;
 use args::{Cli, Command, MakeArgs, NodeCommand, store_option};
 use runtime::Runtime;
 
@@ -205,7 +205,8 @@ fn host_name() -> String {
 
 fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     let config = config_of(&make)?;
-    let token = daemon::create::init(Arc::new(RealDisk), &make.store, &config, token_valid).map_err(text)?;
+    let token =
+        daemon::offline::create::init(Arc::new(RealDisk), &make.store, &config, token_valid).map_err(text)?;
     let option = store_option(&make.store);
     println!(
         "Node {} was created in {}. Start it:\n\n    bramble run{option}\n\nWhile it runs, you can join the \
@@ -223,7 +224,7 @@ fn join(make: MakeArgs, peer: &NodeAddress, token: &token::TokenSource) -> Comma
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;
     let node = runtime
-        .block_on(daemon::create::join(
+        .block_on(daemon::offline::create::join(
             Arc::new(RealDisk),
             &make.store,
             &config,

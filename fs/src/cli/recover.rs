@@ -10,7 +10,7 @@ use raftstore::disk::{Disk, RealDisk};
 use super::args::store_option;
 use super::runtime::Runtime;
 use super::{CommandResult, text};
-use crate::daemon::recovery::{self, ClosedStore, Survey};
+use crate::daemon::offline::recovery::{self, ClosedStore, Survey};
 use crate::data_dir::layout::Store;
 use crate::human::human_bytes;
 use crate::volumes::rfc3339;

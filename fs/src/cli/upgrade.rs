@@ -12,9 +12,9 @@ use super::runtime::Runtime;
 use super::{CommandResult, admin, text};
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
-use crate::daemon::status::Status;
 use crate::data_dir::memory_dir::served_layout;
 use crate::data_dir::tls::Credentials;
+use crate::status::Status;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A node answers a request within this time.
@@ -78,7 +78,7 @@ fn order(status: &Status) -> Vec<Member> {
     let mut nodes: Vec<_> = status.cluster.nodes.iter().collect();
     let leads = |name: &String| status.cluster.leader.as_ref() == Some(name);
     nodes.sort_by_key(|node| (node.id == status.node.id, leads(&node.name), node.id));
-    let member = |node: &crate::daemon::status::MemberStatus| Member {
+    let member = |node: &crate::status::MemberStatus| Member {
         name: node.name.clone(),
         listen: node.listen.clone(),
     };
@@ -160,7 +160,7 @@ async fn ask(peers: &Peers, member: &Member) -> Result<Option<StartNewProgramRes
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::status::MemberStatus;
+    use crate::status::MemberStatus;
 
     #[test]
     fn the_leader_comes_late_and_this_node_last() {

@@ -10,12 +10,12 @@ use raftstore::state_machine::Checkpoints;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::housekeeping::{Housekeeping, idle_merge_target, purge_target};
-use super::idle::IdleDetector;
 use super::mount_slots::OpenFilesSlot;
 use super::parts::{NodeParts, RaftHandles};
-use super::repairs::Repairs;
-use super::reserve::SpaceReserve;
+use super::upkeep::housekeeping::{Housekeeping, idle_merge_target, purge_target};
+use super::upkeep::idle::IdleDetector;
+use super::upkeep::repairs::Repairs;
+use super::upkeep::reserve::SpaceReserve;
 use crate::backend::Propose;
 use crate::chunk::{Merger, MergerOptions};
 use crate::cluster::backend::NodeBackend;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use rustix::mount::UnmountFlags;
 
-use super::node::StartError;
-use super::run::RunError;
-use super::storage::StorageError;
+use super::run_error::RunError;
+use super::start_error::StartError;
+use super::upkeep::storage::StorageError;
 use crate::data_dir::config::ConfigError;
 use crate::data_dir::files;
 use crate::data_dir::layout::{Identity, Layout, StoreError};

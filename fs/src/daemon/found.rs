@@ -8,9 +8,9 @@ use openraft::errors::{InitializeError, RaftError};
 use raftstore::meta::{ClusterInfo, FEATURE_LEVEL, Op, Reply};
 use raftstore::raft::Member;
 
-use super::create::FIRST_NODE;
-use super::node::StartError;
+use super::offline::create::FIRST_NODE;
 use super::parts::NodeParts;
+use super::start_error::StartError;
 use crate::cluster::former_members::FormerMembers;
 use crate::data_dir::layout::{Store, Takeover};
 

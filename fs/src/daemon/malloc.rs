@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::daemon::process::memory_resident_bytes;
+use crate::status::process::memory_resident_bytes;
 use crate::task;
 
 /// Each arena keeps its own free memory. Two are enough, because few threads allocate much at a time.

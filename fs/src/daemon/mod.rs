@@ -1,42 +1,33 @@
-//! Starts, watches and stops a node.
+//! Starts a node, hands it over to the next daemon, and ends it.
 
 pub mod background;
 pub mod control;
-pub mod create;
 mod device_check;
-mod device_space;
-pub mod drain;
+mod environment;
 pub mod failed_starts;
-pub mod failed_writes;
 pub mod failure;
 pub mod fd_store;
 pub mod found;
-pub mod housekeeping;
-pub mod idle;
-pub mod inspect;
 pub mod instance_locks;
 pub mod journal_payloads;
-pub mod leftovers;
+mod keep_alive_stats;
 mod malloc;
 pub mod mount_slots;
 mod mounted;
 pub mod node;
+pub mod offline;
 pub mod parts;
 mod predecessor;
-pub mod process;
 mod program;
-pub mod recovery;
-pub mod repairs;
-pub mod reserve;
 pub mod run;
+pub mod run_error;
 pub mod serving;
-pub mod set_address;
 mod signals;
-mod stall;
-pub mod status;
-pub mod storage;
+mod start_error;
+mod status_sources;
 mod systemd;
 mod temporary;
+pub mod upkeep;
 pub mod volume_host;
 
 #[cfg(test)]

@@ -11,8 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::node::RunningNode;
 use super::predecessor::{self, Predecessor};
-use super::process::memory_resident_bytes;
-use super::run::{RunError, STOP_TIMEOUT};
+use super::run_error::RunError;
 use crate::backend::{Backend, QuorumTimeout, SyncWhat};
 use crate::cluster::server::meta::OpenFiles;
 use crate::data_dir::config::{Config, MountOption, OnQuorumLoss};
@@ -20,10 +19,13 @@ use crate::docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
 use crate::fuse::{self, MountHandle, MountOptions, mount_point};
 use crate::mount_log::MountLog;
 use crate::posix::{OpenInodes, PosixLimits, Vfs};
+use crate::status::process::memory_resident_bytes;
 use crate::task;
 use crate::volumes::{Nodes, OpenFileSearch, Volumes, VolumesParts};
 use crate::write_behind::{self, LeasedBackend, WriteBehindOptions};
 
+/// When stopping, the daemon waits no longer than this for each step.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// With `on_quorum_loss = error`, a call fails after this time without a quorum.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
 

@@ -1,25 +1,23 @@
 //! Starts and stops a node.
 
-use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use raftstore::clock::Clock;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::drain;
-pub use super::failure::DaemonFailure;
-use super::inspect::{Inspector, InspectorParts};
+use super::control::commands::AdminCommands;
+use super::environment::Environment;
+use super::failure::DaemonFailure;
 use super::mount_slots::MountSlots;
-use super::program::ThisProgram;
+use super::offline::recovery;
 use super::serving::ServerParts;
-use super::storage::{Storage, StorageError};
+use super::start_error::StartError;
+use super::upkeep::storage::{Storage, StorageError};
+use super::upkeep::{drain, stall};
 use super::volume_host::VolumeHost;
-use super::{background, failure, found, parts, recovery, serving, stall};
+use super::{background, failure, found, parts, serving, status_sources};
 use crate::cluster::backend::NodeBackend;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{JournalCheck, KnownJournals};
@@ -29,38 +27,13 @@ use crate::cluster::raft::Raft;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::server::program::RunningProgram;
 use crate::cluster::server::swarm::SwarmHost;
-use crate::cluster::session::{EarlierSession, Outcomes, SessionKeeper, SessionState};
+use crate::cluster::session::{Outcomes, SessionKeeper, SessionState};
 use crate::data_dir::cipher;
-use crate::data_dir::layout::{Store, StoreError};
-use crate::data_dir::tls::{Credentials, TlsError};
+use crate::data_dir::layout::Store;
+use crate::data_dir::tls::Credentials;
 use crate::device::DeviceSpeed;
-use crate::mount_log::MountLog;
-use crate::swarm::Docker;
+use crate::status::Inspector;
 use crate::task::SpawnBoxed as _;
-
-/// Why a node could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error("cannot listen on {0}: {1}")]
-    Listen(String, io::Error),
-    #[error("Raft cannot start: {0}")]
-    Raft(String),
-    #[error(
-        "the cluster uses feature level {0}, and this program supports {FEATURE_LEVEL} at most: install the bramble version that \
-         the other nodes run"
-    )]
-    TooOld(u32),
-    #[error("cannot create the cluster: {0}")]
-    Founding(String),
-    #[error("cannot restart the cluster from this store alone: {0}")]
-    Takeover(String),
-}
 
 pub struct RunningNode {
     id: NodeId,
@@ -76,32 +49,10 @@ pub struct RunningNode {
     device: Option<DeviceSpeed>,
     volume_host: Arc<VolumeHost>,
     inspector: Arc<Inspector>,
+    commands: Arc<AdminCommands>,
     failure: watch::Sender<Option<DaemonFailure>>,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
-}
-
-/// What a node uses besides its store.
-pub struct Environment {
-    pub clock: Arc<dyn Clock>,
-    /// Serves the connections for chunks. These cannot delay Raft if it is another runtime than the node's.
-    pub chunk_runtime: Handle,
-    /// How often the journal is checked: [`super::housekeeping::INTERVAL`], or more often in tests.
-    pub housekeeping_interval: Duration,
-    /// Docker on this machine. Other nodes ask this node about Swarm.
-    pub docker: Option<Arc<dyn Docker>>,
-    /// The log of this daemon's mount.
-    pub mount_log: Arc<MountLog>,
-    pub(super) program: Arc<ThisProgram>,
-    pub(super) earlier: Option<EarlierMount>,
-    /// Says that the device has failed, if this is a temporary node.
-    pub(super) device_warning: Option<String>,
-}
-
-/// What this daemon must know from its start on, to continue the mount of an earlier one.
-pub(super) struct EarlierMount {
-    pub(super) session: Option<EarlierSession>,
-    pub(super) open_files: Arc<dyn OpenFiles>,
 }
 
 impl RunningNode {
@@ -112,7 +63,7 @@ impl RunningNode {
         environment: Environment,
     ) -> Result<Self, StartError> {
         let device = parts::measured_device(&store, &environment).await;
-        let storage = Storage::open(&mut store, &environment).await?;
+        let storage = Storage::open(&mut store, &environment.clock).await?;
         let level = storage
             .meta
             .reader()
@@ -142,36 +93,16 @@ impl RunningNode {
                 mount.lease_holder.expect_leases();
             }
         }
-        let inspector = Arc::new(Inspector::new(InspectorParts {
-            id,
-            cluster_id: store.identity.cluster_id.clone(),
+        let inspector =
+            status_sources::inspector(&store, &storage, &environment, &shared, &mount, &maintenance);
+        let commands = Arc::new(AdminCommands {
+            cluster: shared.cluster(),
+            changes: shared.system_changes(),
+            layout: store.layout.clone(),
             ca_fingerprint: credentials.authority.fingerprint()?,
-            store: store.layout.root().to_owned(),
-            config: store.config.clone(),
-            raft: shared.raft.clone(),
-            meta: Arc::clone(&shared.meta),
-            journal: Arc::clone(&shared.journal),
-            chunks: Arc::clone(&shared.chunks),
-            maintenance,
-            directory: Arc::clone(&shared.directory),
-            peers: Arc::clone(&shared.peers),
-            leader: Arc::clone(&shared.leader),
-            session: Arc::clone(&shared.session),
-            mount: mount.clone(),
-            device,
-            write_rate: Arc::clone(&shared.write_rate),
             drain: Arc::clone(&shared.drain),
-            installed: Arc::clone(&shared.installed),
-            clock: Arc::clone(&environment.clock),
-            replicas: Arc::clone(&shared.replicas),
-            leftovers: Arc::clone(&shared.leftovers),
-            warnings: environment
-                .device_warning
-                .iter()
-                .chain(&storage.warnings)
-                .cloned()
-                .collect(),
-        }));
+            maintenance,
+        });
         let volume_host = Arc::new(VolumeHost {
             id,
             meta: Arc::clone(&shared.meta),
@@ -191,6 +122,7 @@ impl RunningNode {
                 credentials,
                 open_files: Arc::clone(&mount.open_files),
                 inspector: Arc::clone(&inspector),
+                commands: Arc::clone(&commands),
                 volumes: Arc::clone(&mount.volumes),
                 swarm: SwarmHost::new(environment.docker.clone()),
                 known_journals: Arc::clone(&known_journals),
@@ -246,6 +178,7 @@ impl RunningNode {
             device,
             volume_host,
             inspector,
+            commands,
             failure,
             stop,
             tasks,
@@ -292,6 +225,11 @@ impl RunningNode {
     #[must_use]
     pub fn inspector(&self) -> &Arc<Inspector> {
         &self.inspector
+    }
+
+    #[must_use]
+    pub fn commands(&self) -> &AdminCommands {
+        &self.commands
     }
 
     /// The failure that ends this node, once there is one.
@@ -362,7 +300,7 @@ impl RunningNode {
         }
         self.session.end().await;
         if self.store.identity.is_temporary
-            && let Err(error) = self.inspector.remove_temporary().await
+            && let Err(error) = self.commands.remove_temporary().await
         {
             tracing::debug!(%error, "cannot remove this temporary node; the leader does it later");
         }

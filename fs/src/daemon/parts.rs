@@ -9,13 +9,14 @@ use raftstore::journal::{Journal, LogStore};
 use raftstore::meta::{MetaStore, NodeId, Observer};
 use raftstore::state_machine::Checkpoints;
 
-use super::drain::Drain;
+use super::environment::Environment;
 use super::journal_payloads::JournalPayloads;
-use super::leftovers::Leftovers;
-use super::node::{Environment, StartError};
-use super::process::{ProcessStats, WriteRate};
-use super::stall::StallDetector;
-use super::storage::{Storage, StorageError};
+use super::keep_alive_stats::ProcessStats;
+use super::start_error::StartError;
+use super::upkeep::drain::Drain;
+use super::upkeep::leftovers::Leftovers;
+use super::upkeep::stall::StallDetector;
+use super::upkeep::storage::{Storage, StorageError};
 use crate::chunk::{
     ChunkMaintenance, ChunkReplicator, ChunkWatcher, MaintenanceOptions, MetaView, ReplicatorOptions,
     ReplicatorParts,
@@ -36,12 +37,14 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::raft::{self, Raft};
 use crate::cluster::replicas::Replicas;
 use crate::cluster::session::SessionKeeper;
+use crate::cluster::system_changes::SystemChanges;
 use crate::data_dir::addresses;
 use crate::data_dir::device::device_of;
 use crate::data_dir::layout::{self, Store};
 use crate::data_dir::tls::Credentials;
 use crate::device::DeviceSpeed;
 use crate::mount_log::MountLog;
+use crate::status::process::WriteRate;
 
 /// Handles into Raft's network and state machine, for background tasks.
 pub(crate) struct RaftHandles {
@@ -81,6 +84,14 @@ pub(crate) struct NodeParts {
 }
 
 impl NodeParts {
+    pub(crate) fn system_changes(&self) -> SystemChanges {
+        SystemChanges {
+            leader: Arc::clone(&self.leader),
+            meta: Arc::clone(&self.meta),
+            clock: Arc::clone(&self.clock),
+        }
+    }
+
     pub(crate) fn cluster(&self) -> ClusterParts {
         ClusterParts {
             id: self.id,

@@ -10,7 +10,7 @@ use raftstore::clock::SystemClock;
 use raftstore::meta::{Ino, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{fd_store, process};
+use super::fd_store;
 use crate::cluster::early_keep_alive;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::EarlierSession;
@@ -19,6 +19,7 @@ use crate::data_dir::layout::{self, Layout};
 use crate::data_dir::tls::Credentials;
 use crate::fuse::mount_point;
 use crate::mount_log::EarlierLog;
+use crate::status::process;
 use crate::task;
 
 /// An earlier daemon, whose mount is still there.

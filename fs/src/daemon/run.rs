@@ -13,81 +13,48 @@ use raftstore::disk::RealDisk;
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use super::create::{BootstrapError, listen_error};
-use super::inspect::Inspector;
-use super::mounted::MountedFilesystem;
-use super::node::{DaemonFailure, EarlierMount, Environment, RunningNode, StartError};
+use super::environment::{EarlierMount, Environment};
+use super::failure::DaemonFailure;
+use super::mounted::{MountedFilesystem, STOP_TIMEOUT};
+use super::node::RunningNode;
+use super::offline::create::listen_error;
 use super::predecessor::{self, Predecessor};
 use super::program::ThisProgram;
-use super::repairs::RepairError;
+use super::run_error::RunError;
 use super::signals::{Signals, StopRequest};
-use super::storage::StorageError;
+use super::start_error::StartError;
 use super::systemd::{Watchdog, notify, set_status};
-use super::temporary::{OwnDevice, TemporaryEnd, TemporaryError};
-use super::{failed_starts, failed_writes, fd_store, housekeeping, instance_locks, malloc};
+use super::temporary::{OwnDevice, TemporaryEnd};
+use super::upkeep::repairs::RepairError;
+use super::upkeep::storage::StorageError;
+use super::upkeep::{failed_writes, housekeeping};
+use super::{failed_starts, fd_store, instance_locks, malloc};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::SessionState;
 use crate::data_dir::address::NodeAddress;
-use crate::data_dir::layout::{Layout, Store, StoreError};
+use crate::data_dir::layout::{Layout, Store};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::docker::PluginSocket;
-use crate::fuse::mount_point::{self, MountPointError};
-use crate::fuse::{self, MountError};
+use crate::fuse;
+use crate::fuse::mount_point;
 use crate::mount_log::MountLog;
+use crate::status::Inspector;
 use crate::swarm::Docker;
 use crate::task;
 
 /// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
 const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
-/// When stopping, the daemon waits no longer than this for each step.
-pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// When changes can no longer be committed, how long to wait for the report of the cause.
 const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
 /// Between two checks whether the filesystem answers after it was mounted.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A daemon that has started and waited this long for a majority does not count as a failed start.
 const WAITING_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Why the daemon did not start, or did not continue.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    MountPoint(#[from] MountPointError),
-    #[error(transparent)]
-    Listen(#[from] BootstrapError),
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The node cannot get a session.
-    #[error(transparent)]
-    Session(#[from] WireError),
-    #[error(transparent)]
-    Mount(#[from] MountError),
-    #[error("this node has left the cluster's quorum: {0}")]
-    LeftQuorum(String),
-    /// The daemon must not start again before the administrator has replaced the device.
-    #[error(transparent)]
-    ReplaceDevice(RepairError),
-    /// The device has failed, and no temporary node can start.
-    #[error(transparent)]
-    Temporary(#[from] TemporaryError),
-    #[error(
-        "the device of the store has failed, and the metadata of the cluster does not fit into the memory of this machine: \
-         programs here get no files until the device is replaced"
-    )]
-    MemoryFull,
-    #[error(transparent)]
-    System(#[from] io::Error),
-    #[error(transparent)]
-    Task(#[from] JoinError),
-}
 
 /// How the daemon ended.
 enum DaemonEnd {

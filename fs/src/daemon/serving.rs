@@ -8,12 +8,13 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::control::admin::AdminService;
+use super::control::commands::AdminCommands;
 use super::control::socket;
 use super::control::volumes::VolumesSlot;
-use super::inspect::Inspector;
 use super::mount_slots::OpenFilesSlot;
-use super::node::StartError;
 use super::parts::NodeParts;
+use super::start_error::StartError;
 use crate::cluster::client::commit_reports::CommitWaiters;
 use crate::cluster::journal_check::KnownJournals;
 use crate::cluster::server::auth::MemberAuth;
@@ -26,6 +27,7 @@ use crate::cluster::server::raft::RaftService;
 use crate::cluster::server::swarm::SwarmHost;
 use crate::data_dir::layout::Store;
 use crate::data_dir::tls::Credentials;
+use crate::status::Inspector;
 use crate::task::SpawnBoxed as _;
 
 /// What answers other nodes and the command line, beside [`NodeParts`].
@@ -34,6 +36,7 @@ pub(crate) struct ServerParts {
     pub(crate) credentials: Credentials,
     pub(crate) open_files: Arc<OpenFilesSlot>,
     pub(crate) inspector: Arc<Inspector>,
+    pub(crate) commands: Arc<AdminCommands>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) swarm: SwarmHost,
     pub(crate) known_journals: Arc<KnownJournals>,
@@ -88,12 +91,17 @@ pub(crate) fn serve(
             tracing::error!(%error, "the server for other nodes failed");
         }
     });
+    let admin = AdminService {
+        inspector: parts.inspector,
+        commands: parts.commands,
+        volumes: parts.volumes,
+    };
     let path: PathBuf = store.layout.control_socket();
     let control = socket::control_socket(&path);
     let control = control.map_err(|error| StartError::Listen(path.display().to_string(), error))?;
     let stopped = until_stopped(stop);
     tasks.spawn_boxed(async move {
-        if let Err(error) = socket::serve_control(control, parts.inspector, parts.volumes, stopped).await {
+        if let Err(error) = socket::serve_control(control, admin, stopped).await {
             tracing::error!(%error, "the server for the command line failed");
         }
     });

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::device_check::{check_device, device_failure, unmount_if_gone};
 use super::node::RunningNode;
-use super::run::RunError;
+use super::run_error::RunError;
 use super::{failed_starts, fd_store, predecessor};
 use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
@@ -339,7 +339,7 @@ impl OwnDevice {
         if self.failure.is_none() || self.check().await.is_none() {
             return;
         }
-        match node.inspector().remove_temporary().await {
+        match node.commands().remove_temporary().await {
             Ok(()) => {
                 tracing::info!("the next daemon uses the device again");
                 self.memory.clear_failure();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::cli::admin;
 use crate::cluster::leader::membership::voters_wanted;
-use crate::daemon::status::Status;
+use crate::status::Status;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many checks in a row must find nothing to do. A new node gets its chunks in several steps, and seems
@@ -116,7 +116,7 @@ pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::status::MemberStatus;
+    use crate::status::MemberStatus;
 
     fn status() -> Status {
         let node = |id: u64| MemberStatus {

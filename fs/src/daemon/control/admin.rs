@@ -12,22 +12,17 @@ use bramble_proto::{
 };
 use tonic::{Request, Response, Status};
 
+use super::commands::AdminCommands;
 use super::volumes::VolumesSlot;
 use crate::cluster::client::wire::WireError;
-use crate::daemon::inspect::Inspector;
 use crate::data_dir::token::token_id;
+use crate::status::Inspector;
 
 /// The Admin service. It checks no permissions, because only root can open its socket.
 pub struct AdminService {
-    inspector: Arc<Inspector>,
-    volumes: Arc<VolumesSlot>,
-}
-
-impl AdminService {
-    #[must_use]
-    pub fn new(inspector: Arc<Inspector>, volumes: Arc<VolumesSlot>) -> Self {
-        Self { inspector, volumes }
-    }
+    pub inspector: Arc<Inspector>,
+    pub commands: Arc<AdminCommands>,
+    pub volumes: Arc<VolumesSlot>,
 }
 
 /// Longest validity of a join token, seconds.
@@ -50,7 +45,7 @@ impl Admin for AdminService {
         if !(1..=TOKEN_VALID_S_MAX).contains(&valid_s) {
             return Err(WireError::Refused("a token can be valid for one second to 30 days".into()).into());
         }
-        let token = self.inspector.create_token(valid_s).await?;
+        let token = self.commands.create_token(valid_s).await?;
         Ok(Response::new(CreateTokenResponse {
             token: token.to_string(),
             valid_s,
@@ -61,7 +56,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<ListTokensRequest>,
     ) -> Result<Response<ListTokensResponse>, Status> {
-        let tokens = self.inspector.tokens().await?.into_iter();
+        let tokens = self.commands.tokens().await?.into_iter();
         let mut tokens: Vec<_> = tokens
             .map(|(hash, valid_s)| ListedToken {
                 id: token_id(&hash),
@@ -76,7 +71,7 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveTokenRequest>,
     ) -> Result<Response<RemoveTokenResponse>, Status> {
-        self.inspector.remove_token(&request.into_inner().id).await?;
+        self.commands.remove_token(&request.into_inner().id).await?;
         Ok(Response::new(RemoveTokenResponse {}))
     }
 
@@ -85,7 +80,7 @@ impl Admin for AdminService {
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         Ok(Response::new(
-            self.inspector.remove_node(request.into_inner()).await?,
+            self.commands.remove_node(request.into_inner()).await?,
         ))
     }
 
@@ -93,7 +88,7 @@ impl Admin for AdminService {
         &self,
         request: Request<KeepNodeRequest>,
     ) -> Result<Response<KeepNodeResponse>, Status> {
-        let message = self.inspector.keep_node(&request.into_inner().node).await?;
+        let message = self.commands.keep_node(&request.into_inner().node).await?;
         Ok(Response::new(KeepNodeResponse { message }))
     }
 
@@ -101,8 +96,8 @@ impl Admin for AdminService {
         &self,
         _request: Request<ReloadAddressesRequest>,
     ) -> Result<Response<ReloadAddressesResponse>, Status> {
-        let inspector = Arc::clone(&self.inspector);
-        let reloaded = tokio::task::spawn_blocking(move || inspector.reload_addresses()).await;
+        let commands = Arc::clone(&self.commands);
+        let reloaded = tokio::task::spawn_blocking(move || commands.reload_addresses()).await;
         reloaded.map_err(|error| WireError::NotNow(error.to_string()))?;
         Ok(Response::new(ReloadAddressesResponse {}))
     }
@@ -125,12 +120,12 @@ impl Admin for AdminService {
     }
 
     async fn scrub(&self, _request: Request<ScrubRequest>) -> Result<Response<ScrubResponse>, Status> {
-        let under_way = !self.inspector.scrub_now();
+        let under_way = !self.commands.maintenance.scrub_now();
         Ok(Response::new(ScrubResponse { under_way }))
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainResponse>, Status> {
-        let (drain, on) = (Arc::clone(self.inspector.drain()), !request.into_inner().undo);
+        let (drain, on) = (Arc::clone(&self.commands.drain), !request.into_inner().undo);
         let set = tokio::task::spawn_blocking(move || drain.set(on)).await;
         let set = set.map_err(|error| WireError::NotNow(error.to_string()))?;
         set.map_err(|error| WireError::Refused(error.to_string()))?;

@@ -1,5 +1,6 @@
-//! The socket for the command line.
+//! Answers the command line.
 
 pub mod admin;
+pub mod commands;
 pub mod socket;
 pub mod volumes;

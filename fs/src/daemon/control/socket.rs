@@ -4,7 +4,6 @@ use std::future::Future;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bramble_proto::admin_server::AdminServer;
 use tokio::net::UnixListener;
@@ -12,8 +11,6 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 
 use super::admin::AdminService;
-use super::volumes::VolumesSlot;
-use crate::daemon::inspect::Inspector;
 
 /// Returns a short path to a socket: the kernel accepts at most 107 bytes, and a store's path may be longer.
 /// The short path is valid while the returned directory is open.
@@ -48,12 +45,11 @@ pub fn control_socket(path: &Path) -> std::io::Result<UnixListener> {
 /// Serves the command line until `stop` completes.
 pub async fn serve_control(
     listener: UnixListener,
-    inspector: Arc<Inspector>,
-    volumes: Arc<VolumesSlot>,
+    admin: AdminService,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), tonic::transport::Error> {
     Server::builder()
-        .add_service(AdminServer::new(AdminService::new(inspector, volumes)))
+        .add_service(AdminServer::new(admin))
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
         .await
 }

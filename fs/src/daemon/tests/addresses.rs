@@ -6,7 +6,7 @@ use raftstore::disk::RealDisk;
 
 use super::{Lab, create, free_address, sees, until};
 use crate::backend::Backend as _;
-use crate::daemon::set_address::{ChangedAddress, set_address};
+use crate::daemon::offline::set_address::{ChangedAddress, set_address};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::Layout;
 

@@ -45,7 +45,7 @@ async fn join_with_lost_answer(
     let callers = tokio_stream::wrappers::TcpListenerStream::new(listener);
     let (config, token) = (
         lab.config(name),
-        leader.inspector().create_token(60).await.unwrap(),
+        leader.commands().create_token(60).await.unwrap(),
     );
     let joined = tokio::select! {
         () = futures::StreamExt::for_each_concurrent(callers, None, &relay) => unreachable!(),
@@ -81,9 +81,9 @@ async fn the_leader_commits_the_remaining_time_of_a_token() {
     let mut lab = Lab::new();
     lab.init();
     let node = lab.start(0).await;
-    node.inspector().create_token(19).await.unwrap();
+    node.commands().create_token(19).await.unwrap();
     until("a shorter time", async || {
-        node.inspector()
+        node.commands()
             .tokens()
             .await
             .unwrap()

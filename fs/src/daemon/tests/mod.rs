@@ -10,10 +10,11 @@ use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
 use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO, Reply};
 
-use super::create::{self, BootstrapError};
-use super::housekeeping;
-use super::node::{Environment, RunningNode};
+use super::environment::Environment;
+use super::node::RunningNode;
+use super::offline::create::{self, BootstrapError};
 use super::program::ThisProgram;
+use super::upkeep::housekeeping;
 use crate::backend::{Backend, Propose, ReadSet};
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::layout::Store;
@@ -91,7 +92,7 @@ impl Lab {
     async fn join_at(&mut self, via: &RunningNode, peer: usize) {
         let index = self.configs.len();
         let config = self.config(&format!("n{index}"));
-        let token = via.inspector().create_token(60).await.unwrap();
+        let token = via.commands().create_token(60).await.unwrap();
         create::join(
             Arc::new(RealDisk),
             &self.store(index),
@@ -277,7 +278,7 @@ async fn tokens_and_names_are_checked() {
     let first = lab.start(0).await;
     let config = lab.config("n9");
     let refused = async |config: &Config, token: &JoinToken| lab.refused(config, token).await;
-    let good = first.inspector().create_token(60).await.unwrap();
+    let good = first.commands().create_token(60).await.unwrap();
     let wrong = JoinToken {
         secret: "0".repeat(40),
         ..good.clone()
@@ -315,7 +316,7 @@ async fn tokens_and_names_are_checked() {
     .unwrap();
     assert!(refused(&lab.config("n10"), &good).await.contains("token"));
     // A short one expires.
-    let short = first.inspector().create_token(1).await.unwrap();
+    let short = first.commands().create_token(1).await.unwrap();
     until("expiry", async || {
         !first
             .backend()
@@ -336,7 +337,7 @@ async fn without_a_token_nothing_is_told_of_the_nodes() {
     lab.init();
     let first = lab.start(0).await;
     lab.join(&first).await;
-    let token = first.inspector().create_token(60).await.unwrap();
+    let token = first.commands().create_token(60).await.unwrap();
     let wrong = JoinToken {
         secret: "0".repeat(40),
         ..token.clone()
@@ -366,7 +367,7 @@ async fn a_node_that_does_not_lead_checks_tokens_itself() {
     let first = lab.start(0).await;
     lab.join(&first).await;
     let second = lab.start(1).await;
-    let good = first.inspector().create_token(60).await.unwrap();
+    let good = first.commands().create_token(60).await.unwrap();
     let wrong = JoinToken {
         secret: "0".repeat(40),
         ..good.clone()

@@ -27,9 +27,10 @@ use tokio::task::JoinSet;
 use super::recording_disk::{Cut, Phase, RecordingDisk, WorkloadProgress};
 use super::{PATIENCE, create_op, environment, free_address, until};
 use crate::backend::{Backend, BackendError, Propose, ReadSet};
-use crate::daemon::create;
-use crate::daemon::housekeeping;
-use crate::daemon::node::{Environment, RunningNode};
+use crate::daemon::environment::Environment;
+use crate::daemon::node::RunningNode;
+use crate::daemon::offline::create;
+use crate::daemon::upkeep::housekeeping;
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::layout::{Store, StoreError};
 

@@ -10,9 +10,11 @@ use raftstore::meta::{Data, Op, WriteAt};
 
 use super::{Lab, PATIENCE, create, create_op, environment, launch, sees, show_log, until};
 use crate::backend::{Backend, BackendError, Propose};
-use crate::daemon::failed_writes;
-use crate::daemon::node::{DaemonFailure, Environment, RunningNode};
-use crate::daemon::recovery::{self, ClosedStore};
+use crate::daemon::environment::Environment;
+use crate::daemon::failure::DaemonFailure;
+use crate::daemon::node::RunningNode;
+use crate::daemon::offline::recovery::{self, ClosedStore};
+use crate::daemon::upkeep::failed_writes;
 use crate::data_dir::config::{Config, EngineChoice};
 use crate::data_dir::layout::Store;
 use crate::mount_log::{EarlierLog, MountLog, for_request};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::raft_client::RaftClient;
 use bramble_proto::{FetchSnapshotRequest, RejoinRequest};
+use raftstore::clock::Clock;
 use raftstore::journal::{Journal, JournalError, JournalOptions, Recovery, StoreIdentity};
 use raftstore::kv::{EngineKind, EngineOptions, KvError, StoreOptions as MetaOptions};
 use raftstore::meta::{DamagedStore, MetaStore, NodeId, OpenedStore};
@@ -15,7 +16,6 @@ use raftstore::snapshot;
 use tokio_stream::StreamExt as _;
 
 use super::failed_writes;
-use super::node::Environment;
 use super::repairs::{RepairError, Repairs};
 use super::reserve::SpaceReserve;
 use crate::chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
@@ -79,7 +79,7 @@ pub struct Storage {
 
 impl Storage {
     /// Opens all parts of `store`. If one is damaged, the repair may take a while.
-    pub async fn open(store: &mut Store, environment: &Environment) -> Result<Self, StorageError> {
+    pub async fn open(store: &mut Store, clock: &Arc<dyn Clock>) -> Result<Self, StorageError> {
         let mut warnings = Vec::new();
         SpaceReserve::new(&store.layout).release_if_full();
         if let Some(why) = journal_check::outdated(&store.layout) {
@@ -91,20 +91,20 @@ impl Storage {
             warnings.push(format!("the journal was replaced: {why}"));
         }
         if let Some(why) = failed_writes::repeated_in_journal(&store.layout) {
-            warnings.extend(replace_unwritable(store, environment, &why).await?);
+            warnings.extend(replace_unwritable(store, clock, &why).await?);
         }
-        let (journal, recovery) = match open_journal(store, environment) {
+        let (journal, recovery) = match open_journal(store, clock) {
             Ok(opened) => opened,
             Err(error @ (JournalError::Damaged { .. } | JournalError::Missing(_))) => {
                 tracing::error!(%error, "cannot use the journal; this node discards it and rejoins the cluster");
                 // This comes before the rejoin: a device that refuses all writes must not cost the node its
                 // id.
                 let damage = format!("the journal: {error}");
-                Repairs::new(&store.layout, &*environment.clock).begin(&damage)?;
+                Repairs::new(&store.layout, &**clock).begin(&damage)?;
                 rejoin(store, &error.to_string()).await?;
-                Repairs::new(&store.layout, &*environment.clock).finish()?;
+                Repairs::new(&store.layout, &**clock).finish()?;
                 warnings.push(format!("the journal was rebuilt: {error}"));
-                open_journal(store, environment)?
+                open_journal(store, clock)?
             }
             Err(error) => return Err(error.into()),
         };
@@ -119,7 +119,7 @@ impl Storage {
                 let why = damaged.why().to_string();
                 tracing::error!(why, "the metadata is damaged; rebuilding it from other nodes");
                 warnings.push(format!("the metadata was rebuilt: {why}"));
-                let repairs = Repairs::new(&store.layout, &*environment.clock);
+                let repairs = Repairs::new(&store.layout, &**clock);
                 repairs.begin(&format!("the metadata: {why}"))?;
                 let meta = rebuild_meta(store, damaged, purged).await?;
                 repairs.finish()?;
@@ -151,7 +151,7 @@ impl Storage {
 /// help, this node continues with the old journal, because the others may need its vote for a majority.
 async fn replace_unwritable(
     store: &mut Store,
-    environment: &Environment,
+    clock: &Arc<dyn Clock>,
     why: &str,
 ) -> Result<Option<String>, StorageError> {
     let damage = format!("the device failed twice to {why}");
@@ -160,7 +160,7 @@ async fn replace_unwritable(
         "this node discards its journal and metadata, and rejoins the cluster"
     );
     let layout = store.layout.clone();
-    let repairs = Repairs::new(&layout, &*environment.clock);
+    let repairs = Repairs::new(&layout, &**clock);
     repairs.begin(&format!("the journal: {damage}"))?;
     match rejoin(store, &damage).await {
         Ok(()) => {
@@ -175,7 +175,7 @@ async fn replace_unwritable(
     }
 }
 
-fn open_journal(store: &Store, environment: &Environment) -> Result<(Arc<Journal>, Recovery), JournalError> {
+fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, Recovery), JournalError> {
     let (identity, limits) = (&store.identity, &store.config.limits);
     let ready =
         limits.journal_ready_bytes.min(limits.journal_bytes_max) / limits.journal_segment_bytes.max(1);
@@ -193,12 +193,12 @@ fn open_journal(store: &Store, environment: &Environment) -> Result<(Arc<Journal
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id,
     };
-    let (disk, clock) = (Arc::clone(store.layout.disk()), Arc::clone(&environment.clock));
+    let (disk, clock) = (Arc::clone(store.layout.disk()), Arc::clone(clock));
     Journal::open(disk, clock, store.layout.journal(), owner, options)
 }
 
 /// Options for the metadata store in `root`.
-pub(super) fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
+pub fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
     let limits = &config.limits;
     MetaOptions {
         kind: match config.engine {

@@ -1,6 +1,6 @@
 //! Derives from the status how many nodes may fail, and what is wrong.
 
-use super::{ClusterStatus, MemberStatus, Status};
+use super::document::{ClusterStatus, MemberStatus, Status};
 
 impl MemberStatus {
     /// Whether its vote counts for a majority.

@@ -2,23 +2,15 @@
 
 use std::collections::VecDeque;
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::path::Path;
 use std::time::Duration;
 
-use bramble_proto::NodeStats;
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
 use raftstore::disk::Space;
 use raftstore::journal::Journal;
 use raftstore::kv;
 
-use super::drain::Drain;
-use super::stall::StallDetector;
-use crate::chunk::ChunkMaintenance;
 use crate::chunk::store::ChunkStore;
-use crate::cluster::replicas::Replicas;
-use crate::cluster::session::StatsSource;
 
 /// Resident memory of this process; 0 if unknown.
 #[must_use]
@@ -46,23 +38,6 @@ pub fn io_bytes() -> Option<u64> {
             .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
     };
     Some(counter("rchar: ")? + counter("write_bytes: ")?)
-}
-
-/// Collects the statistics that this node reports to the leader.
-pub struct ProcessStats {
-    /// Path of the store. Its device is measured.
-    pub store: PathBuf,
-    pub journal: Arc<Journal>,
-    pub chunks: Arc<ChunkStore>,
-    /// Chunk maintenance, once it has started.
-    pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
-    pub clock: Arc<dyn Clock>,
-    /// Gets a sample whenever the statistics are read, which is with each heartbeat.
-    pub rate: Arc<WriteRate>,
-    pub drain: Arc<Drain>,
-    pub stall: Arc<StallDetector>,
-    /// Has the checksum of this node's metadata.
-    pub replicas: Arc<Replicas>,
 }
 
 /// Samples that a [`WriteRate`] keeps.
@@ -113,44 +88,6 @@ pub fn device_space(path: &Path) -> Space {
         capacity_bytes: device.f_blocks.saturating_mul(device.f_frsize),
         available_bytes: device.f_bavail.saturating_mul(device.f_frsize),
     })
-}
-
-impl StatsSource for ProcessStats {
-    fn stats(&self) -> NodeStats {
-        let Space {
-            capacity_bytes,
-            available_bytes,
-        } = device_space(&self.store);
-        let written_bytes = written_bytes(&self.journal, &self.chunks);
-        self.rate.sample(self.clock.monotonic(), written_bytes);
-        let sum = self.replicas.newest();
-        NodeStats {
-            memory_resident_bytes: memory_resident_bytes(),
-            device_written_bytes: written_bytes,
-            capacity_bytes,
-            available_bytes,
-            draining: self.drain.is_on(),
-            full: self
-                .maintenance
-                .get()
-                .is_some_and(|maintenance| maintenance.repair_progress().full),
-            chunks_complete: self
-                .maintenance
-                .get()
-                .is_some_and(|maintenance| maintenance.is_clean()),
-            chunks_missing: self
-                .maintenance
-                .get()
-                .map_or(0, |maintenance| maintenance.repair_progress().pending()),
-            state_log_index: sum.map_or(0, |sum| sum.log_index),
-            state_sum: sum.map_or(0, |sum| sum.sum),
-            lacks_space: self.stall.lacks_space(),
-        }
-    }
-
-    fn is_stalled(&self) -> bool {
-        self.stall.is_stalled()
-    }
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 use std::fmt::Write as _;
 
-use super::{FaultTolerance, MemberStatus, Status};
-use crate::daemon::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
 use crate::human::{human_bytes, human_time};
+use crate::status::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
+use crate::status::document::{MemberStatus, Status};
+use crate::status::outlook::FaultTolerance;
 
 /// With fewer nodes, none may fail.
 const NODES_MIN: usize = 3;

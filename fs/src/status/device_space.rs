@@ -1,6 +1,6 @@
 //! How full the nodes' devices are, for `status`.
 
-use super::status::MemberStatus;
+use super::document::MemberStatus;
 use crate::human::human_bytes;
 
 /// From this percentage in use on, a device needs attention.

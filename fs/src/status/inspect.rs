@@ -1,4 +1,4 @@
-//! Collects what `status` and `health` report, and runs the administrator's commands.
+//! Collects what `status` and `health` report.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,40 +6,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{
-    MembersRequest, NodeReport, RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest,
-};
+use bramble_proto::{MembersRequest, NodeReport};
 use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::disk::RealDisk;
 use raftstore::journal::{Journal, SpaceCondition};
-use raftstore::meta::{MetaStore, NodeId, NodeInfo, Op, Proposal};
+use raftstore::meta::{MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
 
 use super::device_space::full_devices;
-use super::drain::Drain;
-use super::leftovers::Leftovers;
-use super::mount_slots::MountSlots;
-use super::process::{self, WriteRate};
-use super::status::{
-    ChunksStatus, ClusterStatus, DeviceStatus, JournalStatus, LeasesStatus, MeasuredStatus, MemberStatus,
-    MemoryStatus, MetadataStatus, NodeStatus, PendingStatus, RaftStatus, Status,
+use super::document::{
+    ChunksStatus, ClusterStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover, MeasuredStatus,
+    MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, PendingStatus, RaftStatus, Status,
 };
+use super::process::{self, WriteRate};
 use crate::chunk::{ChunkMaintenance, ChunkReplicator};
 use crate::cluster::client::directory::Directory;
 use crate::cluster::client::leader_client::LeaderClient;
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
-use crate::cluster::leader::leadership::system_proposal;
 use crate::cluster::leader::placement;
-use crate::cluster::raft::{self, Raft};
+use crate::cluster::raft::Raft;
 use crate::cluster::replicas::Replicas;
 use crate::cluster::session::{SessionKeeper, SessionState};
-use crate::data_dir::addresses;
 use crate::data_dir::config::Config;
-use crate::data_dir::layout::Layout;
-use crate::data_dir::token::{JoinToken, token_id};
 use crate::device::DeviceSpeed;
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::lease::HolderStatus;
@@ -52,14 +41,23 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Damaged files that `status` names.
 const DAMAGED_FILES_SHOWN: usize = 8;
-/// An administrator's change is given up after this time.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What only the daemon and its mount know about this node.
+pub trait DaemonState: Send + Sync + 'static {
+    fn is_mounted(&self) -> bool;
+    fn is_draining(&self) -> bool;
+    fn leases(&self) -> HolderStatus;
+    /// Damaged data that was moved aside.
+    fn leftovers(&self) -> Vec<Leftover>;
+    /// For [`Status::warnings`].
+    fn warnings(&self) -> Vec<String>;
+    /// For [`Status::volume_warnings`].
+    fn volume_warning(&self) -> Option<String>;
+}
 
 pub struct InspectorParts {
     pub id: NodeId,
     pub cluster_id: String,
-    /// Fingerprint of the cluster's certificate authority. Join tokens contain it.
-    pub ca_fingerprint: [u8; 32],
     pub store: PathBuf,
     pub config: Config,
     pub raft: Raft,
@@ -72,20 +70,15 @@ pub struct InspectorParts {
     pub peers: Arc<Peers>,
     pub leader: Arc<LeaderClient>,
     pub session: Arc<SessionKeeper>,
-    pub mount: MountSlots,
+    pub daemon: Box<dyn DaemonState>,
     /// Measured at the first start.
     pub device: Option<DeviceSpeed>,
     pub write_rate: Arc<WriteRate>,
-    pub drain: Arc<Drain>,
     /// Number of snapshots installed since the start.
     pub installed: Arc<AtomicU64>,
     pub clock: Arc<dyn raftstore::clock::Clock>,
     /// Compares this node's metadata with that of the other nodes.
     pub replicas: Arc<Replicas>,
-    /// Damaged data that was moved aside.
-    pub leftovers: Arc<Leftovers>,
-    /// Describes the repairs at the start.
-    pub warnings: Vec<String>,
 }
 
 pub struct Inspector {
@@ -104,7 +97,7 @@ impl Inspector {
         let quorum = self.quorum();
         let (quorum, reachable) = tokio::join!(quorum, self.reachable());
         let parts = &self.parts;
-        let held = parts.mount.lease_holder.status();
+        let held = parts.daemon.leases();
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.node(),
@@ -187,8 +180,8 @@ impl Inspector {
             name: self.parts.config.name.clone(),
             store: self.parts.store.display().to_string(),
             session,
-            mounted: self.parts.mount.is_mounted(),
-            draining: self.parts.drain.is_on(),
+            mounted: self.parts.daemon.is_mounted(),
+            draining: self.parts.daemon.is_draining(),
             pid: std::process::id(),
         }
     }
@@ -321,7 +314,7 @@ impl Inspector {
     fn device(&self, held: &HolderStatus) -> DeviceStatus {
         let parts = &self.parts;
         let space = process::device_space(&parts.store);
-        let leftovers = parts.leftovers.list();
+        let leftovers = parts.daemon.leftovers();
         DeviceStatus {
             leftover_bytes: leftovers.iter().map(|leftover| leftover.bytes).sum(),
             leftovers,
@@ -377,15 +370,13 @@ impl Inspector {
     fn volume_warnings(&self) -> Vec<String> {
         let full = full_volume_warnings(&self.parts.meta.reader());
         let mut warnings = full.unwrap_or_else(|error| vec![format!("the volumes cannot be read: {error}")]);
-        warnings.extend(self.parts.mount.cut_off.start_warning());
+        warnings.extend(self.parts.daemon.volume_warning());
         warnings
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.parts.warnings.clone();
+        let mut warnings = self.parts.daemon.warnings();
         warnings.extend(self.parts.replicas.warning());
-        warnings.extend(self.parts.mount.cut_off.warning());
-        warnings.extend(self.parts.mount.local_volumes.warning());
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());
         }
@@ -427,7 +418,7 @@ impl Inspector {
         if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
             return Err(error.to_string());
         }
-        if !self.parts.mount.is_mounted() {
+        if !self.parts.daemon.is_mounted() {
             let warnings = self.warnings().join("; ");
             return Err(format!("the filesystem is not mounted yet: {warnings}"));
         }
@@ -454,134 +445,11 @@ impl Inspector {
             Some(rival) => Some(format!(
                 "a second cluster runs on {rival}: `bramble status` says what to do"
             )),
-            None => self.parts.drain.is_on().then(|| "this node is draining".into()),
-        }
-    }
-
-    #[must_use]
-    pub fn drain(&self) -> &Arc<Drain> {
-        &self.parts.drain
-    }
-
-    /// Starts a scrub of this node's chunks. Returns false if one is running already.
-    #[must_use]
-    pub fn scrub_now(&self) -> bool {
-        self.parts.maintenance.scrub_now()
-    }
-
-    pub async fn create_token(&self, valid_s: u64) -> Result<JoinToken, WireError> {
-        let token = JoinToken::generate(self.parts.ca_fingerprint).map_err(|error| {
-            WireError::Refused(format!("the operating system has no random numbers: {error}"))
-        })?;
-        let proposal = system_proposal(
-            Op::AddToken {
-                hash: token.hash(),
-                valid_s,
-            },
-            &*self.parts.clock,
-        );
-        self.propose(proposal).await.map(|()| token)
-    }
-
-    /// The hash and the remaining seconds of each token, also of those that another node has just created.
-    pub async fn tokens(&self) -> Result<Vec<([u8; 32], u64)>, WireError> {
-        let caught_up = async {
-            let index = self.parts.leader.read_index().await?;
-            let mut applied = self.parts.meta.applied();
-            let reached = applied.wait_for(|applied| *applied >= index).await;
-            reached
-                .map(drop)
-                .map_err(|error| WireError::Stopped(error.to_string()))
-        };
-        tokio::time::timeout(CHANGE_TIMEOUT, caught_up)
-            .await
-            .map_err(|_| no_quorum())??;
-        Ok(self.parts.meta.reader().tokens()?)
-    }
-
-    pub async fn remove_token(&self, id: &str) -> Result<(), WireError> {
-        let found = self
-            .tokens()
-            .await?
-            .into_iter()
-            .find(|(hash, _)| token_id(hash) == id);
-        let (hash, _) = found.ok_or_else(|| {
-            WireError::Refused("there is no such token: `bramble token ls` lists the valid ones".into())
-        })?;
-        self.propose(system_proposal(Op::ExpireToken { hash }, &*self.parts.clock))
-            .await
-    }
-
-    /// Proposes a change to the current leader, and retries until one accepts it.
-    async fn propose(&self, proposal: Proposal) -> Result<(), WireError> {
-        let propose = async {
-            loop {
-                match self.parts.leader.propose(&proposal).await {
-                    Ok((_, answer)) => return answer.map_err(|error| WireError::Refused(error.to_string())),
-                    Err(error @ (WireError::Stopped(_) | WireError::Removed)) => return Err(error),
-                    Err(_) => self.parts.leader.pause().await,
-                }
-            }
-        };
-        let answer = tokio::time::timeout(CHANGE_TIMEOUT, propose).await;
-        answer.unwrap_or_else(|_| Err(no_quorum())).map(drop)
-    }
-
-    /// Cancels the removal of a node.
-    pub async fn keep_node(&self, name: &str) -> Result<String, WireError> {
-        let nodes = self.parts.meta.reader().nodes()?;
-        let Some(node) = nodes.into_iter().find(|node| node.name == name) else {
-            return Err(WireError::Refused(format!(
-                "there is no node {name}: `bramble node ls` lists them"
-            )));
-        };
-        if !node.draining {
-            return Ok(format!("node {name} is not leaving"));
-        }
-        let staying = NodeInfo {
-            draining: false,
-            ..node
-        };
-        let proposal = system_proposal(Op::UpdateNode(staying), &*self.parts.clock);
-        self.propose(proposal).await?;
-        Ok(format!(
-            "node {name} stays, and gets its share of the chunks again"
-        ))
-    }
-
-    /// Reloads the addresses that an administrator has set for other nodes.
-    pub fn reload_addresses(&self) {
-        let layout = Layout::new(Arc::new(RealDisk), &self.parts.store);
-        self.parts.directory.set_addresses(addresses::load(&layout));
-    }
-
-    /// Removes this node, which is a temporary one, and gives its session to its owner.
-    pub async fn remove_temporary(&self) -> Result<(), WireError> {
-        let request = RemoveTemporaryNodeRequest {
-            node_id: self.parts.id,
-        };
-        let mut client = self.leader_client()?;
-        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_temporary_node(request)).await {
-            Ok(removed) => Ok(removed.map(drop)?),
-            Err(_) => Err(no_quorum()),
-        }
-    }
-
-    /// This uses the network even if this node leads, so that there is only one way.
-    fn leader_client(&self) -> Result<ClusterClient<Channel>, WireError> {
-        let leader = raft::leader(&self.parts.raft).and_then(|leader| self.parts.directory.listen(leader));
-        let leader = leader.ok_or_else(no_quorum)?;
-        Ok(ClusterClient::new(
-            self.parts.peers.channel(&leader, Lane::Urgent)?,
-        ))
-    }
-
-    pub async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
-        let mut client = self.leader_client()?;
-        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_node(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(status.into()),
-            Err(_) => Err(no_quorum()),
+            None => self
+                .parts
+                .daemon
+                .is_draining()
+                .then(|| "this node is draining".into()),
         }
     }
 }
@@ -596,12 +464,6 @@ fn micros(time: Duration) -> u64 {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn no_quorum() -> WireError {
-    WireError::Refused(
-        "the cluster has no quorum now, so nothing can be changed; `bramble status` says why".into(),
-    )
 }
 
 fn member_status(

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::Disk;
-use serde::{Deserialize, Serialize};
 
 use crate::chunk::store::ChunkStore;
 use crate::data_dir::files;
 use crate::data_dir::layout::Layout;
+use crate::status::Leftover;
 
 /// A leftover is kept while the daemon runs for 30 days. The wall clock is not used, because it may be wrong
 /// after a start.
@@ -22,18 +22,6 @@ const ROOM_INTERVAL: Duration = Duration::from_secs(60);
 const ROOM_CHECKS: u32 = 60;
 /// The size of a leftover includes directories down to this depth.
 const DEPTH_MAX: u32 = 8;
-
-/// A file or directory that was moved aside.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leftover {
-    /// Its path within the store.
-    pub name: String,
-    pub bytes: u64,
-    /// How long the daemon has run since it was found.
-    pub hours: u32,
-    /// It covers sectors that cannot be read. It is never deleted, so that no other file gets them.
-    pub stays: bool,
-}
 
 /// Directories with leftovers, the prefix of their names, and whether they stay.
 const PLACES: [(&str, &str, bool); 3] = [

@@ -23,8 +23,8 @@ pub use self::export::export;
 use self::overlay::OverlayDisk;
 pub use self::survey::Survey;
 pub use self::takeover::{append_takeover, running_members, take_over};
-use super::storage;
 use crate::chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
+use crate::daemon::upkeep::storage;
 use crate::data_dir::layout::{Store, StoreError};
 
 /// Log entries are read in pieces of about this size.

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::Status;
 use crate::chunk::ScrubPass;
 use crate::human::{human_bytes, human_time};
+use crate::status::document::Status;
 
 impl Status {
     #[must_use]
@@ -39,7 +39,7 @@ impl Status {
     }
 
     /// Reports damage that the current scrub has found, or else the last one.
-    pub(super) fn scrub_problem(&self) -> Option<String> {
+    pub(in crate::status) fn scrub_problem(&self) -> Option<String> {
         let scrub = &self.chunks.scrub;
         let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
         let ScrubPass { bad, repaired, .. } = pass;

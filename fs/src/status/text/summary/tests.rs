@@ -1,7 +1,7 @@
 //! The whole text in the situations that administrators meet.
 
 use super::*;
-use crate::daemon::status::{ClusterStatus, NodeStatus};
+use crate::status::{ClusterStatus, NodeStatus};
 
 /// Three nodes without failure, seen from the first.
 fn three() -> Status {

@@ -1,0 +1,60 @@
+//! Commits changes that belong to no session, such as those of an administrator, from any node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftstore::clock::Clock;
+use raftstore::meta::{MetaStore, Op};
+
+use super::client::leader_client::LeaderClient;
+use super::client::wire::WireError;
+use super::leader::leadership::system_proposal;
+
+/// A change is given up after this time.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub struct SystemChanges {
+    pub leader: Arc<LeaderClient>,
+    pub meta: Arc<MetaStore>,
+    pub clock: Arc<dyn Clock>,
+}
+
+impl SystemChanges {
+    /// Proposes a change to the current leader, and retries until one accepts it.
+    pub async fn commit(&self, op: Op) -> Result<(), WireError> {
+        let proposal = system_proposal(op, &*self.clock);
+        let propose = async {
+            loop {
+                match self.leader.propose(&proposal).await {
+                    Ok((_, answer)) => return answer.map_err(|error| WireError::Refused(error.to_string())),
+                    Err(error @ (WireError::Stopped(_) | WireError::Removed)) => return Err(error),
+                    Err(_) => self.leader.pause().await,
+                }
+            }
+        };
+        let answer = tokio::time::timeout(CHANGE_TIMEOUT, propose).await;
+        answer.map_err(|_| no_quorum())?.map(drop)
+    }
+
+    /// Waits until this node has applied every change that has committed so far.
+    pub async fn catch_up(&self) -> Result<(), WireError> {
+        let caught_up = async {
+            let index = self.leader.read_index().await?;
+            let mut applied = self.meta.applied();
+            let reached = applied.wait_for(|applied| *applied >= index).await;
+            reached
+                .map(drop)
+                .map_err(|error| WireError::Stopped(error.to_string()))
+        };
+        tokio::time::timeout(CHANGE_TIMEOUT, caught_up)
+            .await
+            .map_err(|_| no_quorum())?
+    }
+}
+
+#[must_use]
+pub fn no_quorum() -> WireError {
+    WireError::Refused(
+        "the cluster has no quorum now, so nothing can be changed; `bramble status` says why".into(),
+    )
+}

@@ -1,0 +1,35 @@
+//! What a node uses besides its store. Tests replace these parts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftstore::clock::Clock;
+use tokio::runtime::Handle;
+
+use super::program::ThisProgram;
+use crate::cluster::server::meta::OpenFiles;
+use crate::cluster::session::EarlierSession;
+use crate::mount_log::MountLog;
+use crate::swarm::Docker;
+
+pub struct Environment {
+    pub clock: Arc<dyn Clock>,
+    /// Serves the connections for chunks. These cannot delay Raft if it is another runtime than the node's.
+    pub chunk_runtime: Handle,
+    /// How often the journal is checked: [`super::upkeep::housekeeping::INTERVAL`], or more often in tests.
+    pub housekeeping_interval: Duration,
+    /// Docker on this machine. Other nodes ask this node about Swarm.
+    pub docker: Option<Arc<dyn Docker>>,
+    /// The log of this daemon's mount.
+    pub mount_log: Arc<MountLog>,
+    pub(super) program: Arc<ThisProgram>,
+    pub(super) earlier: Option<EarlierMount>,
+    /// Says that the device has failed, if this is a temporary node.
+    pub(super) device_warning: Option<String>,
+}
+
+/// What this daemon must know from its start on, to continue the mount of an earlier one.
+pub(super) struct EarlierMount {
+    pub(super) session: Option<EarlierSession>,
+    pub(super) open_files: Arc<dyn OpenFiles>,
+}

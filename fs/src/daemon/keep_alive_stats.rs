@@ -1,0 +1,71 @@
+//! Collects the statistics that this node reports to the leader with each keep-alive.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use bramble_proto::NodeStats;
+use raftstore::clock::Clock;
+use raftstore::disk::Space;
+use raftstore::journal::Journal;
+
+use super::upkeep::drain::Drain;
+use super::upkeep::stall::StallDetector;
+use crate::chunk::ChunkMaintenance;
+use crate::chunk::store::ChunkStore;
+use crate::cluster::replicas::Replicas;
+use crate::cluster::session::StatsSource;
+use crate::status::process::{WriteRate, device_space, memory_resident_bytes, written_bytes};
+
+pub struct ProcessStats {
+    /// Path of the store. Its device is measured.
+    pub store: PathBuf,
+    pub journal: Arc<Journal>,
+    pub chunks: Arc<ChunkStore>,
+    /// Chunk maintenance, once it has started.
+    pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+    pub clock: Arc<dyn Clock>,
+    /// Gets a sample whenever the statistics are read, which is with each heartbeat.
+    pub rate: Arc<WriteRate>,
+    pub drain: Arc<Drain>,
+    pub stall: Arc<StallDetector>,
+    /// Has the checksum of this node's metadata.
+    pub replicas: Arc<Replicas>,
+}
+
+impl StatsSource for ProcessStats {
+    fn stats(&self) -> NodeStats {
+        let Space {
+            capacity_bytes,
+            available_bytes,
+        } = device_space(&self.store);
+        let written_bytes = written_bytes(&self.journal, &self.chunks);
+        self.rate.sample(self.clock.monotonic(), written_bytes);
+        let sum = self.replicas.newest();
+        NodeStats {
+            memory_resident_bytes: memory_resident_bytes(),
+            device_written_bytes: written_bytes,
+            capacity_bytes,
+            available_bytes,
+            draining: self.drain.is_on(),
+            full: self
+                .maintenance
+                .get()
+                .is_some_and(|maintenance| maintenance.repair_progress().full),
+            chunks_complete: self
+                .maintenance
+                .get()
+                .is_some_and(|maintenance| maintenance.is_clean()),
+            chunks_missing: self
+                .maintenance
+                .get()
+                .map_or(0, |maintenance| maintenance.repair_progress().pending()),
+            state_log_index: sum.map_or(0, |sum| sum.log_index),
+            state_sum: sum.map_or(0, |sum| sum.sum),
+            lacks_space: self.stall.lacks_space(),
+        }
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.stall.is_stalled()
+    }
+}

@@ -1,0 +1,5 @@
+//! Works on a store without a daemon.
+
+pub mod create;
+pub mod recovery;
+pub mod set_address;

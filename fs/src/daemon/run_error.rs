@@ -1,0 +1,48 @@
+//! Why the daemon did not start, or did not continue.
+
+use std::io;
+
+use tokio::task::JoinError;
+
+use super::offline::create::BootstrapError;
+use super::start_error::StartError;
+use super::temporary::TemporaryError;
+use super::upkeep::repairs::RepairError;
+use crate::cluster::client::wire::WireError;
+use crate::data_dir::layout::StoreError;
+use crate::fuse::MountError;
+use crate::fuse::mount_point::MountPointError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    MountPoint(#[from] MountPointError),
+    #[error(transparent)]
+    Listen(#[from] BootstrapError),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The node cannot get a session.
+    #[error(transparent)]
+    Session(#[from] WireError),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error("this node has left the cluster's quorum: {0}")]
+    LeftQuorum(String),
+    /// The daemon must not start again before the administrator has replaced the device.
+    #[error(transparent)]
+    ReplaceDevice(RepairError),
+    /// The device has failed, and no temporary node can start.
+    #[error(transparent)]
+    Temporary(#[from] TemporaryError),
+    #[error(
+        "the device of the store has failed, and the metadata of the cluster does not fit into the memory of this machine: \
+         programs here get no files until the device is replaced"
+    )]
+    MemoryFull,
+    #[error(transparent)]
+    System(#[from] io::Error),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}

@@ -1,0 +1,266 @@
+//! The state of the cluster as one value. `status --json` prints it, so fields may be added but never changed.
+
+use serde::{Deserialize, Serialize};
+
+use crate::chunk::ScrubProgress;
+use crate::data_dir::config::Config;
+use crate::human::{human_bytes, human_time};
+
+/// The status of a node, and of the cluster as that node sees it. `status --json` prints it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Status {
+    pub version: String,
+    pub node: NodeStatus,
+    pub cluster: ClusterStatus,
+    pub raft: RaftStatus,
+    pub journal: JournalStatus,
+    pub metadata: MetadataStatus,
+    pub chunks: ChunksStatus,
+    pub memory: MemoryStatus,
+    /// The device of this node's store.
+    pub device: DeviceStatus,
+    pub leases: LeasesStatus,
+    pub pending: PendingStatus,
+    /// Problems for the administrator.
+    pub warnings: Vec<String>,
+    /// Problems of single volumes and containers. They do not prevent an upgrade.
+    #[serde(default)]
+    pub volume_warnings: Vec<String>,
+    pub config: Option<Config>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    pub id: u64,
+    pub name: String,
+    pub store: String,
+    /// 0 while no session is open.
+    pub session: u64,
+    pub mounted: bool,
+    #[serde(default)]
+    pub draining: bool,
+    pub pid: u32,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    pub id: String,
+    /// The leader's name, if this node knows it.
+    pub leader: Option<String>,
+    /// Whether a majority confirms the leader.
+    pub quorum: bool,
+    /// Why there is no quorum.
+    pub waiting_for: Option<String>,
+    pub nodes: Vec<MemberStatus>,
+    pub inodes: u64,
+    /// Bytes of file data. Replicas are not counted.
+    pub data_bytes: u64,
+    /// A line for each device that is nearly full.
+    #[serde(default)]
+    pub full_devices: Vec<String>,
+    /// Former members that run a second cluster since a recovery.
+    #[serde(default)]
+    pub rivals: Vec<String>,
+}
+
+/// A node of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub id: u64,
+    pub name: String,
+    pub listen: String,
+    /// `leader`, `voter`, `learner` or `joining`.
+    pub role: String,
+    /// Whether it could be reached just now.
+    pub reachable: bool,
+    /// Log entries that it had not applied yet when the leader last heard from it.
+    pub lag_entries: Option<u64>,
+    /// Time since the leader last heard from it.
+    pub silent_ms: Option<u64>,
+    pub version: String,
+    pub memory_resident_bytes: u64,
+    /// Bytes that its daemon has written since it started.
+    pub device_written_bytes: u64,
+    pub available_bytes: u64,
+    pub capacity_bytes: u64,
+    /// Whether it has every chunk that it should store.
+    pub chunks_complete: bool,
+    /// Chunks that it is known to lack. It may find more.
+    #[serde(default)]
+    pub chunks_missing: u64,
+    /// Whether its device has no space for the missing chunks.
+    #[serde(default)]
+    pub full: bool,
+    #[serde(default)]
+    pub draining: bool,
+    /// Whether it will be removed once the other nodes have its chunks.
+    #[serde(default)]
+    pub leaving: bool,
+    /// Whether its device is too full for metadata.
+    #[serde(default)]
+    pub lacks_space: bool,
+    /// Whether its device has failed, and its programs go on with the files of the other nodes. It then counts as
+    /// unreachable.
+    #[serde(default)]
+    pub lacks_device: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct RaftStatus {
+    pub term: u64,
+    pub voters: u64,
+    pub learners: u64,
+    pub last_index: u64,
+    /// The oldest entry that the log still holds.
+    pub first_index: u64,
+    /// The last entry that this node knows to be committed.
+    pub committed_index: u64,
+    pub applied_index: u64,
+    /// Snapshots that this node has installed since the daemon started.
+    pub snapshots_installed: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct JournalStatus {
+    /// Segments in use.
+    pub live_segments: u64,
+    /// Segments kept for reuse.
+    pub free_segments: u64,
+    /// Size of all segments.
+    pub total_bytes: u64,
+    /// Smoothed time of an fdatasync, microseconds.
+    pub sync_latency_us: u64,
+    /// Syncs since the daemon started.
+    pub syncs: u64,
+    /// Bytes written since the daemon started.
+    pub written_bytes: u64,
+    /// Reads that found a damaged entry.
+    pub damaged_reads: u64,
+    /// Why the journal has stopped, if it has.
+    pub poisoned: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct MetadataStatus {
+    pub engine: String,
+    /// The key-value engine has flushed all changes up to this log entry.
+    pub flushed_index: u64,
+    /// Estimated size of the engine's caches and buffers.
+    pub memory_bytes: u64,
+    /// Time since all metadata was last read to compare the replicas; `null` if that has not happened since
+    /// the daemon started.
+    #[serde(default)]
+    pub read_s_ago: Option<u64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ChunksStatus {
+    pub count: u64,
+    /// Bytes in use.
+    pub live_bytes: u64,
+    /// Bytes that compaction will free.
+    pub dead_bytes: u64,
+    /// Damaged blocks found since the daemon started.
+    pub bad: u64,
+    /// Chunks that are damaged now.
+    pub damaged: u64,
+    /// Damaged chunks that were replaced from another node since the daemon started.
+    pub repaired: u64,
+    /// Reads that another node answered.
+    pub remote_reads: u64,
+    /// Chunks that this node should store, but does not have yet.
+    pub pending: u64,
+    /// The rate at which this node copies the pending chunks.
+    #[serde(default)]
+    pub repair_bytes_per_s: u64,
+    /// Time that the pending chunks still take; `null` if unknown.
+    #[serde(default)]
+    pub repair_left_s: Option<u64>,
+    /// Progress of the scrub, which reads all chunks to find damage.
+    #[serde(default)]
+    pub scrub: ScrubProgress,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct MemoryStatus {
+    pub resident_bytes: u64,
+}
+
+/// The device of this node's store.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct DeviceStatus {
+    /// Bytes that this daemon has written since it started.
+    pub written_bytes: u64,
+    pub available_bytes: u64,
+    pub capacity_bytes: u64,
+    /// Size of damaged data that was moved aside.
+    #[serde(default)]
+    pub leftover_bytes: u64,
+    #[serde(default)]
+    pub leftovers: Vec<Leftover>,
+    /// Its speed at the first start; `null` if it could not be measured.
+    pub found: Option<MeasuredStatus>,
+    /// Its speed now: the smoothed time of the journal's fdatasync, and what this daemon has written over the
+    /// last ten seconds.
+    pub now: MeasuredStatus,
+    /// With this many pending bytes, the node commits them without waiting for an fsync; 0 while nothing is
+    /// mounted.
+    pub batch_bytes: u64,
+    /// A batch with more data stores it in chunks. A smaller one carries its data in the log.
+    pub inline_bytes_max: u64,
+}
+
+/// A file or directory that was moved aside.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftover {
+    /// Its path within the store.
+    pub name: String,
+    pub bytes: u64,
+    /// How long the daemon has run since it was found.
+    pub hours: u32,
+    /// It covers sectors that cannot be read. It is never deleted, so that no other file gets them.
+    pub stays: bool,
+}
+
+/// The speed of a device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeasuredStatus {
+    /// Time of a small write with its fdatasync.
+    pub sync_latency_us: u64,
+    pub write_bytes_per_s: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct LeasesStatus {
+    /// Inodes that this node may read without asking.
+    pub shared: u64,
+    /// Inodes that it may also change without asking.
+    pub exclusive: u64,
+}
+
+/// What this node has not committed yet.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct PendingStatus {
+    /// Bytes of file data.
+    pub bytes: u64,
+    /// Changes of names and attributes.
+    pub changes: u64,
+    /// Age of the oldest change; `null` if there is none.
+    pub oldest_ms: Option<u64>,
+}
+
+impl ChunksStatus {
+    /// How many of its chunks this node has copied, and how long the rest will take.
+    #[must_use]
+    pub fn progress(&self) -> String {
+        let percent = self.count.saturating_mul(100) / self.count.saturating_add(self.pending).max(1);
+        match self.repair_left_s {
+            Some(left_s) => format!(
+                "{percent} % done, {}/s, about {} left",
+                human_bytes(self.repair_bytes_per_s),
+                human_time(left_s)
+            ),
+            None => format!("{percent} % done, {} chunks left", self.pending),
+        }
+    }
+}
