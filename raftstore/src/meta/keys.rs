@@ -38,6 +38,7 @@ pub(crate) enum Table {
     Placement = 0x41,
     Token = 0x42,
     PendingJoin = 0x43,
+    SharedRecord = 0x44,
 }
 
 /// Numbers that are stored under one key each.
@@ -219,6 +220,10 @@ pub(crate) fn node(id: NodeId) -> Vec<u8> {
 
 pub(crate) fn placement(group: u32) -> Vec<u8> {
     Key::new(Table::Placement).bytes(&group.to_be_bytes()).0
+}
+
+pub(crate) fn shared_record(name: &str) -> Vec<u8> {
+    Key::new(Table::SharedRecord).bytes(name.as_bytes()).0
 }
 
 pub(crate) fn pending_join(node: NodeId) -> Vec<u8> {

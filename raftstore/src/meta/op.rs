@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::batch::*;
 use super::error::MetaError;
 use super::join::JoinOp;
+use super::record::SharedRecord;
 use super::types::*;
 use super::volume::*;
 use crate::clock::Timestamp;
@@ -432,6 +433,13 @@ pub enum Op {
     },
     /// Begins or finishes a join, or shortens a token. Needs feature level 4.
     Join(JoinOp),
+    /// Writes a shared record. Needs feature level 5. Answers [`Reply::Done`].
+    SetRecord {
+        /// At most [`NAME_BYTES_MAX`] bytes.
+        name: String,
+        /// Its version must follow the stored one.
+        record: SharedRecord,
+    },
 }
 
 impl Op {

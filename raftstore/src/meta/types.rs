@@ -26,7 +26,8 @@ pub const ROOT_INO: Ino = 1;
 /// - 2: an operation changes at most 4,096 extents or locks, instead of 16,384.
 /// - 3: temporary nodes.
 /// - 4: the rules of each constant below that has this value.
-pub const FEATURE_LEVEL: u32 = 4;
+/// - 5: shared records.
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// From this feature level on, the leader may propose a [`super::JoinOp`].
 pub const JOIN_OPS_LEVEL: u32 = 4;

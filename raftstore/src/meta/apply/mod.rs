@@ -15,6 +15,7 @@ mod projects;
 mod prune;
 mod quota;
 mod reap;
+mod records;
 mod refs;
 mod rename;
 mod row_charges;
@@ -197,5 +198,6 @@ fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
         Op::AddTemporaryNode { owner } => temporary::add(step, *owner),
         Op::RemoveTemporaryNode { node } => temporary::remove(step, *node),
         Op::Join(op) => joins::run(step, op),
+        Op::SetRecord { name, record } => records::set(step, name, record),
     }
 }

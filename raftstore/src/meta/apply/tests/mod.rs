@@ -14,6 +14,7 @@ mod locks;
 mod model;
 mod namespace;
 mod random;
+mod records;
 mod rename;
 mod row_charges;
 mod sessions;
