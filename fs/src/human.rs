@@ -2,6 +2,8 @@
 
 pub mod parse;
 
+pub const DAY_S: u64 = 86_400;
+
 /// Formats a size in binary units, with one decimal below ten, as `df -h` does: `1.5 GiB`, `58 GiB`.
 #[must_use]
 pub fn human_bytes(bytes: u64) -> String {
@@ -25,7 +27,7 @@ pub fn human_time(seconds: u64) -> String {
         0..120 => (seconds, "second"),
         120..7200 => (seconds / 60, "minute"),
         7200..172_800 => (seconds / 3600, "hour"),
-        _ => (seconds / 86_400, "day"),
+        _ => (seconds / DAY_S, "day"),
     };
     let plural = if number == 1 { "" } else { "s" };
     format!("{number} {unit}{plural}")

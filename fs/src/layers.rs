@@ -42,9 +42,7 @@ const MAY_IMPORT: [(&str, &[&str]); 15] = [
     ("posix", &["backend", "mount_log"]),
     (
         "status",
-        &[
-            "chunk", "cluster", "data_dir", "device", "fuse", "lease", "volumes",
-        ],
+        &["chunk", "cluster", "data_dir", "device", "fuse", "lease"],
     ),
     ("swarm", &[]),
     ("volumes", &["backend", "posix"]),

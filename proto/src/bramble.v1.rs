@@ -296,6 +296,14 @@ pub struct HasChunksResponse {
     pub present: ::prost::alloc::vec::Vec<ChunkName>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VitalsRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VitalsResponse {
+    /// The field `vitals` of this node in `bramble status --json`.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StartNewProgramRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StartNewProgramResponse {
@@ -787,6 +795,18 @@ pub struct DrainResponse {}
 pub struct CommitChangesRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitChangesResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlertRequest {
+    /// An `AlertCommand`.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlertResponse {
+    /// The output of the command line.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3131,6 +3151,27 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "StartNewProgram"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the callee's warnings, counters and wear. Programs below feature level 5 do not support this call.
+        pub async fn vitals(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VitalsRequest>,
+        ) -> std::result::Result<tonic::Response<super::VitalsResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/Vitals",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Cluster", "Vitals"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3248,6 +3289,11 @@ pub mod cluster_server {
             tonic::Response<super::StartNewProgramResponse>,
             tonic::Status,
         >;
+        /// Returns the callee's warnings, counters and wear. Programs below feature level 5 do not support this call.
+        async fn vitals(
+            &self,
+            request: tonic::Request<super::VitalsRequest>,
+        ) -> std::result::Result<tonic::Response<super::VitalsResponse>, tonic::Status>;
     }
     /// Joining and leaving.
     #[derive(Debug)]
@@ -3903,6 +3949,49 @@ pub mod cluster_server {
                     };
                     Box::pin(fut)
                 }
+                "/bramble.v1.Cluster/Vitals" => {
+                    #[allow(non_camel_case_types)]
+                    struct VitalsSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::VitalsRequest>
+                    for VitalsSvc<T> {
+                        type Response = super::VitalsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VitalsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::vitals(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VitalsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -4298,6 +4387,25 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Scrub"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists, changes or tests the settings for alerts.
+        pub async fn alert(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AlertRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlertResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Alert");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Alert"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4388,6 +4496,11 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ScrubRequest>,
         ) -> std::result::Result<tonic::Response<super::ScrubResponse>, tonic::Status>;
+        /// Lists, changes or tests the settings for alerts.
+        async fn alert(
+            &self,
+            request: tonic::Request<super::AlertRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlertResponse>, tonic::Status>;
     }
     /// Requests of the command line to its own node, through a Unix socket in the store.
     #[derive(Debug)]
@@ -4971,6 +5084,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScrubSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Admin/Alert" => {
+                    #[allow(non_camel_case_types)]
+                    struct AlertSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::AlertRequest>
+                    for AlertSvc<T> {
+                        type Response = super::AlertResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AlertRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::alert(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AlertSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -10,6 +10,7 @@ pub mod disk;
 mod fuzz;
 pub mod journal;
 pub mod kv;
+pub mod latency;
 pub mod meta;
 pub mod raft;
 pub mod snapshot;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
+use super::alert::AlertArgs;
 use super::bootstrap::BootstrapArgs;
 use super::bootstrap::card::CardArgs;
 use super::token::{TokenCommand, TokenSource};
@@ -193,6 +194,11 @@ pub(super) enum Command {
     Upgrade {
         #[command(flatten)]
         store: StoreArg,
+    },
+    /// Get a message on a phone, by mail or in a program when the cluster needs attention.
+    Alert {
+        #[command(subcommand)]
+        command: AlertArgs,
     },
     /// Show the progress of the scrub, which reads all data of this node every few days to find damage.
     ///

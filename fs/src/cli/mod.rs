@@ -1,6 +1,7 @@
 //! The command line.
 
 mod admin;
+mod alert;
 mod args;
 mod bootstrap;
 mod demo;
@@ -116,6 +117,7 @@ fn dispatch(command: Command) -> CommandResult {
             docker,
         } => vip_check::check(&store, &docker),
         Command::Health { store, .. } => admin::health(&store),
+        Command::Alert { command } => alert::run(command),
         Command::Vip(args) => vip::vip(args),
         Command::Drain { store, undo, swarm } => drain::drain(&store, undo, swarm),
         Command::Upgrade { store } => upgrade::upgrade(&store),

@@ -12,8 +12,8 @@ use super::{CommandResult, text};
 use crate::data_dir::token::{CARD_VALID_S, JoinToken, token_id};
 use crate::human::{human_time, parse};
 
-/// Far more than a token takes.
-const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+/// Far more than a token or a password takes.
+const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Args)]
 pub(super) struct TokenSource {
@@ -30,7 +30,7 @@ impl TokenSource {
     pub(super) fn read(&self) -> Result<JoinToken, String> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
-            (None, Some(path)) => read_file(path)
+            (None, Some(path)) => read_secret(path)
                 .map_err(|error| format!("cannot read the token from {}: {error}", path.display()))?,
             (None, None) => std::env::var("BRAMBLE_TOKEN")
                 .map_err(|_| "a join token is needed: add --token or --token-file, or set BRAMBLE_TOKEN")?,
@@ -40,14 +40,14 @@ impl TokenSource {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the user's file, which can be a pipe")]
-fn read_file(path: &Path) -> std::io::Result<String> {
+pub(super) fn read_secret(path: &Path) -> std::io::Result<String> {
     let source: Box<dyn std::io::Read> = if path == Path::new("-") {
         Box::new(std::io::stdin())
     } else {
         Box::new(std::fs::File::open(path)?)
     };
     let mut bytes = Vec::new();
-    source.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    source.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
 }
 

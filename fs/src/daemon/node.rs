@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use super::control::commands::AdminCommands;
 use super::environment::Environment;
 use super::failure::DaemonFailure;
+use super::monitoring::Monitoring;
 use super::mount_slots::MountSlots;
 use super::offline::recovery;
 use super::serving::ServerParts;
@@ -17,7 +18,7 @@ use super::start_error::StartError;
 use super::upkeep::storage::{Storage, StorageError};
 use super::upkeep::{drain, stall};
 use super::volume_host::VolumeHost;
-use super::{background, failure, found, parts, serving, status_sources};
+use super::{background, failure, found, parts, serving};
 use crate::cluster::backend::NodeBackend;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{JournalCheck, KnownJournals};
@@ -48,7 +49,7 @@ pub struct RunningNode {
     mount: MountSlots,
     device: Option<DeviceSpeed>,
     volume_host: Arc<VolumeHost>,
-    inspector: Arc<Inspector>,
+    monitoring: Monitoring,
     commands: Arc<AdminCommands>,
     failure: watch::Sender<Option<DaemonFailure>>,
     stop: watch::Sender<bool>,
@@ -93,8 +94,7 @@ impl RunningNode {
                 mount.lease_holder.expect_leases();
             }
         }
-        let inspector =
-            status_sources::inspector(&store, &storage, &environment, &shared, &mount, &maintenance);
+        let monitoring = Monitoring::new(&store, &storage, &environment, &shared, &mount, &maintenance);
         let commands = Arc::new(AdminCommands {
             cluster: shared.cluster(),
             changes: shared.system_changes(),
@@ -121,7 +121,8 @@ impl RunningNode {
                 listener,
                 credentials,
                 open_files: Arc::clone(&mount.open_files),
-                inspector: Arc::clone(&inspector),
+                inspector: Arc::clone(&monitoring.inspector),
+                alerts: Arc::clone(&monitoring.alerts),
                 commands: Arc::clone(&commands),
                 volumes: Arc::clone(&mount.volumes),
                 swarm: SwarmHost::new(environment.docker.clone()),
@@ -163,6 +164,7 @@ impl RunningNode {
         ));
         tasks.spawn_boxed(stall::watch(Arc::clone(&shared.stall), transfer.clone()));
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);
+        monitoring.start(&mut tasks, Arc::clone(&shared.clock));
         failure::watch_failures(&mut tasks, &shared, &failure);
         Ok(Self {
             id,
@@ -177,7 +179,7 @@ impl RunningNode {
             mount,
             device,
             volume_host,
-            inspector,
+            monitoring,
             commands,
             failure,
             stop,
@@ -224,7 +226,7 @@ impl RunningNode {
 
     #[must_use]
     pub fn inspector(&self) -> &Arc<Inspector> {
-        &self.inspector
+        &self.monitoring.inspector
     }
 
     #[must_use]
@@ -255,6 +257,8 @@ impl RunningNode {
         if let Some(target) = self.transfer.target() {
             self.transfer.transfer_to(target).await;
         }
+        // The next daemon continues the counters from this reading.
+        self.inspector().vitals();
         let meta = Arc::clone(&self.meta);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || meta.flush()).await {
             tracing::warn!(%error, "cannot flush the metadata; the next start reads it from the journal");
@@ -310,10 +314,12 @@ impl RunningNode {
         let _ = self.raft.shutdown().await;
         while self.tasks.join_next().await.is_some() {}
         let (meta, journal) = (Arc::clone(&self.meta), Arc::clone(&self.journal));
+        let monitoring = self.monitoring;
         let flushed = tokio::task::spawn_blocking(move || {
             if let Err(error) = meta.flush() {
                 tracing::warn!(%error, "cannot flush the metadata; the next start reads it from the journal");
             }
+            monitoring.finish();
             journal.shutdown();
         });
         let _ = flushed.await;

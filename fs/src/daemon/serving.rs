@@ -28,6 +28,7 @@ use crate::cluster::server::swarm::SwarmHost;
 use crate::data_dir::layout::Store;
 use crate::data_dir::tls::Credentials;
 use crate::status::Inspector;
+use crate::status::alerts::AlertCommands;
 use crate::task::SpawnBoxed as _;
 
 /// What answers other nodes and the command line, beside [`NodeParts`].
@@ -37,6 +38,7 @@ pub(crate) struct ServerParts {
     pub(crate) open_files: Arc<OpenFilesSlot>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) commands: Arc<AdminCommands>,
+    pub(crate) alerts: Arc<AlertCommands>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) swarm: SwarmHost,
     pub(crate) known_journals: Arc<KnownJournals>,
@@ -55,6 +57,7 @@ pub(crate) fn serve(
 ) -> Result<(), StartError> {
     let credentials = parts.credentials;
     let files = parts.open_files as Arc<dyn OpenFiles>;
+    let inspector = Arc::clone(&parts.inspector);
     let services = Services {
         raft: RaftService::new(
             shared.id,
@@ -77,6 +80,7 @@ pub(crate) fn serve(
             parts.swarm,
             parts.known_journals,
             parts.program,
+            Box::new(move || serde_json::to_string(&inspector.vitals()).unwrap_or_default()),
         ),
     };
     let unusable = |error| StartError::Listen(store.config.listen.to_string(), error);
@@ -94,6 +98,7 @@ pub(crate) fn serve(
     let admin = AdminService {
         inspector: parts.inspector,
         commands: parts.commands,
+        alerts: parts.alerts,
         volumes: parts.volumes,
     };
     let path: PathBuf = store.layout.control_socket();

@@ -4,6 +4,8 @@ use std::io;
 use std::path::Path;
 
 use raftstore::disk::{Disk, DiskFile, Open};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::human::human_bytes;
 
@@ -55,6 +57,16 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8], mode: u32) -> io
     drop(file);
     disk.rename(&draft, path)?;
     sync_parent(disk, path)
+}
+
+/// Reads a JSON file. `None` if it is missing or damaged.
+pub fn read_json<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Option<T> {
+    serde_json::from_slice(&read(disk, path).ok()?).ok()
+}
+
+/// As [`replace_file`], for a JSON file that only root may read.
+pub fn replace_json(disk: &dyn Disk, path: &Path, value: &impl Serialize) -> io::Result<()> {
+    replace_file(disk, path, &serde_json::to_vec(value)?, 0o600)
 }
 
 /// Opens the file at `path`, or each file in that directory down to `depth_max`, and passes it to

@@ -151,6 +151,14 @@ impl Layout {
         self.root.join("repairs")
     }
     #[must_use]
+    pub fn wear(&self) -> PathBuf {
+        self.root.join("wear")
+    }
+    #[must_use]
+    pub fn alerts(&self) -> PathBuf {
+        self.root.join("alerts")
+    }
+    #[must_use]
     pub fn leftovers(&self) -> PathBuf {
         self.root.join("leftovers")
     }

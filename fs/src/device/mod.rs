@@ -1,6 +1,7 @@
 //! Speed of the device under a store. It is measured at the first start, and saved. The sizes of batches
 //! ([`crate::write_behind`]) and the rates of background work ([`crate::chunk`]) depend on it.
 
+pub mod health;
 mod measure;
 #[cfg(test)]
 pub mod testing;

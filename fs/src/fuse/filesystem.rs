@@ -16,7 +16,7 @@ use fuser::{
     ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
     StatxMask, TimeOrNow, WriteFlags,
 };
-use futures::TryFutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -25,6 +25,7 @@ use super::calling_thread::CallingThread;
 use super::convert;
 use super::lock_processes::LockProcesses;
 use super::reply::Refuse;
+use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
 use crate::mount_log::MountLog;
 use crate::posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest, XATTR_LIST_BYTES_MAX};
@@ -91,6 +92,7 @@ impl BrambleFilesystem {
     /// Serves a request that only a fatal signal ends.
     fn serve<R, T, F>(
         &self,
+        call: CallKind,
         req: &Request,
         reply: R,
         work: impl FnOnce(Arc<Vfs>) -> F,
@@ -101,7 +103,9 @@ impl BrambleFilesystem {
         F: Future<Output = Result<T, FsError>> + Send + 'static,
     {
         let (vfs, thread) = (self.vfs.clone(), req.pid());
-        let work = work(self.vfs.clone()).inspect_err(move |error| vfs.note_failure(thread, error));
+        let count = call.start();
+        let work = work(self.vfs.clone()).inspect(|_| count());
+        let work = work.inspect_err(move |error| vfs.note_failure(thread, error));
         let policy = InterruptPolicy::IfKilled(CallingThread(thread));
         self.tasks.serve(req.unique().0, policy, reply, work, answer);
     }
@@ -112,6 +116,7 @@ impl BrambleFilesystem {
         F: Future<Output = Result<Inode, FsError>> + Send + 'static,
     {
         self.serve(
+            CallKind::Change,
             req,
             reply,
             |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
@@ -199,6 +204,7 @@ impl Filesystem for BrambleFilesystem {
         let (name, thread) = (owned(name), req.pid());
         let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.answer_lookup(thread, parent.0, name, is_renaming).await },
@@ -212,6 +218,7 @@ impl Filesystem for BrambleFilesystem {
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let thread = req.pid();
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
@@ -261,6 +268,7 @@ impl Filesystem for BrambleFilesystem {
             kill_suid_sgid,
         };
         self.serve(
+            CallKind::Change,
             req,
             reply,
             |vfs| async move { vfs.setattr_through(ino.0, fh.map(|fh| fh.0), change).await },
@@ -270,6 +278,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.readlink(ino.0).await },
@@ -331,13 +340,13 @@ impl Filesystem for BrambleFilesystem {
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.unlink(parent.0, &name).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.rmdir(parent.0, &name).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn rename(
@@ -358,7 +367,7 @@ impl Filesystem for BrambleFilesystem {
         self.vfs.end_path_walk(req.pid());
         let work =
             |vfs: Arc<Vfs>| async move { vfs.rename(parent.0, &name, new_parent.0, &new_name, mode).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn link(&self, req: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -377,6 +386,7 @@ impl Filesystem for BrambleFilesystem {
         // Without its top bit, the number stays the same if the kernel repeats the request for the next daemon.
         let execution = convert::is_execution(flags.0).then(|| req.unique().0 << 1);
         self.serve(
+            CallKind::Open,
             req,
             reply,
             |vfs| async move {
@@ -410,6 +420,7 @@ impl Filesystem for BrambleFilesystem {
         let open_flags = convert::open_flags(flags, kill_suid_sgid);
         let fopen_flags = convert::fopen_flags(flags, self.direct);
         self.serve(
+            CallKind::Change,
             req,
             reply,
             |vfs| async move { vfs.create(parent.0, &name, new, open_flags).await },
@@ -440,6 +451,7 @@ impl Filesystem for BrambleFilesystem {
         // A read(2) has a lock owner. A read for the page cache has none.
         let for_pages = reader.is_none();
         self.serve(
+            CallKind::Read,
             req,
             reply,
             |vfs| async move {
@@ -493,6 +505,7 @@ impl Filesystem for BrambleFilesystem {
             kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
         self.serve(
+            CallKind::Write,
             req,
             reply,
             |vfs| async move {
@@ -514,7 +527,7 @@ impl Filesystem for BrambleFilesystem {
             vfs.unlock_process(ino.0, owner.0).await?;
             vfs.check_written(ino.0, Some(fh.0))
         };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Close, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn release(
@@ -542,11 +555,12 @@ impl Filesystem for BrambleFilesystem {
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let work = |vfs: Arc<Vfs>| async move { vfs.sync(ino.0, Some(fh.0)).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Fsync, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         self.serve(
+            CallKind::Open,
             req,
             reply,
             |vfs| async move { vfs.open_dir(ino.0).await },
@@ -556,6 +570,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.read_dir(ino.0, cookie, DIR_ENTRIES_MAX).await },
@@ -582,6 +597,7 @@ impl Filesystem for BrambleFilesystem {
     ) {
         let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.answer_listing(ino.0, cookie, entries_max).await },
@@ -612,6 +628,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             move |vfs| async move { vfs.statfs(ino.0).await },
@@ -647,7 +664,7 @@ impl Filesystem for BrambleFilesystem {
         let (name, value) = (owned(name), Bytes::copy_from_slice(value));
         let work =
             |vfs: Arc<Vfs>| async move { vfs.set_xattr(ino.0, &name, value, mode, acl_kill_sgid).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -656,6 +673,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let name = owned(name);
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.get_xattr(ino.0, &name).await },
@@ -666,6 +684,7 @@ impl Filesystem for BrambleFilesystem {
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = caller(req);
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move {
@@ -682,7 +701,7 @@ impl Filesystem for BrambleFilesystem {
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.remove_xattr(ino.0, &name).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
@@ -726,6 +745,7 @@ impl Filesystem for BrambleFilesystem {
             range: convert::lock_range(start, end),
         };
         self.serve(
+            CallKind::Lock,
             req,
             reply,
             |vfs| async move { vfs.get_lock(&request).await },
@@ -789,6 +809,8 @@ impl Filesystem for BrambleFilesystem {
                 vfs.lock(request, false).await
             }
         };
+        let count = CallKind::Lock.start();
+        let work = work.inspect(|_| count());
         self.tasks
             .serve(req.unique().0, policy, reply, work, |reply, ()| reply.ok());
     }
@@ -808,7 +830,7 @@ impl Filesystem for BrambleFilesystem {
         };
         let caller = caller_through(req, fh);
         let work = |vfs: Arc<Vfs>| async move { vfs.fallocate(ino.0, what, offset, length, caller).await };
-        self.serve(req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Write, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn lseek(
@@ -829,6 +851,7 @@ impl Filesystem for BrambleFilesystem {
             return reply.error(Errno::ENXIO);
         };
         self.serve(
+            CallKind::Lookup,
             req,
             reply,
             |vfs| async move { vfs.seek(ino.0, offset, what).await },
@@ -856,6 +879,7 @@ impl Filesystem for BrambleFilesystem {
         // The length in the reply has 32 bits.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(
+            CallKind::Write,
             req,
             reply,
             |vfs| async move {

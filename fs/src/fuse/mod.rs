@@ -14,6 +14,7 @@ mod notifier;
 pub mod notify_process;
 pub mod probe;
 mod reply;
+mod request_times;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -23,3 +24,4 @@ mod tests;
 pub const ALIVE_XATTR: &str = "trusted.bramble.alive";
 
 pub use mount::{MountError, MountHandle, MountOptions, can_be_continued, continue_mount, mount};
+pub use request_times::request_times;

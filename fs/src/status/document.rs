@@ -1,5 +1,8 @@
 //! The state of the cluster as one value. `status --json` prints it, so fields may be added but never changed.
 
+use std::collections::BTreeMap;
+
+use raftstore::latency::Latencies;
 use serde::{Deserialize, Serialize};
 
 use crate::chunk::ScrubProgress;
@@ -23,10 +26,87 @@ pub struct Status {
     pub pending: PendingStatus,
     /// Problems for the administrator.
     pub warnings: Vec<String>,
-    /// Problems of single volumes and containers. They do not prevent an upgrade.
+    /// Problems of containers with their volumes. They do not prevent an upgrade.
     #[serde(default)]
     pub volume_warnings: Vec<String>,
     pub config: Option<Config>,
+    #[serde(default)]
+    pub volumes: Vec<VolumeUse>,
+    #[serde(default)]
+    pub alerts: AlertsStatus,
+}
+
+/// How soon an administrator has to do something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Urgency {
+    /// Nothing needs to be done.
+    Ok,
+    /// The filesystem works, but a node needs attention.
+    Look,
+    /// Files cannot be used, or soon cannot.
+    Act,
+}
+
+impl Urgency {
+    /// The first word of `status`.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Look => "LOOK",
+            Self::Act => "ACT",
+        }
+    }
+
+    /// The exit status of `bramble status`.
+    #[must_use]
+    pub fn exit_status(self) -> u8 {
+        self as u8
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeUse {
+    pub name: String,
+    pub used_bytes: u64,
+    pub limit_bytes: Option<u64>,
+    pub inodes: u64,
+    pub inodes_max: Option<u64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AlertsStatus {
+    /// The addresses that get alerts, and the address of the heartbeat.
+    pub targets: Vec<TargetStatus>,
+    /// The last events, the newest first. They are recorded even without an address.
+    pub events: Vec<AlertEvent>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TargetStatus {
+    /// Unique, and without the secret parts of the address.
+    pub label: String,
+    /// Why messages do not arrive. This text can contain secrets.
+    pub error: Option<String>,
+}
+
+/// A finding has lasted long enough for an alert, or is over. It contains no paths and no secrets.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AlertEvent {
+    /// Seconds since 1970, by the wall clock of the node that noticed it.
+    pub at_s: i64,
+    /// The name of the finding.
+    pub name: String,
+    pub subject: String,
+    /// `OK` if the finding is over.
+    pub urgency: Urgency,
+    pub text: String,
+    pub advice: String,
+    pub command: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -103,6 +183,82 @@ pub struct MemberStatus {
     /// unreachable.
     #[serde(default)]
     pub lacks_device: bool,
+    /// `null` if the node cannot be reached, or runs an older program.
+    #[serde(default)]
+    pub vitals: Option<NodeVitals>,
+}
+
+/// What a node reports about itself on request.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeVitals {
+    pub mounted: bool,
+    /// These texts can contain paths.
+    pub warnings: Vec<String>,
+    /// Chunks that are damaged now.
+    pub chunks_damaged: u64,
+    /// Files with bytes of which this node has found no good copy on any node.
+    pub files_damaged: u64,
+    /// Smoothed time of the journal's last syncs; 0 before the daemon's first one.
+    pub sync_latency_us: u64,
+    pub times: NodeTimes,
+    pub wear: WearStatus,
+}
+
+/// Histograms since the machine has booted. They continue when the daemon restarts.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeTimes {
+    /// Syncs of the journal.
+    pub syncs: Latencies,
+    /// The kernel's requests, by kind of call.
+    pub requests: BTreeMap<String, Latencies>,
+}
+
+/// The life of a node's device. All times count only while the daemon runs.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WearStatus {
+    pub running_s: u64,
+    /// Bytes that all programs have written to the device. A power cut takes up to half an hour of them off.
+    pub written_bytes: u64,
+    /// Mean of the last week; `null` on the first day.
+    pub written_bytes_per_day: Option<u64>,
+    /// Time of a sync in the device's first week; `null` until that is over.
+    pub sync_new_us: Option<u64>,
+    /// Time of a sync in the fastest half hour of the last day that had enough syncs.
+    pub sync_day_us: Option<u64>,
+    pub chunks_repaired: u64,
+    /// Days within the last year on which the node repaired damage.
+    pub repair_days: u64,
+    pub repaired_s_ago: Option<u64>,
+    /// Errors that ext4 has recorded on the device since its last check.
+    pub filesystem_errors: Option<u64>,
+    /// The device's own estimate. Only eMMC reports one.
+    pub life_used_percent: Option<u64>,
+    /// `null` unless the used space grows on most days.
+    pub full_in_days: Option<u64>,
+    /// The last day in half hours, the oldest first. The last sample is not complete.
+    pub samples: Vec<DeviceSample>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceSample {
+    pub duration_s: u64,
+    pub written_bytes: u64,
+    /// At the end of the sample.
+    pub used_bytes: u64,
+    pub syncs: u64,
+    /// Total time of these syncs.
+    pub syncs_us: u64,
+}
+
+impl DeviceSample {
+    #[must_use]
+    pub fn sync_mean_us(&self) -> Option<u64> {
+        self.syncs_us.checked_div(self.syncs)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

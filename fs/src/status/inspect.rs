@@ -5,24 +5,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{MembersRequest, NodeReport};
+use bramble_proto::NodeReport;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::journal::{Journal, SpaceCondition};
+use raftstore::kv::KvError;
 use raftstore::meta::{MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
-use tokio::task::JoinSet;
 
+use super::alerts::AlertState;
 use super::device_space::full_devices;
 use super::document::{
     ChunksStatus, ClusterStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover, MeasuredStatus,
-    MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, PendingStatus, RaftStatus, Status,
+    MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals, PendingStatus, RaftStatus,
+    Status, VolumeUse,
 };
+use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
+use super::wear::{DaemonCounters, WearRecorder};
 use crate::chunk::{ChunkMaintenance, ChunkReplicator};
 use crate::cluster::client::directory::Directory;
 use crate::cluster::client::leader_client::LeaderClient;
-use crate::cluster::client::peers::{Lane, Peers};
+use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::leader::placement;
 use crate::cluster::raft::Raft;
@@ -31,14 +34,11 @@ use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::config::Config;
 use crate::device::DeviceSpeed;
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
+use crate::fuse::request_times;
 use crate::lease::HolderStatus;
-use crate::task::SpawnBoxed as _;
-use crate::volumes::full_volume_warnings;
 
 /// Each part of a health check must succeed within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that does not answer within this time is shown as unreachable.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Damaged files that `status` names.
 const DAMAGED_FILES_SHOWN: usize = 8;
 
@@ -73,6 +73,8 @@ pub struct InspectorParts {
     pub daemon: Box<dyn DaemonState>,
     /// Measured at the first start.
     pub device: Option<DeviceSpeed>,
+    pub wear: Arc<WearRecorder>,
+    pub alerts: Arc<AlertState>,
     pub write_rate: Arc<WriteRate>,
     /// Number of snapshots installed since the start.
     pub installed: Arc<AtomicU64>,
@@ -94,14 +96,22 @@ impl Inspector {
     }
 
     pub async fn status(&self) -> Status {
-        let quorum = self.quorum();
-        let (quorum, reachable) = tokio::join!(quorum, self.reachable());
         let parts = &self.parts;
+        let (quorum, mut probed) = tokio::join!(
+            self.quorum(),
+            probe_others(parts.id, &parts.directory, &parts.peers)
+        );
+        probed.insert(parts.id, Some(self.vitals()));
+        let mut volume_warnings = Vec::from_iter(parts.daemon.volume_warning());
+        let volumes = self.volumes().unwrap_or_else(|error| {
+            volume_warnings.push(format!("the volumes cannot be read: {error}"));
+            Vec::new()
+        });
         let held = parts.daemon.leases();
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.node(),
-            cluster: self.cluster(quorum.err(), &reachable),
+            cluster: self.cluster(quorum.err(), probed),
             raft: self.raft(),
             journal: self.journal(),
             metadata: self.metadata(),
@@ -120,7 +130,9 @@ impl Inspector {
                 oldest_ms: held.oldest.map(millis),
             },
             warnings: self.warnings(),
-            volume_warnings: self.volume_warnings(),
+            volume_warnings,
+            volumes,
+            alerts: parts.alerts.status(),
             config: Some(parts.config.clone()),
         }
     }
@@ -137,37 +149,32 @@ impl Inspector {
         }
     }
 
-    /// The nodes that answer now.
-    async fn reachable(&self) -> Vec<NodeId> {
-        let mut probes = JoinSet::new();
-        for (id, member) in self
-            .parts
-            .directory
-            .members()
-            .iter()
-            .filter(|(id, _)| **id != self.parts.id)
-        {
-            let channel = self.parts.peers.channel(&member.listen, Lane::Urgent);
-            let id = *id;
-            probes.spawn_boxed(async move {
-                let call = async {
-                    ClusterClient::new(channel.ok()?)
-                        .members(MembersRequest {})
-                        .await
-                        .ok()
-                };
-                tokio::time::timeout(PROBE_TIMEOUT, call)
-                    .await
-                    .ok()
-                    .flatten()
-                    .map(|_| id)
-            });
+    /// Also adds a reading to the history of the device.
+    pub fn vitals(&self) -> NodeVitals {
+        let parts = &self.parts;
+        let (times, wear) = parts.wear.record(|| DaemonCounters {
+            now_s: parts.clock.monotonic().as_secs(),
+            space: process::device_space(&parts.store),
+            written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
+            chunks_repaired: parts.chunks.stats().repaired_chunks,
+            times: NodeTimes {
+                syncs: parts.journal.sync_times(),
+                requests: request_times(),
+            },
+        });
+        NodeVitals {
+            mounted: parts.daemon.is_mounted(),
+            warnings: self
+                .warnings()
+                .into_iter()
+                .chain(parts.daemon.volume_warning())
+                .collect(),
+            chunks_damaged: parts.chunks.store().stats().damaged_chunks,
+            files_damaged: count(parts.chunks.damaged_files().len()),
+            sync_latency_us: micros(parts.journal.stats().sync_latency),
+            times,
+            wear,
         }
-        let mut reachable = vec![self.parts.id];
-        while let Some(probe) = probes.join_next().await {
-            reachable.extend(probe.ok().flatten());
-        }
-        reachable
     }
 
     fn node(&self) -> NodeStatus {
@@ -195,7 +202,8 @@ impl Inspector {
         owners.next().map_or(self.parts.id, |(id, _)| *id)
     }
 
-    fn cluster(&self, no_quorum: Option<String>, reachable: &[NodeId]) -> ClusterStatus {
+    fn cluster(&self, no_quorum: Option<String>, mut probed: ProbedNodes) -> ClusterStatus {
+        let reachable: Vec<_> = probed.keys().copied().collect();
         let parts = &self.parts;
         let members = parts.directory.members();
         let metrics = parts.raft.metrics();
@@ -239,6 +247,7 @@ impl Inspector {
                 // Its temporary node answers at its address.
                 reachable: reachable.contains(id) && has_device,
                 lacks_device: !has_device,
+                vitals: probed.remove(id).flatten().filter(|_| has_device),
                 leaving: records.iter().any(|node| node.id == *id && node.draining),
                 chunks_complete: status.chunks_complete
                     && knows_placement
@@ -251,7 +260,7 @@ impl Inspector {
             !record.is_some_and(NodeInfo::is_temporary)
         });
         let nodes: Vec<MemberStatus> = own.map(member).collect();
-        let waiting_for = no_quorum.map(|why| explain(&why, &voters, reachable, &nodes));
+        let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
         let usage = reader.usage().unwrap_or_default();
         let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
         ClusterStatus {
@@ -367,16 +376,24 @@ impl Inspector {
         }
     }
 
-    fn volume_warnings(&self) -> Vec<String> {
-        let full = full_volume_warnings(&self.parts.meta.reader());
-        let mut warnings = full.unwrap_or_else(|error| vec![format!("the volumes cannot be read: {error}")]);
-        warnings.extend(self.parts.daemon.volume_warning());
-        warnings
+    fn volumes(&self) -> Result<Vec<VolumeUse>, KvError> {
+        let (reader, mut volumes) = (self.parts.meta.reader(), Vec::new());
+        for volume in reader.volumes()? {
+            volumes.extend(reader.project(volume.project)?.map(|project| VolumeUse {
+                name: volume.name,
+                used_bytes: project.usage.allocated_bytes,
+                limit_bytes: Some(project.limits.bytes).filter(|limit| *limit > 0),
+                inodes: project.usage.inodes,
+                inodes_max: Some(project.limits.inodes).filter(|limit| *limit > 0),
+            }));
+        }
+        Ok(volumes)
     }
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.parts.daemon.warnings();
         warnings.extend(self.parts.replicas.warning());
+        warnings.extend(self.parts.alerts.warning());
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());
         }

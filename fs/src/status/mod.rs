@@ -1,12 +1,20 @@
 //! What is known about the cluster, and its views.
+//!
+//! `inspect` collects one value, the [`Status`]. `findings` judges it. Text, JSON, metrics, page and alerts show both.
 
+pub mod alerts;
 mod device_space;
 mod document;
+mod findings;
 mod inspect;
+mod json;
 mod outlook;
+mod probe;
 pub mod process;
+#[cfg(test)]
+mod testing;
 mod text;
+pub mod wear;
 
 pub use self::document::*;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
-pub use self::text::summary::Urgency;

@@ -1,6 +1,6 @@
 //! Derives from the status how many nodes may fail, and what is wrong.
 
-use super::document::{ClusterStatus, MemberStatus, Status};
+use super::document::{ClusterStatus, MemberStatus, Status, VolumeUse};
 
 impl MemberStatus {
     /// Whether its vote counts for a majority.
@@ -51,36 +51,52 @@ impl ClusterStatus {
     }
 }
 
-impl Status {
-    /// Problems on any node, derived from the rest of the document.
-    #[must_use]
-    pub fn problems(&self) -> Vec<String> {
-        let away = self.cluster.nodes.iter().filter(|node| !node.reachable);
-        let away = away.map(|node| match node.lacks_device {
-            true => format!("the device of {} has failed", node.name),
-            false => format!("{} ({}) cannot be reached", node.name, node.listen),
-        });
-        away.chain(self.defects()).collect()
-    }
+/// A write is refused as a whole, so up to this much stays free in a full volume.
+const WRITE_BYTES_MAX: u64 = 1 << 20;
 
-    /// Like [`Status::problems`], but without unreachable nodes.
-    pub(super) fn defects(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        for node in &self.cluster.nodes {
-            let name = &node.name;
-            if !node.version.is_empty() && node.version != self.version {
-                let (there, here) = (&node.version, &self.version);
-                problems.push(format!("{name} runs version {there}, this node {here}"));
-            }
+impl VolumeUse {
+    /// Whether the volume refuses more data or more files.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        let lacks_bytes =
+            |limit: u64| limit.saturating_sub(self.used_bytes) <= WRITE_BYTES_MAX.min(limit / 8);
+        self.limit_bytes.is_some_and(lacks_bytes) || self.inodes_max.is_some_and(|limit| self.inodes >= limit)
+    }
+}
+
+impl Status {
+    /// What works, and how many nodes may fail. `None` without a quorum or a mount, because the first finding
+    /// then says enough.
+    #[must_use]
+    pub fn state(&self) -> Option<String> {
+        let cluster = &self.cluster;
+        if cluster.waiting_for.is_some() || !self.node.mounted {
+            return None;
         }
-        if self.chunks.damaged > 0 {
-            let damaged = self.chunks.damaged;
-            problems.push(format!(
-                "{damaged} chunks are damaged on this node and not repaired yet"
-            ));
-        }
-        problems.extend(self.scrub_problem());
-        problems
+        let mut vitals = cluster.nodes.iter().filter_map(|node| node.vitals.as_ref());
+        let has_damage = self.chunks.damaged > 0 || vitals.any(|vitals| vitals.files_damaged > 0);
+        let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();
+        let files = if !has_damage && !has_warning && !self.volumes.iter().any(VolumeUse::is_full) {
+            "All files are"
+        } else {
+            "The filesystem is"
+        };
+        let voters = || cluster.nodes.iter().filter(|node| node.votes());
+        let roomy = voters().filter(|node| node.reachable && !node.full && !node.lacks_space);
+        let usable = if roomy.count() > voters().count() / 2 {
+            "available and writable"
+        } else {
+            "available, but there is no space for new data"
+        };
+        let away = cluster.nodes.iter().any(|node| !node.reachable);
+        let tolerance = match cluster.fault_tolerance() {
+            FaultTolerance::MayFail(1) if away => "One more node may fail.".to_owned(),
+            FaultTolerance::MayFail(1) => "Any one node may fail.".to_owned(),
+            FaultTolerance::MayFail(nodes) => format!("Any {nodes} nodes may fail."),
+            FaultTolerance::None(_) if away => "NO other node may fail now.".to_owned(),
+            FaultTolerance::None(_) => "NO node may fail now.".to_owned(),
+        };
+        Some(format!("{files} {usable}. {tolerance}"))
     }
 }
 

@@ -3,7 +3,6 @@
 //! Each change is one operation of the replicated state machine, which also checks it. [`Volumes`] finds the
 //! directories for these operations, and reports the state of the volumes.
 
-mod full;
 mod options;
 mod request;
 mod service;
@@ -12,7 +11,6 @@ pub mod status;
 mod tests;
 mod users;
 
-pub use full::full_volume_warnings;
 pub use options::{OPTIONS, parse_change, parse_options};
 pub use request::NewVolume;
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};

@@ -319,21 +319,3 @@ async fn a_path_below_the_mount_point_means_that_directory() {
         .unwrap();
     assert_eq!(Some(project.root), bench.ino("data/photos").await);
 }
-
-#[tokio::test]
-async fn full_volumes_are_named() {
-    let bench = Bench::new();
-    for (name, limit) in [
-        ("a", ("size", "4K")),
-        ("b", ("inodes", "2")),
-        ("c", ("size", "8K")),
-    ] {
-        bench.create(name, &[limit]).await.unwrap();
-        bench.write(&format!("volumes/{name}"), "file", 3800).await;
-    }
-    let warnings = full_volume_warnings(&bench.cluster.reader()).unwrap();
-    assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert!(
-        warnings[0].contains("volume set a` with --size") && warnings[1].contains("b is full (2 of 2 files)")
-    );
-}

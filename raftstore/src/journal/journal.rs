@@ -22,6 +22,7 @@ use super::stats::JournalStats;
 use super::{JournalError, JournalOptions, StoreIdentity, preparer, writer};
 use crate::clock::Clock;
 use crate::disk::Disk;
+use crate::latency::Latencies;
 use crate::raft::{Entry, LogId, Vote};
 
 /// Raft's log and votes, and the payload of entries, on a device. See the [module](super).
@@ -322,6 +323,12 @@ impl Journal {
     #[must_use]
     pub fn waited_for_room(&self) -> Duration {
         self.shared.files.meter.waited_for_room()
+    }
+
+    /// Durations of the syncs that appends have waited for since the journal was opened.
+    #[must_use]
+    pub fn sync_times(&self) -> Latencies {
+        self.shared.files.meter.sync_times.read()
     }
 
     /// Current statistics of the journal.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::disk::DiskFile;
+use crate::latency::LatencyCounter;
 
 /// Counters of writes and syncs since the journal was opened.
 pub(super) struct Meter {
@@ -16,6 +17,7 @@ pub(super) struct Meter {
     syncs: AtomicU64,
     /// Smoothed duration in nanoseconds. 0 before the first sync.
     sync_ns: AtomicU64,
+    pub(super) sync_times: LatencyCounter,
     /// Start of the current write and sync, in nanoseconds of the monotonic clock plus one. 0 if none is in
     /// progress.
     write_since: AtomicU64,
@@ -49,6 +51,7 @@ impl Meter {
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
             sync_ns: AtomicU64::new(0),
+            sync_times: LatencyCounter::default(),
             write_since: AtomicU64::new(0),
             no_room_since: AtomicU64::new(0),
         }
@@ -105,8 +108,9 @@ impl Meter {
     pub(super) fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let start = self.clock.monotonic();
         let result = self.sync(sync);
-        let took = self.clock.monotonic().saturating_sub(start).as_nanos();
-        let took = u64::try_from(took).unwrap_or(u64::MAX).max(1);
+        let took = self.clock.monotonic().saturating_sub(start);
+        self.sync_times.add(took);
+        let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1);
         let old = self.sync_ns.load(Ordering::Relaxed);
         // The new value has a weight of 1/8, so the result covers about the last ten syncs.
         let new = if old == 0 { took } else { old - old / 8 + took / 8 };

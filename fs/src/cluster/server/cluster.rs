@@ -11,7 +11,7 @@ use bramble_proto::{
     MembersResponse, RejoinRequest, RejoinResponse, RemoveNodeRequest, RemoveNodeResponse,
     RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SilentNodesRequest, SilentNodesResponse,
     StartNewProgramRequest, StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
-    SwarmRemoveResponse, VolumeContainersRequest, VolumeContainersResponse,
+    SwarmRemoveResponse, VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::meta::{
@@ -48,6 +48,9 @@ const TOKEN_PATIENCE: Duration = Duration::from_secs(2);
 /// Time between two checks for the token.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Returns the vitals of this node as JSON.
+pub type VitalsSource = Box<dyn Fn() -> String + Send + Sync>;
+
 pub struct ClusterService {
     raft: Raft,
     leadership: Arc<Leadership>,
@@ -61,6 +64,7 @@ pub struct ClusterService {
     swarm: SwarmHost,
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
+    vitals: VitalsSource,
     /// Held while a spare card joins. Two cards must not both replace the same node.
     card_join: tokio::sync::Mutex<()>,
 }
@@ -74,6 +78,7 @@ impl ClusterService {
         swarm: SwarmHost,
         journals: Arc<KnownJournals>,
         program: Arc<dyn RunningProgram>,
+        vitals: VitalsSource,
     ) -> Self {
         Self {
             auth: MemberAuth::new(Arc::clone(&parts.directory)),
@@ -88,6 +93,7 @@ impl ClusterService {
             swarm,
             journals,
             program,
+            vitals,
             card_join: tokio::sync::Mutex::default(),
         }
     }
@@ -577,6 +583,13 @@ impl Cluster for ClusterService {
         };
         let verdict = self.journals.compare(caller, &request.into(), acknowledged).await;
         Ok(Response::new(verdict.into()))
+    }
+
+    async fn vitals(&self, request: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
+        self.auth.caller(&request)?;
+        Ok(Response::new(VitalsResponse {
+            json: (self.vitals)(),
+        }))
     }
 
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bramble_proto::admin_server::Admin;
 use bramble_proto::{
-    CommitChangesRequest, CommitChangesResponse, CreateTokenRequest, CreateTokenResponse, DrainRequest,
-    DrainResponse, HealthRequest, HealthResponse, KeepNodeRequest, KeepNodeResponse, ListTokensRequest,
-    ListTokensResponse, ListedToken, ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest,
-    RemoveNodeResponse, RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, StatusRequest,
-    StatusResponse, VolumeRequest, VolumeResponse,
+    AlertRequest, AlertResponse, CommitChangesRequest, CommitChangesResponse, CreateTokenRequest,
+    CreateTokenResponse, DrainRequest, DrainResponse, HealthRequest, HealthResponse, KeepNodeRequest,
+    KeepNodeResponse, ListTokensRequest, ListTokensResponse, ListedToken, ReloadAddressesRequest,
+    ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTokenRequest, RemoveTokenResponse,
+    ScrubRequest, ScrubResponse, StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -17,11 +17,13 @@ use super::volumes::VolumesSlot;
 use crate::cluster::client::wire::WireError;
 use crate::data_dir::token::token_id;
 use crate::status::Inspector;
+use crate::status::alerts::AlertCommands;
 
 /// The Admin service. It checks no permissions, because only root can open its socket.
 pub struct AdminService {
     pub inspector: Arc<Inspector>,
     pub commands: Arc<AdminCommands>,
+    pub alerts: Arc<AlertCommands>,
     pub volumes: Arc<VolumesSlot>,
 }
 
@@ -32,8 +34,9 @@ const TOKEN_VALID_S_MAX: u64 = 30 * 24 * 3600;
 impl Admin for AdminService {
     async fn status(&self, _request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let status = self.inspector.status().await;
-        let json =
-            serde_json::to_string_pretty(&status).map_err(|error| WireError::NotNow(error.to_string()))?;
+        let json = status
+            .to_json()
+            .map_err(|error| WireError::NotNow(error.to_string()))?;
         Ok(Response::new(StatusResponse { json }))
     }
 
@@ -117,6 +120,14 @@ impl Admin for AdminService {
             draining: refusal.is_some(),
             reason: problem.or(refusal).unwrap_or_default(),
         }))
+    }
+
+    async fn alert(&self, request: Request<AlertRequest>) -> Result<Response<AlertResponse>, Status> {
+        let command = serde_json::from_str(&request.get_ref().json)
+            .map_err(|error| WireError::Malformed(error.to_string()))?;
+        let done = self.alerts.run(command, &self.inspector.status().await).await;
+        let text = done.map_err(|error| WireError::Refused(error.to_string()))?;
+        Ok(Response::new(AlertResponse { text }))
     }
 
     async fn scrub(&self, _request: Request<ScrubRequest>) -> Result<Response<ScrubResponse>, Status> {

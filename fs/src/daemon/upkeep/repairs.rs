@@ -100,6 +100,12 @@ impl<'a> Repairs<'a> {
         self.lately(&self.load()).len() + 1 < REPAIRS_MAX
     }
 
+    /// When the last repair began, by the wall clock.
+    #[must_use]
+    pub fn last_at_s(&self) -> Option<i64> {
+        self.load().last().map(|repair| repair.at_s)
+    }
+
     fn lately<'r>(&self, repairs: &'r [Repair]) -> Vec<&'r Repair> {
         let since = self.clock.wall().sec.saturating_sub(WINDOW_S);
         repairs.iter().filter(|repair| repair.at_s >= since).collect()
@@ -107,10 +113,7 @@ impl<'a> Repairs<'a> {
 
     /// The recorded repairs; none if the record is missing or damaged.
     fn load(&self) -> Vec<Repair> {
-        files::read(&**self.layout.disk(), &self.layout.repairs())
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .unwrap_or_default()
+        files::read_json(&**self.layout.disk(), &self.layout.repairs()).unwrap_or_default()
     }
 
     fn save(&self, repairs: &[Repair]) -> Result<(), RepairError> {

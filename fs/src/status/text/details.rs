@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::human::human_bytes;
-use crate::status::document::{DeviceStatus, MeasuredStatus, Status};
+use crate::human::{human_bytes, human_time};
+use crate::status::document::{DeviceStatus, MeasuredStatus, Status, WearStatus};
+use crate::status::findings::FindingKind;
 use crate::status::outlook::FaultTolerance;
 
 /// Files and directories with damaged data that the text lists.
@@ -111,6 +112,21 @@ impl Status {
                 self.node.store,
             );
         }
+        for node in &self.cluster.nodes {
+            if let Some(vitals) = &node.vitals {
+                let _ = writeln!(text, "wear      {}: {}", node.name, vitals.wear.line());
+            }
+        }
+        let targets: Vec<_> = self
+            .alerts
+            .targets
+            .iter()
+            .map(|target| target.label.as_str())
+            .collect();
+        let _ = match targets[..] {
+            [] => writeln!(text, "alerts    go nowhere: see `bramble alert --help`"),
+            _ => writeln!(text, "alerts    {}", targets.join(", ")),
+        };
         if self.node.draining {
             text.push_str("DRAINING  this node gives leadership and the virtual address away; `bramble drain --undo` ends that\n");
         }
@@ -126,6 +142,23 @@ impl Status {
             let _ = writeln!(text, "WARNING   {warning}");
         }
         text
+    }
+
+    /// The nodes that are away, and the defects that the lines above do not show.
+    pub(in crate::status) fn problems(&self) -> Vec<String> {
+        let away = self.cluster.nodes.iter().filter(|node| !node.reachable);
+        let away = away.map(|node| match node.lacks_device {
+            true => format!("the device of {} has failed", node.name),
+            false => format!("{} ({}) cannot be reached", node.name, node.listen),
+        });
+        let defects = self.findings().into_iter().filter(|finding| {
+            matches!(
+                finding.kind,
+                FindingKind::VersionDiffers | FindingKind::ChunksDamaged
+            )
+        });
+        away.chain(defects.map(|finding| finding.text.trim_end_matches('.').to_owned()))
+            .collect()
     }
 
     /// One line for each node.
@@ -161,6 +194,32 @@ impl Status {
             );
         }
         text
+    }
+}
+
+impl WearStatus {
+    /// Leaves out the figures that are not known yet.
+    fn line(&self) -> String {
+        let millis = |time_us: u64| format!("{:.1} ms", time_us as f64 / 1000.0);
+        let parts = [
+            Some(format!("in use for {}", human_time(self.running_s))),
+            Some(format!("{} written", human_bytes(self.written_bytes))),
+            self.written_bytes_per_day
+                .map(|bytes| format!("{} a day", human_bytes(bytes))),
+            self.sync_day_us
+                .map(|time_us| format!("sync {}", millis(time_us))),
+            self.sync_new_us
+                .map(|time_us| format!("{} when new", millis(time_us))),
+            self.repaired_s_ago
+                .map(|ago_s| format!("last repair {} ago", human_time(ago_s))),
+            self.filesystem_errors
+                .filter(|errors| *errors > 0)
+                .map(|errors| format!("ext4 errors: {errors}")),
+            self.life_used_percent
+                .map(|percent| format!("{percent} % of its life used")),
+            self.full_in_days.map(|days| format!("full in {days} days")),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 }
 

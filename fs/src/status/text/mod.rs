@@ -2,4 +2,4 @@
 
 mod details;
 mod scrubbing;
-pub(super) mod summary;
+mod summary;

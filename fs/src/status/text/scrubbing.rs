@@ -37,19 +37,6 @@ impl Status {
         };
         text
     }
-
-    /// Reports damage that the current scrub has found, or else the last one.
-    pub(in crate::status) fn scrub_problem(&self) -> Option<String> {
-        let scrub = &self.chunks.scrub;
-        let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
-        let ScrubPass { bad, repaired, .. } = pass;
-        (bad > 0).then(|| {
-            format!(
-                "reading all chunks has found {bad} damaged ones on this node, and {repaired} were repaired at once. If that \
-                 happens again, replace the device"
-            )
-        })
-    }
 }
 
 fn findings(pass: &ScrubPass) -> String {

@@ -1,38 +1,7 @@
 //! The whole text in the situations that administrators meet.
 
 use super::*;
-use crate::status::{ClusterStatus, NodeStatus};
-
-/// Three nodes without failure, seen from the first.
-fn three() -> Status {
-    let node = |id: u64| MemberStatus {
-        id,
-        name: format!("pi-{id}"),
-        role: if id == 1 { "leader" } else { "voter" }.into(),
-        reachable: true,
-        chunks_complete: true,
-        silent_ms: Some(300),
-        capacity_bytes: 58 << 30,
-        available_bytes: (42 - id) << 30,
-        ..MemberStatus::default()
-    };
-    let mut status = Status {
-        node: NodeStatus {
-            id: 1,
-            mounted: true,
-            ..NodeStatus::default()
-        },
-        cluster: ClusterStatus {
-            quorum: true,
-            leader: Some("pi-1".into()),
-            nodes: (1..=3).map(node).collect(),
-            ..ClusterStatus::default()
-        },
-        ..Status::default()
-    };
-    status.raft.voters = 3;
-    status
-}
+use crate::status::testing::three;
 
 fn assert_says(status: &Status, urgency: Urgency, text: &str) {
     assert_eq!(status.summary(), text);
@@ -168,11 +137,4 @@ fn a_cluster_of_one_node_needs_more() {
             .headline()
             .starts_with("ACT: The filesystem is not mounted")
     );
-}
-
-#[test]
-fn a_full_volume_needs_a_look() {
-    let mut status = three();
-    status.volume_warnings.push("volume db is full".into());
-    assert!(status.headline().starts_with("LOOK: volume db is full."));
 }

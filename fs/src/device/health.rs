@@ -1,0 +1,130 @@
+//! What the kernel knows about the wear of a block device. Reading it sends no command to the device: vendor commands
+//! can make an SD card disappear.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The unit of the kernel's counters, whatever the device uses.
+const SECTOR_BYTES: u64 = 512;
+
+/// The directories in sysfs for a filesystem and its device.
+#[derive(Debug)]
+pub struct BlockDevice {
+    /// The whole device, because writes to any partition wear it.
+    disk: PathBuf,
+    ext4: PathBuf,
+}
+
+impl BlockDevice {
+    /// The device under `path`. `None` if its filesystem names none, as btrfs and tmpfs do.
+    #[must_use]
+    pub fn under(path: &Path) -> Option<Self> {
+        let number = fs::metadata(path).ok()?.dev();
+        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        Self::find(Path::new("/sys"), &format!("{major}:{minor}"))
+    }
+
+    fn find(sysfs: &Path, number: &str) -> Option<Self> {
+        let mut disk = sysfs.join("dev/block").join(number).canonicalize().ok()?;
+        let ext4 = sysfs.join("fs/ext4").join(disk.file_name()?);
+        if disk.join("partition").exists() {
+            disk.pop();
+        }
+        Some(Self { disk, ext4 })
+    }
+
+    #[must_use]
+    pub fn serial(&self) -> Option<String> {
+        ["device/cid", "device/serial", "device/wwid"]
+            .iter()
+            .find_map(|name| read(&self.disk, name))
+    }
+
+    /// Changes when the device is plugged in again.
+    #[must_use]
+    pub fn attachment(&self) -> String {
+        read(&self.disk, "diskseq").unwrap_or_default()
+    }
+
+    /// Bytes written since the boot, or since the device was plugged in.
+    #[must_use]
+    pub fn written_bytes(&self) -> Option<u64> {
+        let sectors: u64 = read(&self.disk, "stat")?
+            .split_whitespace()
+            .nth(6)?
+            .parse()
+            .ok()?;
+        sectors.checked_mul(SECTOR_BYTES)
+    }
+
+    /// Bytes written since the filesystem was made.
+    #[must_use]
+    pub fn filesystem_written_bytes(&self) -> Option<u64> {
+        read(&self.ext4, "lifetime_write_kbytes")?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1024)
+    }
+
+    #[must_use]
+    pub fn filesystem_errors(&self) -> Option<u64> {
+        read(&self.ext4, "errors_count")?.parse().ok()
+    }
+
+    /// The lower end of an eMMC's estimate, for its cells or for its spare blocks.
+    #[must_use]
+    pub fn life_used_percent(&self) -> Option<u64> {
+        let highest = |name| {
+            let code = |word: &str| u8::from_str_radix(word.trim_start_matches("0x"), 16).ok();
+            read(&self.disk, name)?.split_whitespace().filter_map(code).max()
+        };
+        // 1 means 0 to 10 %, and 11 more than 100 %.
+        let cells = highest("device/life_time").filter(|code| (1..=11).contains(code));
+        let spares = match highest("device/pre_eol_info") {
+            Some(2) => Some(80),
+            Some(3) => Some(90),
+            _ => None,
+        };
+        cells.map(|code| u64::from(code - 1) * 10).max(spares)
+    }
+}
+
+fn read(dir: &Path, name: &str) -> Option<String> {
+    let text = fs::read_to_string(dir.join(name)).ok()?;
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "imitates sysfs")]
+    fn a_partition_leads_to_its_whole_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{text}\n")).unwrap();
+        };
+        write("mmcblk0/mmcblk0p2/partition", "2");
+        write("mmcblk0/stat", "   1  2  3  4  5  6  7000  8  0  10  11");
+        write("fs/ext4/mmcblk0p2/lifetime_write_kbytes", "9");
+        fs::create_dir_all(dir.path().join("dev/block")).unwrap();
+        std::os::unix::fs::symlink("../../mmcblk0/mmcblk0p2", dir.path().join("dev/block/179:2")).unwrap();
+        assert!(BlockDevice::find(dir.path(), "0:31").is_none());
+        let device = BlockDevice::find(dir.path(), "179:2").unwrap();
+        assert_eq!(device.written_bytes(), Some(7000 * 512));
+        assert_eq!(device.filesystem_written_bytes(), Some(9 << 10));
+        for (life, spares, percent) in [
+            ("0x00 0x00", "0x00", None),
+            ("0x01 0x0a", "0x01", Some(90)),
+            ("0x02 0x01", "0x02", Some(80)),
+        ] {
+            write("mmcblk0/device/life_time", life);
+            write("mmcblk0/device/pre_eol_info", spares);
+            assert_eq!(device.life_used_percent(), percent);
+        }
+    }
+}

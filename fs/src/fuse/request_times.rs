@@ -1,0 +1,45 @@
+//! Counts and times the kernel's requests.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use raftstore::latency::{Latencies, LatencyCounter};
+use tokio::time::Instant;
+
+/// Requests of similar cost share a histogram, because each one is a dozen series in a monitoring system.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum CallKind {
+    /// Reads names or attributes.
+    Lookup,
+    /// Changes names or attributes.
+    Change,
+    Open,
+    Close,
+    Read,
+    Write,
+    Fsync,
+    Lock,
+}
+
+/// In the order of [`CallKind`].
+const NAMES: [&str; 8] = [
+    "lookup", "change", "open", "close", "read", "write", "fsync", "lock",
+];
+
+/// A daemon serves only one mount.
+static TIMES: LazyLock<[LatencyCounter; NAMES.len()]> = LazyLock::new(Default::default);
+
+impl CallKind {
+    /// Starts to time a request. The returned function counts it.
+    pub(super) fn start(self) -> impl FnOnce() + Send {
+        let start = Instant::now();
+        move || TIMES[self as usize].add(start.elapsed())
+    }
+}
+
+/// Durations of the requests that this process has completed.
+#[must_use]
+pub fn request_times() -> BTreeMap<String, Latencies> {
+    let times = TIMES.iter().map(LatencyCounter::read);
+    NAMES.map(String::from).into_iter().zip(times).collect()
+}

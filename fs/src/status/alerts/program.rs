@@ -1,0 +1,173 @@
+//! Runs a program that delivers a message, with limits on its time and its output.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use tokio::io::AsyncReadExt as _;
+use tokio::process::Command;
+
+pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(20);
+const OUTPUT_BYTES_MAX: usize = 400;
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+/// The other variables of the daemon would let a program speak for it to systemd.
+const PASSED_VARIABLES: [&str; 6] = [
+    "PATH",
+    "LANG",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "CURL_CA_BUNDLE",
+];
+
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    #[error("cannot run {0}: {1}")]
+    Start(PathBuf, io::Error),
+    #[error("another user than root can change {0}: keep the program in a place such as /usr/local/bin")]
+    Untrusted(PathBuf),
+    #[error("a program on the cluster filesystem cannot report its failure: copy it to each node's own disk")]
+    OnMount,
+    #[error("the program did not end within {} seconds", RUN_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the server answered with HTTP status {0}")]
+    Http(String),
+    /// The program's own words.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    System(#[from] io::Error),
+}
+
+/// Checks that root can safely run the administrator's program. Blocks.
+pub(super) fn check(program: &Path, mount: &Path) -> Result<(), SendError> {
+    let missing = |error| SendError::Start(program.to_owned(), error);
+    // Resolving such a path would wait for the quorum.
+    if program.starts_with(mount) {
+        return Err(SendError::OnMount);
+    }
+    let resolved = program.canonicalize().map_err(missing)?;
+    if resolved.starts_with(mount) {
+        return Err(SendError::OnMount);
+    }
+    for path in resolved.ancestors().chain(program.ancestors()) {
+        let found = path.symlink_metadata().map_err(missing)?;
+        let is_protected = found.is_symlink() || (found.is_dir() && found.mode() & libc::S_ISVTX != 0);
+        let is_open = found.mode() & WRITABLE_BY_OTHERS != 0 && !is_protected;
+        if is_open || ![0, geteuid().as_raw()].contains(&found.uid()) {
+            return Err(SendError::Untrusted(path.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn command(program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    let passed = PASSED_VARIABLES
+        .iter()
+        .filter_map(|name| Some((name, std::env::var_os(name)?)));
+    command.env_clear().envs(passed).current_dir("/");
+    command
+}
+
+/// A file that needs no device.
+pub(super) fn in_memory(text: &str) -> io::Result<File> {
+    let mut file = File::from(memfd_create("alert", MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Runs the command with this standard input. Returns the beginning of its error output, as one line.
+pub(super) async fn run(mut command: Command, input: &str) -> Result<String, SendError> {
+    let program = PathBuf::from(command.as_std().get_program());
+    command
+        .stdin(in_memory(input)?)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
+    command.process_group(0).kill_on_drop(true);
+    // Starting a program waits for the device that holds it.
+    let started = tokio::task::spawn_blocking(move || command.spawn())
+        .await
+        .map_err(io::Error::other)?;
+    let mut child = started.map_err(|error| SendError::Start(program, error))?;
+    let (mut pipe, mut output) = (child.stderr.take(), Vec::new());
+    let read = async {
+        let mut buffer = [0; 1024];
+        while let Some(pipe) = &mut pipe
+            && let Ok(len @ 1..) = pipe.read(&mut buffer).await
+        {
+            output.extend(&buffer[..len.min(OUTPUT_BYTES_MAX - output.len())]);
+        }
+    };
+    let ended = tokio::time::timeout(RUN_TIMEOUT, async {
+        let mut read = std::pin::pin!(read);
+        tokio::select! {
+            () = &mut read => {}
+            // A process that the program has left in the background keeps the pipe open.
+            _ = child.wait() => drop(tokio::time::timeout(Duration::from_secs(1), read).await),
+        }
+        child.wait().await
+    });
+    let Ok(status) = ended.await else {
+        if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        return Err(SendError::Timeout);
+    };
+    let output = String::from_utf8_lossy(&output)
+        .replace(char::is_control, " ")
+        .trim()
+        .to_owned();
+    match status? {
+        status if status.success() => Ok(output),
+        status if output.is_empty() => Err(SendError::Failed(format!("the program ended with {status}"))),
+        _ => Err(SendError::Failed(output)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    async fn shell(script: &str) -> Result<String, String> {
+        let mut shell = command("sh");
+        shell.args(["-c", script]);
+        run(shell, "two\nlines").await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn the_error_of_a_program_is_one_short_line() {
+        assert_eq!(shell("cat >&2; exit 1").await, Err("two lines".into()));
+        assert_eq!(
+            shell("exit 3").await,
+            Err("the program ended with exit status: 3".into())
+        );
+        assert!(shell("seq 100000 >&2").await.unwrap().len() <= OUTPUT_BYTES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_program_that_hangs_is_ended() {
+        assert_eq!(shell("sleep 600").await, Err(SendError::Timeout.to_string()));
+    }
+
+    #[test]
+    fn a_program_must_be_local_and_protected() {
+        let program = tempfile::NamedTempFile::new().unwrap();
+        let (program, mount) = (program.path(), Path::new("/mnt/cluster"));
+        check(program, mount).unwrap();
+        assert!(matches!(
+            check(program, program.parent().unwrap()),
+            Err(SendError::OnMount)
+        ));
+        std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(matches!(check(program, mount), Err(SendError::Untrusted(_))));
+    }
+}

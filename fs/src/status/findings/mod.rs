@@ -1,0 +1,54 @@
+//! Judges the status. Every view shows these findings, and judges nothing itself.
+
+mod cluster;
+mod devices;
+mod finding;
+mod nodes;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use std::cmp::Reverse;
+
+pub use self::finding::{Finding, FindingKind};
+use super::document::{Status, Urgency};
+
+impl Status {
+    /// The most urgent first.
+    #[must_use]
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings: Vec<_> = cluster::no_quorum(self).into_iter().collect();
+        // Without a quorum, the first finding names the missing nodes, and explains missing mounts.
+        let has_quorum = findings.is_empty();
+        findings.extend(cluster::rivals(self));
+        if has_quorum {
+            findings.extend(nodes::not_mounted_here(self));
+        }
+        for node in &self.cluster.nodes {
+            if has_quorum {
+                findings.extend(nodes::away(self, node).or_else(|| nodes::changing(self, node)));
+                findings.extend(nodes::reported(self, node));
+            }
+            findings.extend(devices::full(node));
+            findings.extend(devices::aging(node));
+        }
+        if has_quorum {
+            findings.extend(cluster::too_small(self));
+        }
+        findings.extend(nodes::own_warnings(self));
+        findings.extend(cluster::other_versions(self));
+        findings.extend(devices::own_damage(self));
+        findings.extend(self.volumes.iter().filter_map(volumes::full));
+        findings.extend(self.alerts.targets.iter().filter_map(cluster::failing_target));
+        findings.sort_by_key(|finding| Reverse(finding.urgency));
+        findings
+    }
+
+    /// The urgency of the most urgent finding.
+    #[must_use]
+    pub fn urgency(&self) -> Urgency {
+        self.findings()
+            .first()
+            .map_or(Urgency::Ok, |finding| finding.urgency)
+    }
+}

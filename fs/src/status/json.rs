@@ -1,0 +1,24 @@
+//! The status as JSON, with its findings.
+
+use serde::Serialize;
+
+use super::document::{Status, Urgency};
+use super::findings::Finding;
+
+#[derive(Serialize)]
+struct JudgedStatus<'a> {
+    urgency: Urgency,
+    findings: Vec<Finding>,
+    #[serde(flatten)]
+    status: &'a Status,
+}
+
+impl Status {
+    pub fn to_json(&self) -> serde_json::Result<String> {
+        serde_json::to_string_pretty(&JudgedStatus {
+            urgency: self.urgency(),
+            findings: self.findings(),
+            status: self,
+        })
+    }
+}
