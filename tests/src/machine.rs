@@ -267,6 +267,18 @@ impl BootedMachine<'_> {
         })
     }
 
+    /// Connects the machine to the bridge in the network namespace `switch`.
+    ///
+    /// # Panics
+    /// If that does not work.
+    pub fn connect(&self, switch: &str, address: &str) {
+        let init = self.init;
+        let add =
+            format!("-n {switch} link add port{init} up master bridge type veth peer name eth0 netns {init}");
+        run("ip", add.split(' '));
+        self.run(&format!("ip address add {address} dev eth0; ip link set eth0 up"));
+    }
+
     /// The end of the logs of the machine and its services.
     #[must_use]
     pub fn log(&self) -> String {

@@ -38,6 +38,7 @@ mod replaced;
 mod same_times;
 mod security;
 mod signals;
+mod spare_card;
 mod stacks;
 mod successors;
 mod suites;
