@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::commands::AdminCommands;
 use super::volumes::VolumesSlot;
 use crate::cluster::client::wire::WireError;
-use crate::data_dir::token::token_id;
+use crate::data_dir::token::{CARD_VALID_S, token_id};
 use crate::status::Inspector;
 use crate::status::alerts::AlertCommands;
 
@@ -44,8 +44,9 @@ impl Admin for AdminService {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let valid_s = request.into_inner().valid_s;
-        if !(1..=TOKEN_VALID_S_MAX).contains(&valid_s) {
+        let CreateTokenRequest { valid_s, for_card } = request.into_inner();
+        let valid_s = if for_card { CARD_VALID_S } else { valid_s };
+        if !for_card && !(1..=TOKEN_VALID_S_MAX).contains(&valid_s) {
             return Err(WireError::Refused("a token can be valid for one second to 30 days".into()).into());
         }
         let token = self.commands.create_token(valid_s).await?;
