@@ -34,6 +34,7 @@ mod processes;
 mod programs;
 mod quick_start;
 mod recovery;
+mod release;
 mod replaced;
 mod same_times;
 mod security;
