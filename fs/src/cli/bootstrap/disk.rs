@@ -164,7 +164,11 @@ fn read_fstab(fstab: &Path) -> Result<String, String> {
 
 pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device, String> {
     let columns = "PATH,TYPE,SIZE,MOUNTPOINTS";
-    let listed = machine.run("lsblk", &["--json", "--bytes", "--output", columns, name]);
+    // Without --tree, lsblk lists the partitions beside their disk.
+    let listed = machine.run(
+        "lsblk",
+        &["--json", "--tree", "--bytes", "--output", columns, name],
+    );
     let none = |why: String| {
         format!("{name} is not a disk or partition of this machine ({why}): `lsblk` lists them")
     };
