@@ -248,7 +248,7 @@ impl Inspector {
                 reachable: reachable.contains(id) && has_device,
                 lacks_device: !has_device,
                 vitals: probed.remove(id).flatten().filter(|_| has_device),
-                leaving: records.iter().any(|node| node.id == *id && node.draining),
+                leaving: records.iter().any(|node| node.id == *id && node.leaving),
                 chunks_complete: status.chunks_complete
                     && knows_placement
                     && !placement::is_needed(&table, *id, replicas),

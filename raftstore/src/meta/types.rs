@@ -315,8 +315,8 @@ pub struct NodeInfo {
     pub name: String,
     /// IP:PORT it listens on.
     pub listen: String,
-    /// The node is being emptied and gets no new placement groups.
-    pub draining: bool,
+    /// The node is being removed: its chunks move away, and it gets no new placement groups.
+    pub leaving: bool,
 }
 
 impl NodeInfo {

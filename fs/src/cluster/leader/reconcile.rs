@@ -339,8 +339,8 @@ impl Reconciler {
             .collect();
         let reader = self.meta.reader();
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        let is_draining = |id| nodes.iter().any(|node| node.id == id && node.draining);
-        let leaving = |node| is_draining(node) || (node != self.id && liveness.is_lost(node));
+        let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);
+        let leaving = |node| is_being_removed(node) || (node != self.id && liveness.is_lost(node));
         let eligible = placement::eligible(&candidates, leaving, replicas as usize);
         let current = (*self.meta.applied().borrow(), eligible.clone());
         if self.placed.as_ref() == Some(&current) {

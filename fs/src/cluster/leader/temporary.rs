@@ -37,7 +37,7 @@ mod tests {
             id,
             name: name.into(),
             listen: String::new(),
-            draining: false,
+            leaving: false,
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) fn refusal(
         Op::ExpireSession { session } => may_use(*session)?,
         // Any node may cancel a removal. Only the leader changes names and addresses.
         Op::UpdateNode(new) => reader.nodes()?.iter().any(|old| {
-            (old.id, &old.name, &old.listen, false) == (new.id, &new.name, &new.listen, new.draining)
+            (old.id, &old.name, &old.listen, false) == (new.id, &new.name, &new.listen, new.leaving)
         }),
         _ => true,
     };

@@ -40,9 +40,9 @@ impl Removals {
         if !self.can_give_away(node)? {
             return self.others_have_all(node).await;
         }
-        if !node.draining {
+        if !node.leaving {
             let leaving = NodeInfo {
-                draining: true,
+                leaving: true,
                 ..node.clone()
             };
             self.leadership.propose_system(Op::UpdateNode(leaving)).await?;
@@ -63,7 +63,7 @@ impl Removals {
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let liveness = self.leadership.liveness();
         let nodes = reader.nodes()?;
-        let stores = |other: &&NodeInfo| !other.draining && !other.is_temporary();
+        let stores = |other: &&NodeInfo| !other.leaving && !other.is_temporary();
         let stays = |other: &&NodeInfo| other.id != node.id && stores(other) && liveness.is_live(other.id);
         Ok(liveness.is_live(node.id) && nodes.iter().filter(stays).count() >= replicas as usize)
     }
@@ -173,7 +173,7 @@ mod tests {
             id,
             name: format!("pi-{id}"),
             listen: String::new(),
-            draining: false,
+            leaving: false,
         });
         let view = MembershipView {
             leader: 1,

@@ -58,7 +58,7 @@ mod tests {
             id,
             name,
             listen: String::new(),
-            draining: false,
+            leaving: false,
         });
         nodes[2].name = nodes[1].temporary_name();
         let silent_after = |seconds: u64, heard: &[u64]| -> Vec<(String, u64)> {

@@ -63,11 +63,11 @@ impl AdminCommands {
                 "there is no node {name}: `bramble node ls` lists them"
             )));
         };
-        if !node.draining {
+        if !node.leaving {
             return Ok(format!("node {name} is not leaving"));
         }
         let staying = NodeInfo {
-            draining: false,
+            leaving: false,
             ..node
         };
         self.changes.commit(Op::UpdateNode(staying)).await?;

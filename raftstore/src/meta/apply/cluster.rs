@@ -153,7 +153,7 @@ impl Step<'_, '_> {
             id,
             name,
             listen,
-            draining: false,
+            leaving: false,
         };
         self.txn.put(keys::node(id).into(), value::encode(&node)?);
         self.events.push(Event::Nodes);

@@ -236,7 +236,7 @@ fn nodes_and_placement_change() {
         id,
         name: "b".into(),
         listen: "10.0.0.9:9".into(),
-        draining: true,
+        leaving: true,
     };
     let (_, events) = bench.listen(|| system(Op::UpdateNode(info.clone())).unwrap());
     assert_eq!(events, [Event::Nodes]);
