@@ -1,6 +1,7 @@
 //! Connects this node with the others: proposals, sessions, addresses, and the leader's work.
 
 pub mod backend;
+pub mod checksums;
 pub mod client;
 pub mod coalesce;
 pub mod early_keep_alive;
@@ -10,7 +11,6 @@ pub mod leader;
 pub mod lease_client;
 pub mod proposer;
 pub mod raft;
-pub mod replicas;
 pub mod sequence;
 pub mod server;
 pub mod session;

@@ -19,12 +19,12 @@ use super::upkeep::reserve::SpaceReserve;
 use crate::backend::Propose;
 use crate::chunk::{Merger, MergerOptions};
 use crate::cluster::backend::NodeBackend;
+use crate::cluster::checksums::ChecksumParts;
 use crate::cluster::former_members::FormerMembers;
 use crate::cluster::leader::reconcile::Reconciler;
 use crate::cluster::leader::sessions::SessionWatch;
 use crate::cluster::lease_client::{LeaseClient, LeaseHolderSlot};
 use crate::cluster::raft;
-use crate::cluster::replicas::ReplicaParts;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::SessionState;
 use crate::data_dir::config::ResourceLimits;
@@ -56,7 +56,7 @@ pub(crate) fn start(
         Arc::clone(&shared.meta),
         Arc::clone(&shared.journal),
         handles.transfers,
-        Arc::clone(&shared.replicas),
+        Arc::clone(&shared.checksums),
         limits.clone(),
         housekeeping_interval,
     );
@@ -76,7 +76,7 @@ pub(crate) fn start(
 /// Compares this node's metadata with that of the other nodes.
 fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, checkpoints: Checkpoints) {
     let (layout, clock) = (store.layout.clone(), Arc::clone(&shared.clock));
-    let parts = ReplicaParts {
+    let parts = ChecksumParts {
         node: shared.id,
         meta: Arc::clone(&shared.meta),
         layout: store.layout.clone(),
@@ -85,7 +85,7 @@ fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, 
         leadership: Arc::clone(&shared.leadership),
         may_rebuild: Box::new(move || Repairs::new(&layout, &*clock).has_spare()),
     };
-    tasks.spawn_boxed(Arc::clone(&shared.replicas).run(parts));
+    tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
 }
 
 /// Moves payload from the log into chunks while this node leads, and rewrites sparse chunks.

@@ -12,7 +12,7 @@ use super::upkeep::drain::Drain;
 use super::upkeep::stall::StallDetector;
 use crate::chunk::ChunkMaintenance;
 use crate::chunk::store::ChunkStore;
-use crate::cluster::replicas::Replicas;
+use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::session::StatsSource;
 use crate::status::process::{WriteRate, device_space, memory_resident_bytes, written_bytes};
 
@@ -29,7 +29,7 @@ pub struct ProcessStats {
     pub drain: Arc<Drain>,
     pub stall: Arc<StallDetector>,
     /// Has the checksum of this node's metadata.
-    pub replicas: Arc<Replicas>,
+    pub checksums: Arc<MetaChecksums>,
 }
 
 impl StatsSource for ProcessStats {
@@ -40,7 +40,7 @@ impl StatsSource for ProcessStats {
         } = device_space(&self.store);
         let written_bytes = written_bytes(&self.journal, &self.chunks);
         self.rate.sample(self.clock.monotonic(), written_bytes);
-        let sum = self.replicas.newest();
+        let sum = self.checksums.newest();
         NodeStats {
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,

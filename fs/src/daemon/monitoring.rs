@@ -110,7 +110,7 @@ impl Monitoring {
             write_rate: Arc::clone(&shared.write_rate),
             installed: Arc::clone(&shared.installed),
             clock: Arc::clone(&shared.clock),
-            replicas: Arc::clone(&shared.replicas),
+            checksums: Arc::clone(&shared.checksums),
             wear: Arc::clone(&wear),
             alerts: Arc::clone(&alerts),
             daemon: Box::new(ThisDaemon {

@@ -23,6 +23,7 @@ use crate::chunk::{
 };
 use crate::cluster::ClusterParts;
 use crate::cluster::backend::{NodeBackend, NodeBackendParts};
+use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::client::chunk_transport::GrpcChunkTransport;
 use crate::cluster::client::commit_reports::CommitWaiters;
 use crate::cluster::client::directory::Directory;
@@ -35,7 +36,6 @@ use crate::cluster::leader::leadership::Leadership;
 use crate::cluster::leader::liveness::Liveness;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::raft::{self, Raft};
-use crate::cluster::replicas::Replicas;
 use crate::cluster::session::SessionKeeper;
 use crate::cluster::system_changes::SystemChanges;
 use crate::data_dir::addresses;
@@ -78,7 +78,7 @@ pub(crate) struct NodeParts {
     /// Detects that the device does not respond.
     pub(crate) stall: Arc<StallDetector>,
     /// Compares this node's metadata with that of the other nodes.
-    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) checksums: Arc<MetaChecksums>,
     /// Damaged data that was moved aside.
     pub(crate) leftovers: Arc<Leftovers>,
 }
@@ -149,7 +149,7 @@ pub(crate) fn build(
         raft.clone(),
         Arc::clone(&clock),
     ));
-    let replicas = Arc::<Replicas>::default();
+    let checksums = Arc::<MetaChecksums>::default();
     let session = Arc::new(SessionKeeper::new(
         id,
         store.config.listen.to_string(),
@@ -165,7 +165,7 @@ pub(crate) fn build(
             rate: Arc::clone(&write_rate),
             drain: Arc::clone(&drain),
             stall: Arc::clone(&stall),
-            replicas: Arc::clone(&replicas),
+            checksums: Arc::clone(&checksums),
         }),
         environment
             .earlier
@@ -204,7 +204,7 @@ pub(crate) fn build(
         maintenance,
         drain,
         stall,
-        replicas,
+        checksums,
         leftovers: Arc::new(Leftovers::new(&store.layout)),
     }
 }

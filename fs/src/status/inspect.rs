@@ -23,13 +23,13 @@ use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
 use super::wear::{DaemonCounters, WearRecorder};
 use crate::chunk::{ChunkMaintenance, ChunkReplicator};
+use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::client::directory::Directory;
 use crate::cluster::client::leader_client::LeaderClient;
 use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::leader::placement;
 use crate::cluster::raft::Raft;
-use crate::cluster::replicas::Replicas;
 use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::config::Config;
 use crate::device::DeviceSpeed;
@@ -80,7 +80,7 @@ pub struct InspectorParts {
     pub installed: Arc<AtomicU64>,
     pub clock: Arc<dyn raftstore::clock::Clock>,
     /// Compares this node's metadata with that of the other nodes.
-    pub replicas: Arc<Replicas>,
+    pub checksums: Arc<MetaChecksums>,
 }
 
 pub struct Inspector {
@@ -354,7 +354,7 @@ impl Inspector {
                 .snapshot
                 .map_or(0, |id| id.index),
             memory_bytes: self.parts.meta.memory_bytes(),
-            read_s_ago: self.parts.replicas.read_ago().map(|ago| ago.as_secs()),
+            read_s_ago: self.parts.checksums.read_ago().map(|ago| ago.as_secs()),
         }
     }
 
@@ -392,7 +392,7 @@ impl Inspector {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.parts.daemon.warnings();
-        warnings.extend(self.parts.replicas.warning());
+        warnings.extend(self.parts.checksums.warning());
         warnings.extend(self.parts.alerts.warning());
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());

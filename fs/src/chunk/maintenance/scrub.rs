@@ -1,6 +1,6 @@
 //! Scrubbing: reads all chunks regularly, to find damage while other nodes still have good copies.
 //!
-//! The metadata is read when the replicas are compared; see `cluster/replicas.rs`.
+//! The metadata is read when the replicas are compared; see `cluster/checksums.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,13 +21,13 @@ use crate::data_dir::layout::Store;
 use crate::data_dir::token::JoinToken;
 
 mod addresses;
+mod checksums;
 mod joins;
 mod leases;
 mod ownership;
 mod power_cuts;
 mod recording_disk;
 mod recovery;
-mod replicas;
 mod successors;
 
 const PATIENCE: Duration = Duration::from_secs(30);

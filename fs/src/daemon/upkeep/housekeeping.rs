@@ -12,9 +12,9 @@ use raftstore::journal::{Journal, JournalStats};
 use raftstore::kv::KvError;
 use raftstore::meta::MetaStore;
 
+use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::client::transfers::Transfers;
 use crate::cluster::raft::Raft;
-use crate::cluster::replicas::Replicas;
 use crate::data_dir::config::ResourceLimits;
 use crate::task;
 
@@ -28,7 +28,7 @@ pub struct Housekeeping {
     meta: Arc<MetaStore>,
     journal: Arc<Journal>,
     transfers: Arc<Transfers>,
-    replicas: Arc<Replicas>,
+    checksums: Arc<MetaChecksums>,
     limits: ResourceLimits,
     interval: Duration,
 }
@@ -42,7 +42,7 @@ impl Housekeeping {
         meta: Arc<MetaStore>,
         journal: Arc<Journal>,
         transfers: Arc<Transfers>,
-        replicas: Arc<Replicas>,
+        checksums: Arc<MetaChecksums>,
         limits: ResourceLimits,
         interval: Duration,
     ) -> Self {
@@ -51,7 +51,7 @@ impl Housekeeping {
             meta,
             journal,
             transfers,
-            replicas,
+            checksums,
             limits,
             interval,
         }
@@ -98,7 +98,7 @@ impl Housekeeping {
             // This flushes the engine. A later check purges the log.
             trigger.snapshot().await
         } else {
-            self.replicas.log_is_cut();
+            self.checksums.log_is_cut();
             trigger.purge_log(target).await
         };
         if let Err(error) = done {

@@ -41,13 +41,13 @@ const SUMS_MAX: usize = 4;
 
 /// This node's checksums, and how they compare with those of the other nodes.
 #[derive(Default)]
-pub struct Replicas {
-    state: Mutex<ReplicaState>,
+pub struct MetaChecksums {
+    state: Mutex<ChecksumState>,
     log_cut: Notify,
 }
 
 #[derive(Default)]
-struct ReplicaState {
+struct ChecksumState {
     /// Checksums of this node, the newest last.
     sums: VecDeque<StateSum>,
     difference: Option<Difference>,
@@ -66,7 +66,7 @@ struct Difference {
 }
 
 /// What a node needs to take part in comparisons.
-pub struct ReplicaParts {
+pub struct ChecksumParts {
     pub node: NodeId,
     pub meta: Arc<MetaStore>,
     pub layout: Layout,
@@ -80,8 +80,8 @@ pub struct ReplicaParts {
     pub may_rebuild: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-impl Replicas {
-    fn state(&self) -> MutexGuard<'_, ReplicaState> {
+impl MetaChecksums {
+    fn state(&self) -> MutexGuard<'_, ChecksumState> {
         self.state.lock()
     }
 
@@ -109,12 +109,12 @@ impl Replicas {
     }
 
     /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>, parts: ReplicaParts) {
+    pub async fn run(self: Arc<Self>, parts: ChecksumParts) {
         tokio::join!(self.propose(&parts), self.sum(&parts), self.compare(&parts));
     }
 
     /// Proposes a checkpoint after a cut of the log, but neither too often nor too rarely.
-    async fn propose(&self, parts: &ReplicaParts) {
+    async fn propose(&self, parts: &ChecksumParts) {
         loop {
             let _ = tokio::time::timeout(IDLE_INTERVAL, self.log_cut.notified()).await;
             let level = parts.meta.reader().feature_level().unwrap_or(0);
@@ -128,7 +128,7 @@ impl Replicas {
         }
     }
 
-    async fn sum(&self, parts: &ReplicaParts) {
+    async fn sum(&self, parts: &ChecksumParts) {
         let mut from_device: Option<Instant> = None;
         loop {
             let checkpoint = parts.checkpoints.next().await;
@@ -165,7 +165,7 @@ impl Replicas {
     }
 
     /// Compares the checksums each time the leader sends new ones.
-    async fn compare(&self, parts: &ReplicaParts) {
+    async fn compare(&self, parts: &ChecksumParts) {
         let mut view = parts.session.view();
         while view.changed().await.is_ok() {
             let nodes = view.borrow_and_update().nodes.clone();
