@@ -4,12 +4,12 @@ use std::io;
 
 use tokio::task::JoinError;
 
-use super::offline::create::BootstrapError;
 use super::start_error::StartError;
 use super::temporary::TemporaryError;
 use super::upkeep::repairs::RepairError;
 use crate::cluster::client::wire::WireError;
 use crate::data_dir::layout::StoreError;
+use crate::data_dir::listen::ListenError;
 use crate::fuse::MountError;
 use crate::fuse::mount_point::MountPointError;
 
@@ -20,7 +20,7 @@ pub enum RunError {
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
     #[error(transparent)]
-    Listen(#[from] BootstrapError),
+    Listen(#[from] ListenError),
     #[error(transparent)]
     Start(#[from] StartError),
     /// The node cannot get a session.

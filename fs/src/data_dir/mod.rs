@@ -8,6 +8,7 @@ mod config_syntax;
 pub mod device;
 pub mod files;
 pub mod layout;
+pub mod listen;
 pub mod memory_dir;
 pub mod tls;
 pub mod token;

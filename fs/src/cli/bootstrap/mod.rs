@@ -31,7 +31,7 @@ use super::vip::{self, VipArgs, VirtualAddress};
 use super::vip_check::DockerArgs;
 use super::{CommandResult, admin, config_of, host_name, text};
 use crate::cli::runtime::Runtime;
-use crate::daemon::offline::create::{self, BootstrapError};
+use crate::daemon::offline::create::{self, CreateError};
 use crate::daemon::offline::set_address::set_address;
 use crate::data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
 use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss};
@@ -398,7 +398,7 @@ fn join(store: &Path, config: &Config, peer: &NodeAddress, token: &JoinToken) ->
                 say(&format!("{} joined the cluster as node {node}", config.name));
                 return Ok(());
             }
-            Err(BootstrapError::NotYet(why)) if attempts < JOINS_MAX => {
+            Err(CreateError::NotYet(why)) if attempts < JOINS_MAX => {
                 if why != last_reason {
                     say(&format!("waiting: {why}"));
                     last_reason = why;

@@ -1,7 +1,6 @@
 //! `init` and `join`: they create a node's store. After a failure, they leave nothing behind.
 
-use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use crate::data_dir::address::{NameError, NodeAddress, SystemResolver};
 use crate::data_dir::config::{Config, ConfigError};
 use crate::data_dir::files;
 use crate::data_dir::layout::{FORMAT_VERSION, FirstToken, Identity, NewStore, StoreError};
+use crate::data_dir::listen::{ListenError, check_listen};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::data_dir::tls::{self, Authority, Credentials, KeyRequest, TlsError};
 use crate::data_dir::token::{JoinToken, hex};
@@ -33,7 +33,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a node could not be created.
 #[derive(Debug, thiserror::Error)]
-pub enum BootstrapError {
+pub enum CreateError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
@@ -42,14 +42,8 @@ pub enum BootstrapError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Name(#[from] NameError),
-    #[error(
-        "the address {0} is in use by another program: choose another port with --listen, or stop that program"
-    )]
-    AddressInUse(NodeAddress),
-    #[error("{0} is not an address of this machine: give one of those that `ip addr` lists in --listen")]
-    AddressForeign(NodeAddress),
-    #[error("cannot listen on {0}: {1}")]
-    Listen(NodeAddress, io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error(
         "the device that holds {path} has {} left, and a store needs at least {}: free some space, or choose another --store",
         human_bytes(*available_bytes),
@@ -65,7 +59,7 @@ pub enum BootstrapError {
     #[error("the cluster cannot accept the node now: {0}")]
     NotYet(String),
     #[error("{0}. The token is used up: `bramble token` prints another one")]
-    NotStored(Box<BootstrapError>),
+    NotStored(Box<CreateError>),
     #[error(
         "the store is complete, but the cluster has not confirmed the join: {0}. Start this node within {time}. After that \
          the cluster may have removed it: then delete the store, and join with a new token",
@@ -80,7 +74,7 @@ pub fn init(
     store: &Path,
     config: &Config,
     token_valid: Duration,
-) -> Result<JoinToken, BootstrapError> {
+) -> Result<JoinToken, CreateError> {
     config.validate()?;
     check_listen(&config.listen)?;
     check_room(&*disk, store)?;
@@ -88,7 +82,7 @@ pub fn init(
     let cluster_id = random_hex()?;
     let authority = Authority::create(&cluster_id)?;
     let token =
-        JoinToken::generate(authority.fingerprint()?).map_err(|e| BootstrapError::Random(e.to_string()))?;
+        JoinToken::generate(authority.fingerprint()?).map_err(|e| CreateError::Random(e.to_string()))?;
     Credentials::issue(&authority, &config.name, FIRST_NODE)?.save(new.layout())?;
     let identity = Identity {
         format_version: FORMAT_VERSION,
@@ -118,7 +112,7 @@ pub async fn join(
     config: &Config,
     peer: &NodeAddress,
     token: &JoinToken,
-) -> Result<NodeId, BootstrapError> {
+) -> Result<NodeId, CreateError> {
     config.validate()?;
     let listen = if MemoryDir::of(store).is_in_use() {
         // The daemon of this machine works without a device. It listens there, and will use the new store.
@@ -129,12 +123,12 @@ pub async fn join(
     let peer = peer.resolve(&SystemResolver)?;
     let space = check_room(&*disk, store)?;
     if peer == listen {
-        return Err(BootstrapError::Refused(
+        return Err(CreateError::Refused(
             "--peer and --listen are the same: --peer is the address of a node that runs already".into(),
         ));
     }
     if listen.ip().is_loopback() && !peer.ip().is_loopback() {
-        return Err(BootstrapError::Refused(format!(
+        return Err(CreateError::Refused(format!(
             "other machines cannot reach this node at {listen}: give an address of this machine in their network with --listen"
         )));
     }
@@ -143,8 +137,8 @@ pub async fn join(
     let new = NewStore::prepare(disk, store)?;
     let request = KeyRequest::create(&config.name)?;
     let refused = |error: WireError| match error {
-        WireError::NotNow(why) => BootstrapError::NotYet(why),
-        error => BootstrapError::Refused(explain(&error, peer)),
+        WireError::NotNow(why) => CreateError::NotYet(why),
+        error => CreateError::Refused(explain(&error, peer)),
     };
     let call = JoinRequest {
         token_secret: token.secret.clone(),
@@ -188,7 +182,7 @@ pub async fn join(
             },
         )
     });
-    let stored = credentials.save(new.layout()).map_err(BootstrapError::from);
+    let stored = credentials.save(new.layout()).map_err(CreateError::from);
     let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
     let (node_id, failed) = (response.node_id, stored.is_err());
     let mut finished = Ok(());
@@ -200,9 +194,9 @@ pub async fn join(
         )
         .await;
     }
-    stored.map_err(|error| BootstrapError::NotStored(Box::new(error)))?;
+    stored.map_err(|error| CreateError::NotStored(Box::new(error)))?;
     // The confirmation may have arrived, so the store must stay.
-    finished.map_err(BootstrapError::Unconfirmed)?;
+    finished.map_err(CreateError::Unconfirmed)?;
     Ok(node_id)
 }
 
@@ -218,34 +212,15 @@ fn explain(error: &WireError, peer: SocketAddr) -> String {
     }
 }
 
-/// Checks that this machine can listen on `listen`. Returns the address that it resolves to now.
-pub fn check_listen(listen: &NodeAddress) -> Result<SocketAddr, BootstrapError> {
-    let address = listen.resolve(&SystemResolver)?;
-    match TcpListener::bind(address) {
-        Ok(_) => Ok(address),
-        Err(error) => Err(listen_error(listen, error)),
-    }
-}
-
-#[must_use]
-pub fn listen_error(listen: &NodeAddress, error: io::Error) -> BootstrapError {
-    let listen = listen.clone();
-    match error.kind() {
-        io::ErrorKind::AddrInUse => BootstrapError::AddressInUse(listen),
-        io::ErrorKind::AddrNotAvailable => BootstrapError::AddressForeign(listen),
-        _ => BootstrapError::Listen(listen, error),
-    }
-}
-
 /// Checks that the device has space for a store. Returns that space, or `None` if the device does not report
 /// it.
-fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, BootstrapError> {
+fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateError> {
     // `NewStore::prepare` reports a missing parent directory.
     let Ok(space) = disk.space(files::parent(store)) else {
         return Ok(None);
     };
     if space.available_bytes < STORE_BYTES_MIN {
-        return Err(BootstrapError::Full {
+        return Err(CreateError::Full {
             path: store.to_owned(),
             available_bytes: space.available_bytes,
         });
@@ -261,10 +236,10 @@ fn room_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
     })
 }
 
-fn random_hex() -> Result<String, BootstrapError> {
+fn random_hex() -> Result<String, CreateError> {
     let mut bytes = [0; 16];
     rand::rngs::OsRng
         .try_fill_bytes(&mut bytes)
-        .map_err(|error| BootstrapError::Random(error.to_string()))?;
+        .map_err(|error| CreateError::Random(error.to_string()))?;
     Ok(hex(&bytes))
 }

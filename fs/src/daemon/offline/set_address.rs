@@ -1,10 +1,22 @@
 //! Changes a node's address while the cluster itself cannot: see [`addresses`].
 
-use super::create::{BootstrapError, check_listen};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::addresses::{self, SetAddress};
-use crate::data_dir::config::Config;
+use crate::data_dir::config::{Config, ConfigError};
 use crate::data_dir::layout::{self, Layout, StoreError};
+use crate::data_dir::listen::{ListenError, check_listen};
+
+#[derive(Debug, thiserror::Error)]
+pub enum SetAddressError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error("this node knows no node {name}, but {names}")]
+    UnknownNode { name: String, names: String },
+}
 
 /// Whose address [`set_address`] has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +32,7 @@ pub fn set_address(
     layout: &Layout,
     name: &str,
     listen: &NodeAddress,
-) -> Result<ChangedAddress, BootstrapError> {
+) -> Result<ChangedAddress, SetAddressError> {
     let mut config = Config::load(layout)?;
     if name == config.name {
         config.listen = listen.clone();
@@ -34,9 +46,10 @@ pub fn set_address(
     let names: Vec<&str> = members.iter().map(|(_, member)| member.name.as_str()).collect();
     let names = names.join(", ");
     let Some((_, member)) = members.iter_mut().find(|(_, member)| member.name == name) else {
-        return Err(BootstrapError::Refused(format!(
-            "this node knows no node {name}, but {names}"
-        )));
+        return Err(SetAddressError::UnknownNode {
+            name: name.to_owned(),
+            names,
+        });
     };
     let mut all = addresses::load(layout);
     let earlier = all

@@ -20,7 +20,7 @@ async fn join_with_lost_answer(
     peer: usize,
     name: &str,
     fault: impl Fn(&Path),
-) -> Result<u64, BootstrapError> {
+) -> Result<u64, CreateError> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().into();
     let (store, lost) = (lab.dir.path().join(name), AtomicBool::new(false));
@@ -68,7 +68,7 @@ async fn a_join_succeeds_or_leaves_no_node() {
             .unwrap();
         let block_store = |store: &Path| std::fs::create_dir_all(store.join("other")).unwrap();
         let failed = join_with_lost_answer(&lab, &first, peer, bad, block_store).await;
-        assert!(matches!(failed, Err(BootstrapError::NotStored(_))), "{failed:?}");
+        assert!(matches!(failed, Err(CreateError::NotStored(_))), "{failed:?}");
     }
     assert_eq!(names(&first), ["n0", "n1", "direct", "forwarded"]);
     assert_eq!(first.backend().reader().pending_joins().unwrap(), []);

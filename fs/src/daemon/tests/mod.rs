@@ -12,7 +12,7 @@ use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO, Reply};
 
 use super::environment::Environment;
 use super::node::RunningNode;
-use super::offline::create::{self, BootstrapError};
+use super::offline::create::{self, CreateError};
 use super::program::ThisProgram;
 use super::upkeep::housekeeping;
 use crate::backend::{Backend, Propose, ReadSet};
@@ -303,7 +303,7 @@ async fn tokens_and_names_are_checked() {
     )
     .await
     .unwrap_err();
-    assert!(matches!(nobody, BootstrapError::Tls(_)), "{nobody}");
+    assert!(matches!(nobody, CreateError::Tls(_)), "{nobody}");
     // None of these attempts used the token up.
     create::join(
         Arc::new(RealDisk),

@@ -1,0 +1,39 @@
+//! Checks that a node can listen on its address, and explains a failure to the administrator.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+
+use super::address::{NameError, NodeAddress, SystemResolver};
+
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(
+        "the address {0} is in use by another program: choose another port with --listen, or stop that program"
+    )]
+    AddressInUse(NodeAddress),
+    #[error("{0} is not an address of this machine: give one of those that `ip addr` lists in --listen")]
+    AddressForeign(NodeAddress),
+    #[error("cannot listen on {0}: {1}")]
+    Other(NodeAddress, io::Error),
+}
+
+/// Checks that this machine can listen on `listen`. Returns the address that it resolves to now.
+pub fn check_listen(listen: &NodeAddress) -> Result<SocketAddr, ListenError> {
+    let address = listen.resolve(&SystemResolver)?;
+    match TcpListener::bind(address) {
+        Ok(_) => Ok(address),
+        Err(error) => Err(listen_error(listen, error)),
+    }
+}
+
+#[must_use]
+pub fn listen_error(listen: &NodeAddress, error: io::Error) -> ListenError {
+    let listen = listen.clone();
+    match error.kind() {
+        io::ErrorKind::AddrInUse => ListenError::AddressInUse(listen),
+        io::ErrorKind::AddrNotAvailable => ListenError::AddressForeign(listen),
+        _ => ListenError::Other(listen, error),
+    }
+}
