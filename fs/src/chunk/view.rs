@@ -2,12 +2,10 @@
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, LivePayload, MetaStore, NodeId, Reader, SessionId,
+    CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, LivePayload, MetaStore, NodeId, REPLICAS_DEFAULT,
+    Reader, SessionId,
 };
 use tokio::sync::watch;
-
-/// Replicas of a chunk while the cluster's own setting is not known here.
-const REPLICAS_DEFAULT: u32 = 3;
 
 /// This node's copy of the metadata, as chunk storage sees it. Calls may read the device.
 ///

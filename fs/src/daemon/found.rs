@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{ClusterInfo, FEATURE_LEVEL, Op, Reply};
+use raftstore::meta::{ClusterInfo, FEATURE_LEVEL, Op, REPLICAS_DEFAULT, Reply};
 use raftstore::raft::Member;
 
 use super::offline::create::FIRST_NODE;
@@ -42,7 +42,7 @@ pub(crate) async fn found_cluster(store: &mut Store, shared: &NodeParts) -> Resu
     if reader.cluster().map_err(|error| failed(&error))?.is_none() {
         let info = ClusterInfo {
             cluster_id: store.identity.cluster_id.clone(),
-            replicas: 3,
+            replicas: REPLICAS_DEFAULT,
         };
         shared
             .leadership

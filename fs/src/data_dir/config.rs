@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use raftstore::kv::EngineOptions;
 use serde::{Deserialize, Serialize};
 
 use super::address::NodeAddress;
@@ -80,14 +81,15 @@ pub struct ResourceLimits {
 
 impl Default for ResourceLimits {
     fn default() -> Self {
+        let engine = EngineOptions::default();
         Self {
             journal_bytes_max: 128 << 20,
             journal_segment_bytes: 8 << 20,
             // At this size, payloads are moved out of the journal.
             journal_ready_bytes: 96 << 20,
             journal_entries_max: 200_000,
-            engine_cache_bytes_max: 8 << 20,
-            engine_buffer_bytes_max: 2 << 20,
+            engine_cache_bytes_max: engine.cache_bytes_max,
+            engine_buffer_bytes_max: engine.write_buffer_bytes_max,
             inflight_bytes_max: 4 << 20,
             inflight_proposals_max: 512,
             reserve_percent: 3,

@@ -17,7 +17,7 @@ use fuser::{
     StatxMask, TimeOrNow, WriteFlags,
 };
 use futures::{FutureExt as _, TryFutureExt as _};
-use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal};
+use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -28,7 +28,7 @@ use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
 use crate::mount_log::MountLog;
-use crate::posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest, XATTR_LIST_BYTES_MAX};
+use crate::posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest};
 
 /// The kernel must not cache attributes that a change returns.
 const TTL: Duration = Duration::ZERO;

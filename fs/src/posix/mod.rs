@@ -49,4 +49,3 @@ pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
 };
 pub use vfs::{PosixLimits, Vfs};
-pub use xattr::XATTR_LIST_BYTES_MAX;

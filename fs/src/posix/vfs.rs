@@ -9,7 +9,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::meta::{
-    Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, Reader, Refusal, Reply, SessionId,
+    CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, Reader, Refusal, Reply,
+    SessionId,
 };
 
 use super::listings::Listings;
@@ -65,7 +66,7 @@ pub(super) struct FoundName {
 pub struct PosixLimits {
     /// Largest write that travels in the Raft log, bytes. Larger ones become chunks.
     pub inline_bytes_max: usize,
-    /// Largest piece that one write op contains, bytes; at most [`raftstore::meta::CHUNK_BYTES_MAX`].
+    /// Largest piece that one write op contains, bytes; at most [`CHUNK_BYTES_MAX`].
     pub piece_bytes_max: usize,
     /// Chunks that one write stores at the same time.
     pub chunk_writes_max: usize,
@@ -89,7 +90,7 @@ impl PosixLimits {
     #[must_use]
     pub fn for_write_behind() -> Self {
         Self {
-            inline_bytes_max: raftstore::meta::CHUNK_BYTES_MAX as usize,
+            inline_bytes_max: CHUNK_BYTES_MAX as usize,
             ..Self::default()
         }
     }
@@ -99,7 +100,7 @@ impl Default for PosixLimits {
     fn default() -> Self {
         Self {
             inline_bytes_max: 64 << 10,
-            piece_bytes_max: 1 << 20,
+            piece_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 4,
             chunk_reads_max: 8,
             extents_max: 1024,

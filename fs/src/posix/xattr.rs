@@ -7,8 +7,6 @@ use super::vfs::{ENTRY_BYTES, present};
 use super::{Caller, FsError, Vfs};
 use crate::backend::ReadSet;
 
-/// Largest list of names that the kernel accepts, bytes.
-pub const XATTR_LIST_BYTES_MAX: usize = 65_536;
 /// File capabilities. They are removed when the file's contents or owner change.
 const CAPABILITY: &[u8] = b"security.capability";
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raftstore::meta::CHUNK_BYTES_MAX;
+
 use crate::device::DeviceSpeed;
 
 /// A batch for which nobody waits has as many bytes as the device writes in this time. The two syncs that a
@@ -70,7 +72,7 @@ impl Default for WriteBehindOptions {
             memory_bytes_aim: 80 << 20,
             age_max: Duration::from_secs(5),
             inline_bytes_max: 256 << 10,
-            chunk_bytes_max: 1 << 20,
+            chunk_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 3,
             leases_max: 6_144,
             cache_ttl_max: Duration::from_secs(4),

@@ -70,7 +70,7 @@ pub struct EngineOptions {
 impl Default for EngineOptions {
     fn default() -> Self {
         Self {
-            write_buffer_bytes_max: 4 << 20,
+            write_buffer_bytes_max: 2 << 20,
             cache_bytes_max: 8 << 20,
             row_cache_bytes_max: 2 << 20,
             old_values_bytes_max: 32 << 20,

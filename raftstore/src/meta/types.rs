@@ -53,12 +53,16 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const SYMLINK_BYTES_MAX: usize = 4095;
 /// Largest extended attribute value, bytes.
 pub const XATTR_BYTES_MAX: usize = 65_536;
+/// Most bytes of all attribute names of an inode, each with its NUL. This is as much as listxattr can return.
+pub const XATTR_LIST_BYTES_MAX: usize = 65_536;
 /// Largest file, bytes (what a signed 64-bit offset can address).
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 /// Largest number of hard links to a file.
 pub const LINKS_MAX: u32 = 65_000;
 /// Number of placement groups. Fixed when a cluster is created.
 pub const PLACEMENT_GROUPS: u32 = 64;
+/// Copies of each chunk in a new cluster.
+pub const REPLICAS_DEFAULT: u32 = 3;
 /// Largest chunk, bytes.
 pub const CHUNK_BYTES_MAX: u32 = 1 << 20;
 

@@ -15,8 +15,6 @@ const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
 /// Longest name of an extended attribute, bytes.
 const XATTR_NAME_BYTES_MAX: usize = 255;
-/// Most bytes of all attribute names of an inode, each with its NUL. This is as much as listxattr can return.
-const XATTR_LIST_BYTES_MAX: usize = 65_536;
 /// Most bytes of all attribute values of an inode. Every node stores and sends them as metadata.
 const XATTRS_BYTES_MAX: usize = XATTR_BYTES_MAX;
 
