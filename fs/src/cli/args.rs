@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use raftstore::kv::EngineKind;
 
 use super::alert::AlertArgs;
 use super::bootstrap::BootstrapArgs;
@@ -13,7 +14,8 @@ use super::token::{TokenCommand, TokenSource};
 use super::vip::VipArgs;
 use super::vip_check::DockerArgs;
 use crate::data_dir::address::NodeAddress;
-use crate::data_dir::config::{EngineChoice, OnQuorumLoss};
+use crate::data_dir::config::OnQuorumLoss;
+use crate::data_dir::engine_name;
 use crate::docker::PluginSocket;
 use crate::human::parse::{self, ValueError};
 
@@ -502,9 +504,9 @@ pub(super) struct MakeArgs {
     /// Name of the node, which no other node may have [default: the host name].
     #[arg(long)]
     pub(super) name: Option<String>,
-    /// Key-value engine that stores the metadata.
-    #[arg(long, value_enum, ignore_case = true, default_value_t)]
-    pub(super) engine: EngineChoice,
+    /// Key-value engine that stores the metadata. fjall uses little memory and writes little.
+    #[arg(long, value_parser = engine_name::argument(), ignore_case = true, default_value_t)]
+    pub(super) engine: EngineKind,
     /// What happens to programs that use the filesystem while the cluster has no quorum.
     #[arg(long, value_enum, ignore_case = true, default_value_t)]
     pub(super) on_quorum_loss: OnQuorumLoss,

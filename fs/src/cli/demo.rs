@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftstore::disk::RealDisk;
+use raftstore::kv::EngineKind;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::runtime::Runtime;
 use super::{CommandResult, admin, text, trusted_dir};
 use crate::daemon::offline::create;
-use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
+use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::fuse::mount_point;
 
@@ -166,7 +167,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
             name: format!("node{n}"),
             listen: addresses[n - 1].into(),
             mount: directory.mount(n),
-            engine: EngineChoice::default(),
+            engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
             limits: ResourceLimits::default(),

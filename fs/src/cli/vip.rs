@@ -460,14 +460,14 @@ pub(super) fn address(text: &str) -> Result<VirtualAddress, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::config::{EngineChoice, OnQuorumLoss, ResourceLimits};
+    use crate::data_dir::config::{OnQuorumLoss, ResourceLimits};
 
     fn config(listen: &str) -> Config {
         Config {
             name: "pi-2".into(),
             listen: listen.parse().unwrap(),
             mount: "/mnt/cluster".into(),
-            engine: EngineChoice::default(),
+            engine: raftstore::kv::EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
             limits: ResourceLimits::default(),

@@ -2,27 +2,13 @@
 
 use std::path::PathBuf;
 
-use raftstore::kv::EngineOptions;
+use raftstore::kv::{EngineKind, EngineOptions};
 use serde::{Deserialize, Serialize};
 
 use super::address::NodeAddress;
 use super::config_syntax;
 use super::files;
 use super::layout::Layout;
-
-/// The key-value engine under the metadata.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum EngineChoice {
-    /// fjall: uses little memory and writes little.
-    #[default]
-    Fjall,
-    /// sled.
-    Sled,
-    /// In memory, on a simulated device.
-    #[cfg(test)]
-    Memory,
-}
 
 /// What a write does while there is no quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
@@ -121,8 +107,8 @@ pub struct Config {
     /// Where the filesystem is mounted.
     pub mount: PathBuf,
     /// The engine under the metadata.
-    #[serde(default, deserialize_with = "config_syntax::word")]
-    pub engine: EngineChoice,
+    #[serde(default, with = "super::engine_name")]
+    pub engine: EngineKind,
     /// What writes do without a quorum.
     #[serde(default, deserialize_with = "config_syntax::word")]
     pub on_quorum_loss: OnQuorumLoss,
@@ -237,7 +223,7 @@ mod tests {
             name: "pi-1".into(),
             listen: "192.0.2.1:7400".parse().unwrap(),
             mount: "/mnt/cluster".into(),
-            engine: EngineChoice::Fjall,
+            engine: EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
             limits: ResourceLimits::default(),

@@ -24,7 +24,7 @@ pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_j
 }
 
 /// The text of a value, with or without quotes.
-fn scalar<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+pub(super) fn scalar<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
     Ok(match Value::deserialize(input)? {
         Value::String(text) => text,
         other => other.to_string(),
@@ -57,9 +57,13 @@ pub(super) fn words<'de, D: Deserializer<'de>, T: ValueEnum>(input: D) -> Result
 fn choice<T: ValueEnum, E: Error>(text: &str) -> Result<T, E> {
     T::from_str(parse::trim(text), true).map_err(|_| {
         let values = T::value_variants().iter().filter_map(T::to_possible_value);
-        let names: Vec<String> = values.map(|value| value.get_name().to_owned()).collect();
-        E::custom(format!("{text:?} is unknown: give {}", names.join(" or ")))
+        unknown_word(text, values.map(|value| value.get_name().to_owned()))
     })
+}
+
+pub(super) fn unknown_word<E: Error>(text: &str, known: impl Iterator<Item = String>) -> E {
+    let known: Vec<String> = known.collect();
+    E::custom(format!("{text:?} is unknown: give {}", known.join(" or ")))
 }
 
 #[cfg(test)]

@@ -487,7 +487,7 @@ mod tests {
     use super::*;
     use raftstore::disk::RealDisk;
 
-    use crate::data_dir::config::{EngineChoice, OnQuorumLoss, ResourceLimits};
+    use crate::data_dir::config::{OnQuorumLoss, ResourceLimits};
 
     fn disk() -> Arc<dyn Disk> {
         Arc::new(RealDisk)
@@ -502,7 +502,7 @@ mod tests {
             name: "a".into(),
             listen: "192.0.2.1:7400".parse().unwrap(),
             mount: "/mnt".into(),
-            engine: EngineChoice::Fjall,
+            engine: raftstore::kv::EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
             limits: ResourceLimits::default(),

@@ -6,6 +6,7 @@ pub mod cipher;
 pub mod config;
 mod config_syntax;
 pub mod device;
+pub mod engine_name;
 pub mod files;
 pub mod layout;
 pub mod listen;

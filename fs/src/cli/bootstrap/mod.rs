@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftstore::disk::RealDisk;
+use raftstore::kv::EngineKind;
 
 use self::daemons::Daemons;
 use self::machine::{Machine, ThisMachine};
@@ -34,7 +35,7 @@ use crate::cli::runtime::Runtime;
 use crate::daemon::offline::create::{self, CreateError};
 use crate::daemon::offline::set_address::set_address;
 use crate::data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
-use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss};
+use crate::data_dir::config::{Config, OnQuorumLoss};
 use crate::data_dir::layout::{Identity, Layout};
 use crate::data_dir::tls::Credentials;
 use crate::data_dir::token::JoinToken;
@@ -194,7 +195,7 @@ impl Bootstrap<'_> {
             name: self.args.name.clone().unwrap_or_else(host_name),
             listen: SocketAddr::from(([192, 0, 2, 1], DEFAULT_PORT)).into(),
             mount: self.args.mount.clone(),
-            engine: EngineChoice::default(),
+            engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
             limits: crate::data_dir::config::ResourceLimits::default(),
@@ -376,7 +377,7 @@ fn new_config(
         listen,
         mount: mount.to_owned(),
         name,
-        engine: EngineChoice::default(),
+        engine: EngineKind::default(),
         on_quorum_loss: OnQuorumLoss::default(),
     })
 }

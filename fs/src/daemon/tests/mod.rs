@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
+use raftstore::kv::EngineKind;
 use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO, Reply};
 
 use super::environment::Environment;
@@ -16,7 +17,7 @@ use super::offline::create::{self, CreateError};
 use super::program::ThisProgram;
 use super::upkeep::housekeeping;
 use crate::backend::{Backend, Propose, ReadSet};
-use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
+use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::layout::Store;
 use crate::data_dir::token::JoinToken;
 
@@ -56,7 +57,7 @@ impl Lab {
             name: name.into(),
             listen: free_address().into(),
             mount: self.dir.path().join("mnt"),
-            engine: EngineChoice::Fjall,
+            engine: EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
             limits: ResourceLimits {

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use raftstore::disk::{Disk, SimDisk};
+use raftstore::kv::EngineKind;
 use raftstore::meta::{Data, Ino, Op, ROOT_INO, RenameMode, Reply, Source, WriteAt};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -31,7 +32,7 @@ use crate::daemon::environment::Environment;
 use crate::daemon::node::RunningNode;
 use crate::daemon::offline::create;
 use crate::daemon::upkeep::housekeeping;
-use crate::data_dir::config::{Config, EngineChoice, OnQuorumLoss, ResourceLimits};
+use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::layout::{Store, StoreError};
 
 /// Recoveries that run at a time. Each mostly waits for its threads.
@@ -145,7 +146,7 @@ impl TestSetup {
             name: "alone".into(),
             listen: free_address().into(),
             mount: "/mnt".into(),
-            engine: EngineChoice::Memory,
+            engine: EngineKind::Memory,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
             limits: ResourceLimits {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftstore::disk::{Disk, Open, RealDisk, SimDisk};
+use raftstore::kv::EngineKind;
 use raftstore::meta::{Data, Op, WriteAt};
 
 use super::{Lab, PATIENCE, create, create_op, environment, launch, sees, show_log, until};
@@ -15,7 +16,7 @@ use crate::daemon::failure::DaemonFailure;
 use crate::daemon::node::RunningNode;
 use crate::daemon::offline::recovery::{self, ClosedStore};
 use crate::daemon::upkeep::failed_writes;
-use crate::data_dir::config::{Config, EngineChoice};
+use crate::data_dir::config::Config;
 use crate::data_dir::layout::Store;
 use crate::mount_log::{EarlierLog, MountLog, for_request};
 
@@ -266,7 +267,7 @@ async fn a_journal_that_cannot_be_written_is_replaced() {
 async fn the_next_daemon_learns_of_a_change_with_unknown_outcome() {
     let (lab, disk) = (Lab::new(), Arc::new(SimDisk::new()));
     let config = Config {
-        engine: EngineChoice::Memory,
+        engine: EngineKind::Memory,
         ..lab.config("alone")
     };
     let store = lab.store(0);

@@ -9,7 +9,7 @@ use bramble_proto::raft_client::RaftClient;
 use bramble_proto::{FetchSnapshotRequest, RejoinRequest};
 use raftstore::clock::Clock;
 use raftstore::journal::{Journal, JournalError, JournalOptions, Recovery, StoreIdentity};
-use raftstore::kv::{EngineKind, EngineOptions, KvError, StoreOptions as MetaOptions};
+use raftstore::kv::{EngineOptions, KvError, StoreOptions as MetaOptions};
 use raftstore::meta::{DamagedStore, MetaStore, NodeId, OpenedStore};
 use raftstore::raft::Member;
 use raftstore::snapshot;
@@ -23,7 +23,7 @@ use crate::cluster::client::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use crate::cluster::client::snapshot_frames;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check;
-use crate::data_dir::config::{Config, EngineChoice};
+use crate::data_dir::config::Config;
 use crate::data_dir::layout::{self, Store, StoreError};
 use crate::data_dir::tls::{Credentials, TlsError};
 
@@ -201,12 +201,7 @@ fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, 
 pub fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
     let limits = &config.limits;
     MetaOptions {
-        kind: match config.engine {
-            EngineChoice::Fjall => EngineKind::Fjall,
-            EngineChoice::Sled => EngineKind::Sled,
-            #[cfg(test)]
-            EngineChoice::Memory => EngineKind::Memory,
-        },
+        kind: config.engine,
         engine: EngineOptions {
             write_buffer_bytes_max: limits.engine_buffer_bytes_max,
             cache_bytes_max: limits.engine_cache_bytes_max,
