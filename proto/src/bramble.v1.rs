@@ -783,6 +783,9 @@ pub struct HealthResponse {
     /// The node refuses the virtual address: it is draining, or has found a second cluster.
     #[prost(bool, tag = "3")]
     pub draining: bool,
+    /// The node is not healthy because the cluster has removed it. Older daemons say that only in `reason`.
+    #[prost(bool, optional, tag = "4")]
+    pub removed: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainRequest {

@@ -111,7 +111,7 @@ impl Inspector {
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.node(),
-            cluster: self.cluster(quorum.err(), probed),
+            cluster: self.cluster(quorum.err().map(|error| error.to_string()), probed),
             raft: self.raft(),
             journal: self.journal(),
             metadata: self.metadata(),
@@ -138,14 +138,13 @@ impl Inspector {
     }
 
     /// Checks that a majority confirms the leader now. Otherwise returns the reason.
-    async fn quorum(&self) -> Result<(), String> {
+    async fn quorum(&self) -> Result<(), WireError> {
         if let SessionState::Removed = *self.parts.session.state().borrow() {
-            return Err(WireError::Removed.to_string());
+            return Err(WireError::Removed);
         }
         match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no majority confirms a leader".into()),
+            Ok(answer) => answer.map(drop),
+            Err(_) => Err(WireError::NotNow("no majority confirms a leader".into())),
         }
     }
 
@@ -431,27 +430,29 @@ impl Inspector {
 
     /// Checks that the filesystem is mounted and answers, and that the cluster has a quorum. Otherwise
     /// returns the reason.
-    pub async fn health(&self) -> Result<(), String> {
+    pub async fn health(&self) -> Result<(), WireError> {
         if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
-            return Err(error.to_string());
+            return Err(WireError::NotNow(error.to_string()));
         }
         if !self.parts.daemon.is_mounted() {
             let warnings = self.warnings().join("; ");
-            return Err(format!("the filesystem is not mounted yet: {warnings}"));
+            return Err(WireError::NotNow(format!(
+                "the filesystem is not mounted yet: {warnings}"
+            )));
         }
         match self.probe.ask(HEALTH_TIMEOUT).await {
             Ok(()) => {}
-            Err(ProbeError::Broken(why)) => return Err(why),
+            Err(ProbeError::Broken(why)) => return Err(WireError::NotNow(why)),
             Err(ProbeError::Late) => return Err(self.cluster_problem().await),
         }
         self.quorum().await
     }
 
     /// Returns why the filesystem does not answer. Most often there is no quorum.
-    async fn cluster_problem(&self) -> String {
+    async fn cluster_problem(&self) -> WireError {
         match self.quorum().await {
             Err(why) => why,
-            Ok(()) => "the filesystem does not answer".to_owned(),
+            Ok(()) => WireError::NotNow("the filesystem does not answer".into()),
         }
     }
 

@@ -119,7 +119,11 @@ impl Admin for AdminService {
             healthy: problem.is_none(),
             // The checks of all versions give the virtual address up for this.
             draining: refusal.is_some(),
-            reason: problem.or(refusal).unwrap_or_default(),
+            removed: Some(problem == Some(WireError::Removed)),
+            reason: problem
+                .map(|error| error.to_string())
+                .or(refusal)
+                .unwrap_or_default(),
         }))
     }
 
