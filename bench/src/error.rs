@@ -24,7 +24,6 @@ pub enum Error {
     Io {
         /// The failed action, with the file's name.
         doing: String,
-        /// The system's error.
         source: io::Error,
     },
     /// The filesystem returned different bytes than the job had written.
@@ -42,7 +41,6 @@ pub enum Error {
     Report {
         /// The report's file.
         path: PathBuf,
-        /// The parser's error.
         source: serde_json::Error,
     },
     /// A program that the lab started has failed.

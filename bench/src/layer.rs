@@ -48,7 +48,6 @@ impl Open {
 
 /// A directory. All paths are relative to it.
 pub trait Files: Send + Sync {
-    /// Opens a file.
     fn open(&self, path: &str, how: Open) -> io::Result<Box<dyn OpenFile>>;
     /// Creates a directory. Fails if it exists.
     fn mkdir(&self, path: &str) -> io::Result<()>;
@@ -75,9 +74,7 @@ pub trait OpenFile: Send {
     fn read_at(&mut self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes at `offset`, and returns the number of bytes.
     fn write_at(&mut self, buffer: &[u8], offset: u64) -> io::Result<usize>;
-    /// Calls fsync.
     fn fsync(&mut self) -> io::Result<()>;
-    /// Calls fdatasync.
     fn fdatasync(&mut self) -> io::Result<()>;
     /// Returns the file's size in bytes, by fstat.
     fn size(&mut self) -> io::Result<u64>;
@@ -117,7 +114,6 @@ pub fn read_all(file: &mut dyn OpenFile, buffer: &mut [u8], offset: u64) -> io::
 pub struct Directory(OwnedFd);
 
 impl Directory {
-    /// Opens the directory.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Self(rustix::fs::openat(CWD, path, flags, Mode::empty())?))

@@ -34,7 +34,6 @@ pub trait Observer: Sync {
 /// The result of a job.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The job.
     pub job: Job,
     /// Measurements of all its clones together.
     pub stats: Stats,

@@ -169,11 +169,8 @@ fn index(at: Duration, interval: Duration) -> usize {
 /// Measurements of one clone of a job, or of all its clones together.
 #[derive(Debug, Clone)]
 pub struct Stats {
-    /// Reads.
     pub read: Tally,
-    /// Writes.
     pub write: Tally,
-    /// Syncs.
     pub sync: Tally,
     /// What a caller waits for: each operation together with the sync after it, if there is one.
     pub step: Tally,

@@ -2,7 +2,7 @@
 //!
 //! `bramble.v1.rs` is generated from `proto/bramble.proto`. After a change there, run
 //! `BRAMBLE_GENERATE=1 cargo test -p bramble-proto`.
-#![allow(missing_docs, clippy::all)]
+#![allow(clippy::all)]
 
 // Included, not a module: rustfmt leaves it as the generator wrote it.
 include!("bramble.v1.rs");

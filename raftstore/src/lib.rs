@@ -3,6 +3,8 @@
 //!
 //! This crate does not depend on FUSE, the network or the chunk store.
 
+#![warn(missing_docs)]
+
 pub mod blocking;
 pub mod clock;
 pub mod disk;
@@ -11,6 +13,10 @@ mod fuzz;
 pub mod journal;
 pub mod kv;
 pub mod latency;
+#[expect(
+    missing_docs,
+    reason = "the names of most fields of ops and records say everything"
+)]
 pub mod meta;
 pub mod raft;
 pub mod snapshot;

@@ -16,7 +16,6 @@ use crate::wait_for;
 /// How to build a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Number of nodes.
     pub nodes: usize,
     /// Gives each node its own network namespace, so that tests can cut links.
     pub namespaces: bool,
@@ -297,7 +296,6 @@ impl Cluster {
         assert!(output.status.success(), "init: {}", describe(&output));
     }
 
-    /// The nodes.
     #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes

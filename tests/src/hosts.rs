@@ -78,7 +78,6 @@ impl Host {
     }
 }
 
-/// The hosts of a cluster.
 pub struct Hosts<'a> {
     cluster: &'a Cluster,
     hosts: Vec<Host>,

@@ -31,7 +31,6 @@ struct Acknowledged {
     names: AtomicU64,
     /// Number of names that the worker has tried to create.
     names_tried: AtomicU64,
-    /// Number of errors.
     errors: AtomicU64,
     /// Longest time between two acknowledged records, in milliseconds.
     gap_ms: AtomicU64,

@@ -18,7 +18,6 @@ pub struct Node {
     pub name: String,
     /// IP:PORT.
     pub listen: String,
-    /// Its store.
     pub store: PathBuf,
     /// Where it mounts the filesystem.
     pub mount: PathBuf,

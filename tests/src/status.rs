@@ -50,7 +50,6 @@ impl Status {
         self.number("/chunks/count")
     }
 
-    /// Number of voters.
     #[must_use]
     pub fn voters(&self) -> u64 {
         self.number("/raft/voters")

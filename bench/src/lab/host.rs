@@ -96,7 +96,6 @@ impl Hosts {
         Ok(used)
     }
 
-    /// All hosts.
     #[must_use]
     pub fn all(&self) -> &[Host] {
         &self.hosts

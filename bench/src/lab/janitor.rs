@@ -43,7 +43,6 @@ impl Janitor {
         Ok(Self { dir, process })
     }
 
-    /// The directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir

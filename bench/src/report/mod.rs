@@ -43,7 +43,6 @@ pub struct Document {
 /// The report of one job. It covers all clones of the job together.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct JobReport {
-    /// Name of the job.
     pub jobname: String,
     /// Position in the report, from 0.
     #[serde(default)]
@@ -57,10 +56,8 @@ pub struct JobReport {
     /// The options from the job file.
     #[serde(rename = "job options", default)]
     pub options: BTreeMap<String, String>,
-    /// Reads.
     #[serde(default)]
     pub read: Direction,
-    /// Writes.
     #[serde(default)]
     pub write: Direction,
     /// Always empty: no job trims. fio's format has this field.
@@ -141,7 +138,6 @@ pub struct Rates {
 /// Reads or writes of a job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "fio's names, explained in its documentation")]
 pub struct Direction {
     pub io_bytes: u64,
     pub io_kbytes: u64,
@@ -177,7 +173,6 @@ pub struct Direction {
 pub struct Syncs {
     /// Number of syncs. fio leaves this 0 and reports the number in `lat_ns.N`.
     pub total_ios: u64,
-    /// Latencies of the syncs.
     pub lat_ns: Latency,
 }
 
@@ -189,7 +184,6 @@ pub struct Latency {
     pub min: u64,
     /// The longest latency.
     pub max: u64,
-    /// The mean latency.
     pub mean: f64,
     /// The standard deviation.
     pub stddev: f64,

@@ -9,7 +9,6 @@ const RIGHT: f64 = 14.0;
 const TOP: f64 = 14.0;
 const BOTTOM: f64 = 34.0;
 
-/// The scale of an axis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
     /// Linear, from 0.
@@ -33,7 +32,6 @@ pub struct Line {
     pub points: Vec<(f64, f64)>,
 }
 
-/// A plot.
 pub struct Plot<'a> {
     /// Heading. It says what the y axis shows.
     pub title: &'a str,
@@ -45,7 +43,6 @@ pub struct Plot<'a> {
     pub y: Scale,
     /// Formats a value of the y axis.
     pub y_text: fn(f64) -> String,
-    /// The lines.
     pub lines: &'a [Line],
 }
 

@@ -27,7 +27,6 @@ const PERMIT_BYTES: usize = 1024;
 /// Damaged chunks that can wait for repair. Scrubbing or the next read finds the others again.
 const REPAIR_REQUESTS_MAX: usize = 1024;
 
-/// The parts of a [`ChunkReplicator`].
 #[derive(Clone)]
 pub struct ReplicatorParts {
     /// This node.

@@ -136,7 +136,6 @@ impl DemoDirectory {
     }
 }
 
-/// A node of the demo.
 struct DemoNode {
     n: usize,
     child: Child,

@@ -13,7 +13,6 @@ use raftstore::StateMachine;
 use crate::cluster::leader::contacts::LeaderContacts;
 use crate::task;
 
-/// The Raft node.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Entries in one append request. With payloads of up to 64 KiB each, a request stays well below the message

@@ -9,7 +9,6 @@ use crate::cluster::client::wire::WireError;
 use crate::cluster::server::program::RunningProgram;
 use crate::mount_log::MountLog;
 
-/// The program of this process.
 pub(super) struct ThisProgram {
     log: Arc<MountLog>,
     replacement: Notify,

@@ -16,9 +16,7 @@ use super::layout::Layout;
 /// The address of another node, as an administrator has set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAddress {
-    /// The node's name.
     pub name: String,
-    /// Where it listens.
     pub listen: String,
     /// The address that this one replaces.
     pub instead_of: String,

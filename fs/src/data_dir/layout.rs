@@ -205,7 +205,6 @@ pub struct Identity {
     pub format_version: u32,
     /// The cluster; random, made by `init`.
     pub cluster_id: String,
-    /// The node.
     pub node_id: NodeId,
     /// True until this node has founded its cluster's log (`init` wrote the store, `run` has not yet started
     /// it).
@@ -327,9 +326,7 @@ pub(crate) fn save_json<T: Serialize>(layout: &Layout, path: &Path, value: &T) -
 pub struct Store {
     /// Its paths.
     pub layout: Layout,
-    /// Its identity.
     pub identity: Identity,
-    /// Its configuration.
     pub config: Config,
     /// `None` if the store was opened for reading only, and no daemon has run on it yet.
     _lock: Option<fs::File>,

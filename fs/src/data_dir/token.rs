@@ -11,7 +11,6 @@ use sha2::{Digest, Sha256};
 
 /// This validity marks the token of a spare card. Its deadline saturates, so no node shortens or expires it.
 pub const CARD_VALID_S: u64 = u64::MAX;
-/// Bytes of a secret.
 const SECRET_BYTES: usize = 20;
 /// Starts every token; the number is the format's version.
 const PREFIX: &str = "BRAMBLE-1-";

@@ -94,7 +94,6 @@ struct DriverRequest {
 /// The node on which the plugin runs.
 #[derive(Debug, Clone)]
 pub struct LocalNode {
-    /// The node's name.
     pub node: String,
     /// Id of the machine's current boot. Docker's mounts end with a boot.
     pub boot: String,

@@ -18,7 +18,6 @@ pub struct NoAnswer(pub String);
 /// Why a request was not carried out.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Refusal {
-    /// The request is invalid.
     #[error("{0}")]
     BadRequest(String),
     /// An option is unknown or has an invalid value.
@@ -40,7 +39,6 @@ pub(super) enum Refusal {
     /// Docker cannot use the volume's directory.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The daemon is stopping.
     #[error("this node is stopping")]
     Stopping,
 }

@@ -29,11 +29,7 @@ mod ranges;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseOrder {
     /// The session's request is granted.
-    Grant {
-        session: SessionId,
-        /// Id of the request.
-        id: u64,
-    },
+    Grant { session: SessionId, id: u64 },
     /// The session must return these leases, or reduce them.
     Recall {
         session: SessionId,

@@ -36,7 +36,6 @@ pub struct OpenFlags {
     pub kill_suid_sgid: bool,
 }
 
-/// An open file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenedFile {
     /// The handle that later requests name.

@@ -54,7 +54,6 @@ impl SwarmState {
 pub struct OwnSwarm {
     /// The machine's name, as Swarm shows it.
     pub hostname: String,
-    /// The machine's state.
     pub state: SwarmState,
     /// The reason, if that state is bad.
     pub error: String,
@@ -74,7 +73,6 @@ pub struct SwarmNode {
     pub hostname: String,
     /// Its machine's IP address.
     pub address: String,
-    /// Whether it is a manager.
     pub is_manager: bool,
     /// For a manager: whether the other managers reach it.
     pub is_reachable: bool,

@@ -19,7 +19,6 @@ pub struct NodeSwarmReport {
 /// A machine's state in Swarm, and what the machine knows about the Swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SwarmReport {
-    /// The machine's state.
     pub state: SwarmState,
     /// What is wrong; empty if nothing is.
     pub trouble: String,
@@ -43,13 +42,10 @@ impl SwarmReport {
 /// The result: this machine is in the cluster's Swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Enrolled {
-    /// The Swarm's id.
     pub swarm_id: String,
     /// Whether this machine is a manager.
     pub is_manager: bool,
-    /// Number of managers.
     pub managers: usize,
-    /// Number of nodes.
     pub nodes: usize,
 }
 
@@ -69,13 +65,11 @@ pub enum EnrollStep {
         /// The dead machine.
         dead: SwarmNode,
     },
-    /// Join the Swarm.
     Join {
         /// As a manager, or else as a worker.
         as_manager: bool,
         /// IP:PORT of the managers.
         managers: Vec<String>,
-        /// The join token.
         token: String,
     },
     /// Check again in a moment; why.

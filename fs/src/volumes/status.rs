@@ -24,7 +24,6 @@ pub struct VolumeStatus {
     pub used_bytes: u64,
     /// Limit for the number of inodes.
     pub inodes_max: Option<u64>,
-    /// Number of inodes.
     pub inodes: u64,
     /// Number of copies of its data.
     pub replicas: u32,
@@ -64,7 +63,6 @@ pub struct SnapshotStatus {
     pub created: String,
     /// Size of its files, bytes. Data that the volume has not changed since is stored only once.
     pub bytes: u64,
-    /// Number of inodes.
     pub inodes: u64,
 }
 

@@ -51,7 +51,6 @@ pub(super) struct WriteBehindShared {
     pub(super) losses: Arc<Losses>,
     /// Notified when the state has changed, so that waiting calls try again.
     pub(super) changed: Notify,
-    /// Wakes the flusher.
     pub(super) wake_flusher: Notify,
     pub(super) open_orphans: OpenOrphans,
     reader: Reader,

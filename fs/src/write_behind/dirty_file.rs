@@ -137,7 +137,6 @@ impl Sizes {
 pub(super) struct Needs {
     /// Estimated memory for parts that a batch must carry, or that must be stored first.
     pub(super) waiting_bytes: usize,
-    /// Number of parts.
     pub(super) parts: usize,
     /// Whether one of the parts is being stored.
     pub(super) is_storing: bool,

@@ -10,7 +10,6 @@ use crate::backend::BackendError;
 /// The next batch is delayed by up to a quarter of the last batch's duration, so that threads released by the
 /// last one can join it.
 const DELAY_SHARE: u32 = 4;
-/// The longest delay.
 const DELAY_MAX: Duration = Duration::from_millis(8);
 /// A shorter delay is left out, because timers are not more precise.
 const DELAY_MIN: Duration = Duration::from_millis(1);

@@ -26,7 +26,6 @@ const QUEUED_BYTES: usize = 256;
 /// How many queued changes are searched for a lock that a new unlock undoes.
 const INVERSE_SEARCH_MAX: usize = 64;
 
-/// A change in the queue.
 #[derive(Debug)]
 struct Queued {
     number: u64,

@@ -30,7 +30,6 @@ pub(super) struct PurgeBody {
     pub(super) trusted_end: u64,
 }
 
-/// Body of a seal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SealBody {
     /// Generation of the segment that continues the log.

@@ -138,7 +138,6 @@ impl FrameKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub(super) kind: FrameKind,
-    /// Generation of the segment.
     pub(super) generation: u64,
     /// Number of the frame, counted since the journal was created. A seal has the number of the frame that
     /// follows it in the next segment. All other numbers are unique.

@@ -24,13 +24,20 @@ const UNWRITABLE_MAX: u32 = 3;
 
 enum Task {
     /// Reuse a free segment.
-    Reuse { segment: Arc<Segment>, generation: u64 },
-    /// Create a segment.
-    Create { slot: u32, generation: u64 },
+    Reuse {
+        segment: Arc<Segment>,
+        generation: u64,
+    },
+    Create {
+        slot: u32,
+        generation: u64,
+    },
     /// Create a segment that is not needed yet, while the journal is idle and the device has plenty of space.
     CreateAhead,
     /// Delete a surplus segment.
-    Discard { slot: u32 },
+    Discard {
+        slot: u32,
+    },
 }
 
 /// Runs until the journal stops.

@@ -23,7 +23,6 @@ const PAGE_PAIRS_MAX: usize = 128;
 const LOCK_POLL: Duration = Duration::from_millis(20);
 const LOCK_POLLS_MAX: u32 = 250;
 
-/// A sled database.
 pub(super) struct SledEngine {
     db: Db,
     old: Arc<OldValues>,

@@ -32,7 +32,6 @@ pub enum PieceData {
     },
     /// In a chunk that a majority of the nodes of its placement group has made durable.
     Chunk {
-        /// The chunk.
         id: ChunkId,
         /// Offset of the first byte in the chunk.
         offset: u32,

@@ -9,63 +9,43 @@ use super::types::*;
 pub enum Event {
     /// The contents of a file changed, and with them its attributes.
     Data {
-        /// The file.
         ino: Ino,
         /// The session that made the change.
         by: SessionId,
     },
     /// Attributes or extended attributes changed.
     Attr {
-        /// The inode.
         ino: Ino,
         /// The session that made the change.
         by: SessionId,
     },
     /// A name was added or removed, or refers to another inode.
     Entry {
-        /// The directory.
         parent: Ino,
-        /// The name.
         name: Bytes,
         /// The session that made the change.
         by: SessionId,
     },
     /// A lock was released. Nodes that wait for a lock on this inode can try again.
-    LockFreed {
-        /// The inode.
-        ino: Ino,
-    },
+    LockFreed { ino: Ino },
     /// A lock was refused because another owner holds a conflicting one. The holder's node can then let the
     /// waiting one go first after the release.
     LockWanted {
-        /// The inode.
         ino: Ino,
         /// The session whose lock was refused.
         by: SessionId,
     },
     /// An inode lost its last name.
-    Orphaned {
-        /// The inode.
-        ino: Ino,
-    },
+    Orphaned { ino: Ino },
     /// A chunk got its first reference. Not sent for log payloads.
-    ChunkAdded {
-        /// The chunk.
-        id: ChunkId,
-    },
+    ChunkAdded { id: ChunkId },
     /// A chunk lost its last reference. Not sent for log payloads.
     ///
     /// Keep the bytes until the chunk's session has ended or its `chunk_floor` is above the chunk. Until
     /// then, a proposal may refer to the chunk again.
-    ChunkDead {
-        /// The chunk.
-        id: ChunkId,
-    },
+    ChunkDead { id: ChunkId },
     /// A session ended.
-    SessionExpired {
-        /// The session.
-        session: SessionId,
-    },
+    SessionExpired { session: SessionId },
     /// Nodes were added, changed or removed.
     Nodes,
     /// The placement table changed.

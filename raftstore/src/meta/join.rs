@@ -20,7 +20,6 @@ pub struct PendingJoin {
 pub enum JoinOp {
     /// As [`super::Op::AddNode`], and records a [`PendingJoin`].
     Begin {
-        /// Name of the node.
         name: String,
         /// IP:PORT on which the node listens.
         listen: String,

@@ -57,7 +57,6 @@ pub(crate) enum Counter {
     Recounts = 0x07,
 }
 
-/// Builds a key.
 struct Key(Vec<u8>);
 
 impl Key {

@@ -27,7 +27,6 @@ pub struct Proposal {
     pub chunk_floor: u64,
     /// The proposer's wall clock. It sets the times of files, and decides nothing.
     pub time: Timestamp,
-    /// The operation.
     pub op: Op,
     /// The bytes of a small write ([`Data::Inline`]) or of flushed pieces ([`PieceData::Inline`]), or empty.
     /// The journal stores them apart from the rest.
@@ -47,10 +46,8 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The position of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteAt {
-    /// At this offset.
     Offset(u64),
     /// At the end of the file at the moment when the write is applied.
     Append,
@@ -63,7 +60,6 @@ pub enum Data {
     Inline,
     /// In a chunk that a majority of the nodes of its placement group has made durable.
     Chunk {
-        /// The chunk.
         id: ChunkId,
         /// Offset of the first byte in the chunk.
         offset: u32,
@@ -81,17 +77,14 @@ pub struct NewInode {
     pub mode: u32,
     /// The caller's umask. Ignored if the parent has a default ACL.
     pub umask: u32,
-    /// The caller's uid.
     pub uid: u32,
     /// The caller's gid. If the parent has setgid, the inode gets the parent's group instead.
     pub gid: u32,
     /// Device number in the kernel's encoding.
     pub rdev: u32,
-    /// A symlink's target.
     pub target: Bytes,
 }
 
-/// The modes of renameat2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenameMode {
     /// Replace the entry that has the new name.
@@ -107,7 +100,6 @@ pub enum RenameMode {
 pub enum SetTime {
     /// The proposal's time.
     Now,
-    /// The given time.
     At(Timestamp),
 }
 
@@ -116,15 +108,11 @@ pub enum SetTime {
 pub struct AttrChange {
     /// Permission bits (0 to 0o7777). Also updates the mask of an access ACL.
     pub mode: Option<u32>,
-    /// Owner.
     pub uid: Option<u32>,
-    /// Group.
     pub gid: Option<u32>,
     /// Length in bytes. Truncates the file, or extends it with a hole.
     pub size: Option<u64>,
-    /// Access time.
     pub atime: Option<SetTime>,
-    /// Modification time.
     pub mtime: Option<SetTime>,
     /// Clear setuid, and setgid if group-executable.
     pub kill_suid_sgid: bool,
@@ -169,7 +157,6 @@ pub struct Merge {
 /// One file's part of a merge whose new chunk holds bytes of several files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileMerge {
-    /// The file.
     pub ino: Ino,
     /// As in [`Merge::expected`]. In the chunk, the bytes follow those of the previous file.
     pub expected: Vec<Extent>,
@@ -182,15 +169,9 @@ pub struct FileMerge {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Opens a session for a node and expires the node's earlier ones. Answers [`Reply::Session`].
-    OpenSession {
-        /// The node.
-        node: NodeId,
-    },
+    OpenSession { node: NodeId },
     /// Ends a session. Its locks are released, and its later proposals are refused.
-    ExpireSession {
-        /// The session.
-        session: SessionId,
-    },
+    ExpireSession { session: SessionId },
     /// Creates an inode with a name. Answers [`Reply::Inode`].
     Create {
         /// Directory of the new entry.
@@ -218,7 +199,6 @@ pub enum Op {
     Unlink {
         /// Directory of the entry.
         parent: Ino,
-        /// Name of the entry.
         name: Bytes,
     },
     /// Removes an empty directory. Answers [`Reply::Done`].
@@ -232,25 +212,20 @@ pub enum Op {
     Rename {
         /// Old directory.
         parent: Ino,
-        /// Old name.
         name: Bytes,
-        /// New directory.
         new_parent: Ino,
-        /// New name.
         new_name: Bytes,
         /// What to do if the new name is taken.
         mode: RenameMode,
     },
     /// Changes attributes. Answers [`Reply::Inode`].
     SetAttr {
-        /// The inode.
         ino: Ino,
         /// The new values.
         change: AttrChange,
     },
     /// Writes to a file. Answers [`Reply::Written`].
     Write {
-        /// The file.
         ino: Ino,
         /// Position of the first byte.
         at: WriteAt,
@@ -261,9 +236,7 @@ pub enum Op {
     },
     /// Allocates, frees or zeroes a range of a file. Answers [`Reply::Inode`].
     Fallocate {
-        /// The file.
         ino: Ino,
-        /// The mode.
         what: Fallocate,
         /// Offset of the first byte.
         offset: u64,
@@ -273,11 +246,9 @@ pub enum Op {
     /// Makes a range of a file share the chunks of another range, in the same file or another one. Stops at
     /// the end of the source. EINVAL if the two ranges overlap. Answers [`Reply::Copied`].
     CopyRange {
-        /// Source file.
         source: Ino,
         /// Offset of the first byte in the source.
         source_offset: u64,
-        /// Target file.
         target: Ino,
         /// Offset of the first byte in the target.
         target_offset: u64,
@@ -287,11 +258,9 @@ pub enum Op {
     /// Sets an extended attribute. Setting `system.posix_acl_access` also changes the mode. Answers
     /// [`Reply::Done`].
     SetXattr {
-        /// The inode.
         ino: Ino,
         /// Name with its namespace.
         name: Bytes,
-        /// Value.
         value: Bytes,
         /// Whether the attribute may or must exist already.
         mode: XattrMode,
@@ -300,24 +269,16 @@ pub enum Op {
     },
     /// Removes an extended attribute. ENODATA if it does not exist. Answers [`Reply::Done`].
     RemoveXattr {
-        /// The inode.
         ino: Ino,
         /// Name with its namespace.
         name: Bytes,
     },
     /// Takes a lock, or changes the owner's lock on these bytes. Answers [`Reply::Done`] or
     /// [`Reply::Blocked`].
-    Lock {
-        /// The inode.
-        ino: Ino,
-        /// The lock to take.
-        lock: Lock,
-    },
+    Lock { ino: Ino, lock: Lock },
     /// Releases the owner's locks on `start..=end`. Answers [`Reply::Done`].
     Unlock {
-        /// The inode.
         ino: Ino,
-        /// Owner of the locks.
         owner: LockOwner,
         /// First byte.
         start: u64,
@@ -325,13 +286,9 @@ pub enum Op {
         end: u64,
     },
     /// Frees unlinked inodes that no node has open. Inodes that still have a name are skipped.
-    Reap {
-        /// The inodes.
-        inodes: Vec<Ino>,
-    },
+    Reap { inodes: Vec<Ino> },
     /// Replaces extents with merged ones. Answers [`Reply::Done`].
     Merge {
-        /// The file.
         ino: Ino,
         /// The merged extents.
         runs: Vec<Merge>,
@@ -341,7 +298,6 @@ pub enum Op {
     /// Adds a node with a new ID. A node with the same name is removed first. If a token hash is given, the
     /// join token is used up. Answers [`Reply::Node`].
     AddNode {
-        /// Name of the node.
         name: String,
         /// IP:PORT on which the node listens.
         listen: String,
@@ -351,15 +307,11 @@ pub enum Op {
     /// Changes the name or address of a node, or whether it drains. Answers [`Reply::Done`].
     UpdateNode(NodeInfo),
     /// Removes a node and expires its sessions.
-    RemoveNode {
-        /// The node.
-        node: NodeId,
-    },
+    RemoveNode { node: NodeId },
     /// Sets the nodes of a placement group, in the order of its replication chain.
     SetPlacement {
         /// Number of the group, below [`PLACEMENT_GROUPS`].
         group: u32,
-        /// The nodes.
         nodes: Vec<NodeId>,
     },
     /// Adds a join token that can be used once.
@@ -389,7 +341,6 @@ pub enum Op {
     /// Commits what a node has written to a file under a lease: truncates the file, then writes the pieces,
     /// then sets the attributes. ESTALE if the file is gone. Answers [`Reply::Inode`].
     Flush {
-        /// The file.
         ino: Ino,
         /// Drops the old bytes from this offset on: the file was truncated to this length before it grew
         /// again. Old bytes after the new end are always dropped.

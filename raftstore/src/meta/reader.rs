@@ -12,7 +12,6 @@ use crate::kv::{KvError, Read};
 /// An entry in a directory listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirItem {
-    /// Name of the entry.
     pub name: Bytes,
     /// The inode that the name refers to.
     pub entry: Dirent,
@@ -23,7 +22,6 @@ pub struct DirItem {
 pub struct LivePayload {
     /// Index of the log entry.
     pub log_index: u64,
-    /// The file.
     pub ino: Ino,
     /// Bytes of the payload that the file still shows.
     pub live_bytes: u64,
@@ -32,7 +30,6 @@ pub struct LivePayload {
 /// A chunk and the files that refer to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkUse {
-    /// The chunk.
     pub id: ChunkId,
     /// Each file, with the number of the chunk's bytes that it shows. Several files may show the same bytes.
     pub files: Vec<(Ino, u64)>,
@@ -197,7 +194,6 @@ impl Reader {
         volume_tables::project(self.kv.as_ref(), id)
     }
 
-    /// All projects.
     pub fn projects(&self) -> Result<Vec<Project>, KvError> {
         volume_tables::projects(self.kv.as_ref())
     }
@@ -212,7 +208,6 @@ impl Reader {
         volume_tables::volumes(self.kv.as_ref())
     }
 
-    /// A snapshot of a volume.
     pub fn snapshot(&self, volume: &str, name: &str) -> Result<Option<Snapshot>, KvError> {
         volume_tables::snapshot(self.kv.as_ref(), volume, name)
     }

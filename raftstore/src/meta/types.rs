@@ -121,19 +121,14 @@ impl fmt::Display for ChunkId {
 /// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FileKind {
-    /// A regular file.
     Regular,
-    /// A directory.
     Directory,
-    /// A symbolic link.
     Symlink,
     /// A named pipe.
     Fifo,
     /// A Unix socket's name.
     Socket,
-    /// A character device.
     CharDevice,
-    /// A block device.
     BlockDevice,
 }
 
@@ -146,9 +141,7 @@ pub struct Inode {
     pub kind: FileKind,
     /// Permission bits with setuid, setgid and sticky: 0 to 0o7777.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Number of links. A directory has 2 plus its subdirectories. 0 means unlinked: the inode stays while a
     /// session has it open.
@@ -166,11 +159,9 @@ pub struct Inode {
     pub mtime: Timestamp,
     /// Last change of contents or attributes.
     pub ctime: Timestamp,
-    /// Time of creation.
     pub btime: Timestamp,
     /// Parent of a directory. The root is its own parent. 0 for other inodes and for removed directories.
     pub parent: Ino,
-    /// A symlink's target.
     pub target: Bytes,
     /// For a directory: the cookie of the next new entry.
     pub next_cookie: u64,
@@ -187,12 +178,10 @@ pub struct Inode {
     pub project: super::ProjectId,
 }
 
-/// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dirent {
     /// The inode that the name refers to.
     pub ino: Ino,
-    /// That inode's kind.
     pub kind: FileKind,
     /// Position in the directory's order, from [`FIRST_COOKIE`] on. Never reused in that directory.
     pub cookie: u64,
@@ -208,7 +197,6 @@ pub enum Source {
     Zero,
     /// In a chunk or a log payload (see [`ChunkId::payload`]).
     Chunk {
-        /// The chunk.
         id: ChunkId,
         /// Byte offset of the extent's first byte in the chunk.
         offset: u32,
@@ -289,7 +277,6 @@ pub const EXECUTION_LOCKS_LEVEL: u32 = 4;
 pub struct LockOwner {
     /// The node's session.
     pub session: SessionId,
-    /// The kernel's token.
     pub token: u64,
     /// flock or fcntl.
     pub kind: LockKind,
@@ -298,7 +285,6 @@ pub struct LockOwner {
 /// A lock on the bytes `start..=end`. An `end` of `u64::MAX` covers the rest of the file, even if it grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// The holder.
     pub owner: LockOwner,
     /// Process ID of the holder on its own node, for F_GETLK.
     pub pid: u32,
@@ -313,7 +299,6 @@ pub struct Lock {
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// The node's ID.
     pub id: NodeId,
     /// The node's name, unique in the cluster.
     pub name: String,
@@ -349,9 +334,7 @@ impl NodeInfo {
 /// The replicated record of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The session's ID.
     pub id: SessionId,
-    /// The node it belongs to.
     pub node: NodeId,
     /// The node has received the answers to all proposals with a lower number. Repeats of these are refused.
     pub ack_floor: u64,

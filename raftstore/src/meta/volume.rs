@@ -67,12 +67,10 @@ pub fn is_volume_name(name: &str) -> bool {
     first && rest && name.len() <= VOLUME_NAME_BYTES_MAX
 }
 
-/// The purpose of a project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProjectKind {
     /// A directory with a quota.
     Directory,
-    /// A volume.
     Volume,
     /// A snapshot of a volume. It never changes.
     Snapshot,
@@ -87,7 +85,6 @@ pub enum ProjectKind {
 pub struct ProjectLimits {
     /// Bytes of file data, attributes and symlink targets, and the charges for names and extents.
     pub bytes: u64,
-    /// Number of inodes.
     pub inodes: u64,
 }
 
@@ -109,11 +106,9 @@ impl ProjectLimits {
 /// The replicated record of a project.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Project {
-    /// The project's number.
     pub id: ProjectId,
     /// The project's top directory, or 0 once that was removed.
     pub root: Ino,
-    /// The project's purpose.
     pub kind: ProjectKind,
     /// Limits on its use.
     pub limits: ProjectLimits,
@@ -165,34 +160,28 @@ impl VolumeOptions {
 /// A volume: a named directory that is a project.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Name of the volume.
     pub name: String,
     /// The volume's directory.
     pub root: Ino,
     /// Name of that directory in its parent. Renaming it is refused.
     pub entry: Bytes,
-    /// The volume's project.
     pub project: ProjectId,
     /// Options that the user gave.
     pub options: VolumeOptions,
     /// Labels that the user gave.
     pub labels: BTreeMap<String, String>,
-    /// Time of creation.
     pub created: Timestamp,
 }
 
 /// A read-only snapshot of a volume, at `.snapshots/VOLUME/NAME`. It stays when the volume is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Name of the volume.
     pub volume: String,
     /// Name of the snapshot, unique for the volume.
     pub name: String,
     /// The snapshot's directory.
     pub root: Ino,
-    /// The snapshot's project.
     pub project: ProjectId,
-    /// Time of creation.
     pub created: Timestamp,
     /// Index of the log entry that created it. It contains the changes of all earlier entries.
     pub log_index: u64,
@@ -215,12 +204,7 @@ pub enum TreeSource {
     /// A volume with this name.
     Volume(String),
     /// A snapshot of a volume.
-    Snapshot {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the snapshot.
-        name: String,
-    },
+    Snapshot { volume: String, name: String },
 }
 
 /// Options to change. `None` keeps the old value.
@@ -241,7 +225,6 @@ pub enum VolumeOp {
     /// already is a volume with this name and these options, that is returned. Answers
     /// [`super::Reply::Volume`].
     Create {
-        /// Name of the volume.
         name: String,
         /// Parent of the volume's directory.
         parent: Ino,
@@ -256,7 +239,6 @@ pub enum VolumeOp {
     },
     /// Changes a volume's options. Answers [`super::Reply::Volume`].
     Change {
-        /// Name of the volume.
         name: String,
         /// The new values.
         change: VolumeChange,
@@ -264,7 +246,6 @@ pub enum VolumeOp {
     /// Removes a volume. Its directory is removed in the background, unless it is kept. Answers
     /// [`super::Reply::Done`].
     Remove {
-        /// Name of the volume.
         name: String,
         /// Whether to keep the directory. Overrides the volume's option.
         keep: Option<bool>,
@@ -272,23 +253,12 @@ pub enum VolumeOp {
         force: bool,
     },
     /// Creates a snapshot. Answers [`super::Reply::Snapshot`].
-    Snapshot {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the snapshot.
-        name: String,
-    },
+    Snapshot { volume: String, name: String },
     /// Removes a snapshot. Answers [`super::Reply::Done`].
-    RemoveSnapshot {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the snapshot.
-        name: String,
-    },
+    RemoveSnapshot { volume: String, name: String },
     /// Replaces a volume's directory with a copy of a snapshot. The old one is removed in the background.
     /// Answers [`super::Reply::Volume`].
     Restore {
-        /// Name of the volume.
         volume: String,
         /// Name of one of its snapshots.
         snapshot: String,
@@ -297,7 +267,6 @@ pub enum VolumeOp {
     },
     /// Adds one use of a volume by a user on a node. Answers [`super::Reply::Volume`].
     Hold {
-        /// Name of the volume.
         volume: String,
         /// The user's node.
         node: NodeId,
@@ -307,7 +276,6 @@ pub enum VolumeOp {
     /// Ends one [`VolumeOp::Hold`] of a user, or all of them. No error if there is none. Answers
     /// [`super::Reply::Done`].
     Release {
-        /// Name of the volume.
         volume: String,
         /// The user's node.
         node: NodeId,
@@ -318,18 +286,10 @@ pub enum VolumeOp {
     },
     /// Ends all holds of a node. Answers [`super::Reply::Done`]. Nodes no longer propose it. The variant must
     /// stay, since the log stores the numbers of variants.
-    ReleaseAll {
-        /// The node.
-        node: NodeId,
-    },
+    ReleaseAll { node: NodeId },
     /// Limits what a directory and everything below it may use. Turns the directory into a project if it is
     /// none. Answers [`super::Reply::Project`].
-    SetQuota {
-        /// The directory.
-        directory: Ino,
-        /// The limits.
-        limits: ProjectLimits,
-    },
+    SetQuota { directory: Ino, limits: ProjectLimits },
     /// Removes some of the names in directory trees that are being removed. Answers [`super::Reply::Done`].
     Prune {
         /// Most names to remove, up to [`PRUNE_ENTRIES_MAX`].
@@ -352,18 +312,12 @@ pub enum VolumeError {
     Unknown(String),
     /// The volume has no snapshot with this name.
     #[error("volume {volume} has no snapshot {name}")]
-    UnknownSnapshot {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the snapshot.
-        name: String,
-    },
+    UnknownSnapshot { volume: String, name: String },
     /// A volume with this name exists, but has other options.
     #[error(
         "volume {name} exists with another {option}: change it with `bramble volume set`, or choose another name"
     )]
     Differs {
-        /// Name of the volume.
         name: String,
         /// The first option that differs.
         option: String,
@@ -371,10 +325,8 @@ pub enum VolumeError {
     /// The volume, snapshot or directory to create exists already.
     #[error("{0} exists already")]
     Exists(String),
-    /// The volume is in use.
     #[error("volume {volume} is in use on node {node} by {id}: end that first, or force it")]
     InUse {
-        /// Name of the volume.
         volume: String,
         /// Node of one of the users.
         node: NodeId,

@@ -21,7 +21,6 @@ pub struct Event<E> {
     pub end_us: u64,
     /// False if it possibly never takes effect.
     pub is_certain: bool,
-    /// What happened.
     pub what: E,
 }
 

@@ -39,7 +39,6 @@ pub enum Act {
     },
     /// Removes a name.
     Remove(u8),
-    /// Renames.
     Move {
         /// Old name.
         from: u8,
@@ -54,7 +53,6 @@ pub enum Act {
     List(u8),
     /// Takes the lock without waiting.
     Lock,
-    /// Releases the lock.
     Unlock,
     /// Writes to the file while holding its lock.
     Guarded,
@@ -91,7 +89,6 @@ pub enum Outcome {
 /// A program's call.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Call {
-    /// The object that it used.
     pub object: Object,
     /// The node on which it was made.
     pub node: usize,
@@ -99,9 +96,7 @@ pub struct Call {
     pub start_us: u64,
     /// When it returned.
     pub end_us: u64,
-    /// The operation.
     pub act: Act,
-    /// The result.
     pub outcome: Outcome,
     /// For an fsync: when its file was opened. This identifies the open file, because each one reports a loss
     /// separately.

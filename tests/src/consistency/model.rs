@@ -17,7 +17,6 @@ const UNSEEN: u64 = u64::MAX;
 /// One run of a node's daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DaemonRun {
-    /// The node.
     pub node: usize,
     /// How often the daemon was restarted before.
     pub run: usize,

@@ -49,7 +49,6 @@ pub struct Summary {
     pub unexplained: String,
     /// Number of calls that the model explains.
     pub calls: usize,
-    /// Number of faults.
     pub faults: usize,
     /// Number of objects with too many possible histories.
     pub undecided: usize,

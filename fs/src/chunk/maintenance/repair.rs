@@ -31,7 +31,6 @@ const YIELD_MAX: Duration = Duration::from_millis(250);
 /// Time between two checks whether they are done.
 const YIELD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Progress of repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RepairProgress {
     /// Chunks that were found missing or damaged here since the last walk began.

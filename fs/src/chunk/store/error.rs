@@ -51,9 +51,7 @@ pub enum ReadError {
     /// The range goes beyond the chunk's end.
     #[error("chunk {id} has {len} bytes, but the read ends at byte {end}")]
     Range {
-        /// The chunk.
         id: ChunkId,
-        /// Its length.
         len: u32,
         /// One past the last byte asked for.
         end: u64,

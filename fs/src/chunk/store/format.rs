@@ -96,7 +96,6 @@ pub fn decode_pack_header(block: &[u8]) -> PackHeader {
 pub struct RecordPosition {
     /// The cluster that the pack belongs to.
     pub identity: StoreIdentity,
-    /// Number of the pack.
     pub pack: u32,
     /// Block of the record's header in the pack.
     pub block: u32,
@@ -105,7 +104,6 @@ pub struct RecordPosition {
 /// The header of a chunk's record; the chunk's bytes follow in the next block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// The chunk.
     pub id: ChunkId,
     /// Its length in bytes, 1 to [`CHUNK_BYTES_MAX`].
     pub len: u32,
@@ -254,7 +252,6 @@ impl RecordHeader {
 /// A chunk of a sealed pack, as the pack's directory lists it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryEntry {
-    /// The chunk.
     pub id: ChunkId,
     /// Its header's block.
     pub block: u32,

@@ -12,7 +12,6 @@ const DAMAGED: u32 = 1 << 31;
 /// Where a chunk's record is. It has only twelve bytes, since a store has hundreds of thousands of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
-    /// Pack number.
     pub pack: u32,
     /// The record header's block in the pack.
     pub block: u32,
@@ -74,7 +73,6 @@ pub struct Index {
 /// Totals of an [`Index`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Totals {
-    /// Number of chunks.
     pub chunks: u64,
     /// Chunks whose copy is known to be damaged.
     pub damaged_chunks: u64,
@@ -82,7 +80,6 @@ pub struct Totals {
     pub live_bytes: u64,
     /// Bytes of packs that no chunk in use takes.
     pub dead_bytes: u64,
-    /// Number of packs.
     pub packs: u64,
 }
 

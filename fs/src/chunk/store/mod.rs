@@ -88,7 +88,6 @@ impl StoreOptions {
 /// Contents of a [`ChunkStore`], and its counters since it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreStats {
-    /// Number of chunks.
     pub chunks: u64,
     /// Chunks whose copy here is known to be damaged and not yet repaired.
     pub damaged_chunks: u64,

@@ -87,7 +87,6 @@ impl Directory {
         known.set = set;
     }
 
-    /// All members.
     #[must_use]
     pub fn members(&self) -> Arc<BTreeMap<NodeId, Member>> {
         Arc::clone(&self.known.read().members)

@@ -20,7 +20,6 @@ pub struct FromHolder {
     /// The log index that the holder's node has applied. It covers all changes made under leases that the
     /// holder has released.
     pub log_index: u64,
-    /// The message.
     pub message: LeaseMessage,
 }
 
@@ -37,7 +36,6 @@ pub enum LeaseMessage {
     },
     /// Any later message.
     Message {
-        /// The message.
         message: ToLeader,
         /// How many grants the holder had received when it sent this. Only releases need it.
         grants_seen: u64,
@@ -54,7 +52,6 @@ pub enum ToHolder {
     },
     /// The leader has granted a request.
     Granted {
-        /// Its id.
         id: u64,
         /// A log index that covers all changes of earlier holders.
         log_index: u64,

@@ -35,7 +35,6 @@ pub struct JournalReport {
     pub log_index: u64,
     /// The term of its last vote.
     pub term: u64,
-    /// Where it listens.
     pub listen: String,
     /// It takes part in Raft.
     pub running: bool,

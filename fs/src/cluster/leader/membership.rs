@@ -23,7 +23,6 @@ pub struct MembershipView {
     /// A change of the voters was not finished: decisions need a majority of the old voters *and* one of the
     /// new ones.
     pub joint: bool,
-    /// Raft's learners.
     pub learners: BTreeSet<NodeId>,
     /// Learners that have nearly all of the log.
     pub caught_up: BTreeSet<NodeId>,
@@ -39,9 +38,7 @@ pub enum MembershipChange {
     TransferLeadership(NodeId),
     /// Remove from the voters (not left as learners).
     RemoveVoters(BTreeSet<NodeId>),
-    /// Remove learners.
     RemoveLearners(BTreeSet<NodeId>),
-    /// Add as learner.
     AddLearner(NodeId),
     /// Turn learners into voters.
     Promote(BTreeSet<NodeId>),

@@ -47,7 +47,6 @@ const JOURNAL_ENTRIES_MAX: u64 = 120;
 
 type Tree = BTreeMap<String, Bytes>;
 
-/// A change of the tree.
 #[derive(Debug, Clone)]
 enum TreeChange {
     Create(String),

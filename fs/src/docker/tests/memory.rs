@@ -20,7 +20,6 @@ pub const NODE: &str = "pi-1";
 /// How [`MemoryVolumes`] react to calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mood {
-    /// Answer.
     Answer,
     /// Return the error that there is no quorum.
     Fail,

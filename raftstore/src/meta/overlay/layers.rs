@@ -18,7 +18,6 @@ const PAGE_ROWS: usize = 128;
 
 /// The last change of a key.
 pub(super) struct Row {
-    /// The number of the change.
     pub(super) number: u64,
     /// The new value, or `None` if the key was deleted.
     pub(super) value: Option<Bytes>,
