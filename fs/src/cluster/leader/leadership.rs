@@ -164,8 +164,14 @@ impl Leadership {
     /// # Errors
     /// Like [`Leadership::propose`]. If the state machine refuses the op, [`WireError::Refused`].
     pub async fn propose_system(&self, op: Op) -> Result<Reply, WireError> {
-        let (_, answer) = self.propose(system_proposal(op, &*self.clock)).await?;
+        let answer = self.answer_to_system(op).await?;
         answer.map_err(|error| WireError::Refused(error.to_string()))
+    }
+
+    /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.
+    pub async fn answer_to_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
+        let (_, answer) = self.propose(system_proposal(op, &*self.clock)).await?;
+        Ok(answer)
     }
 
     /// Returns a log index that covers everything that was answered before this call.

@@ -146,11 +146,11 @@ impl ClusterService {
 
     async fn add_node(&self, op: Op) -> Result<NodeInfo, WireError> {
         self.leadership.liveness().note_join();
-        match self.leadership.propose_system(op).await {
+        match self.leadership.answer_to_system(op).await? {
             Ok(Reply::Node(node)) => Ok(node),
             Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
-            Err(WireError::Refused(why)) if why == MetaError::BadToken.to_string() => Err(bad_token()),
-            Err(error) => Err(error),
+            Err(MetaError::BadToken) => Err(bad_token()),
+            Err(error) => Err(WireError::Refused(error.to_string())),
         }
     }
 
