@@ -143,7 +143,7 @@ impl Vfs {
             // tar takes a file without blocks for one hole. With a block, it asks lseek.
             inode.allocated_bytes = inode.size.min(1);
         }
-        self.invalidations().wait_delivered(&[ino]).await;
+        self.invalidations().wait_delivered(ino).await;
         inode
     }
 

@@ -146,12 +146,9 @@ impl Invalidations {
         self.delivered.send_replace(());
     }
 
-    /// Waits until the kernel has dropped the pages of `inodes` that were queued. Returns false if that takes too long.
-    pub async fn wait_delivered(&self, inodes: &[Ino]) -> bool {
-        let is_due = || {
-            let inner = self.lock();
-            inodes.iter().any(|ino| inner.is_due(*ino))
-        };
+    /// Waits until the kernel has dropped the pages of `ino`, if they were queued. Returns false if that takes too long.
+    pub async fn wait_delivered(&self, ino: Ino) -> bool {
+        let is_due = || self.lock().is_due(ino);
         if !is_due() {
             return true;
         }
@@ -218,7 +215,7 @@ mod tests {
     async fn a_locked_page_holds_up_its_own_file_alone() {
         let queue = std::sync::Arc::new(Invalidations::new(3));
         queue.attach();
-        queue.wait_delivered(&[1]).await;
+        queue.wait_delivered(1).await;
         for ino in [1, 2] {
             queue.mark_cached(ino);
             queue.push(ino);
@@ -227,11 +224,11 @@ mod tests {
         let hangs = queue.next().unwrap();
         let other = queue.next().unwrap();
         queue.delivered(other);
-        let settled = tokio::time::timeout(DELIVERY_WAIT_MAX / 2, queue.wait_delivered(&[other, 3])).await;
+        let settled = tokio::time::timeout(DELIVERY_WAIT_MAX / 2, queue.wait_delivered(other)).await;
         assert!(settled.is_ok());
         let waiting = tokio::spawn({
             let queue = queue.clone();
-            async move { queue.wait_delivered(&[hangs]).await }
+            async move { queue.wait_delivered(hangs).await }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished() && queue.is_cached(hangs));

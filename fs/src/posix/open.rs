@@ -31,7 +31,7 @@ impl Vfs {
             self.check_not_running(&inode).await?;
         }
         let inode = self.truncate_if_asked(inode, flags).await?;
-        self.invalidations().wait_delivered(&[ino]).await;
+        self.invalidations().wait_delivered(ino).await;
         let handle = self.handle_number();
         if let Some(token) = execution {
             // In a box, because few opens need this large future.

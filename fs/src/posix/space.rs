@@ -56,7 +56,7 @@ impl Vfs {
         if self.may_have_changed_pages(ino) {
             // The kernel writes changed pages back before it drops them.
             self.invalidations().push(ino);
-            knows_holes = self.invalidations().wait_delivered(&[ino]).await;
+            knows_holes = self.invalidations().wait_delivered(ino).await;
         }
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();

@@ -480,7 +480,7 @@ impl KernelCache for Vfs {
 
     async fn drop_pages(&self, ino: Ino) {
         self.invalidations.push(ino);
-        self.invalidations.wait_delivered(&[ino]).await;
+        self.invalidations.wait_delivered(ino).await;
     }
 
     fn can_forget(&self, kind: AnswerKind) -> bool {

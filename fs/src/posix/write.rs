@@ -35,7 +35,7 @@ impl Vfs {
         let written = self.write_bytes(fence, request).await;
         if guard.may_be_stale() {
             self.invalidations().push(ino);
-            self.invalidations().wait_delivered(&[ino]).await;
+            self.invalidations().wait_delivered(ino).await;
         }
         written
     }
