@@ -27,7 +27,7 @@ use super::lock_processes::LockProcesses;
 use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
-use crate::mount_log::MountLog;
+use crate::mount_log::{self, MountLog};
 use crate::posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest};
 
 /// The kernel must not cache attributes that a change returns.
@@ -383,8 +383,7 @@ impl Filesystem for BrambleFilesystem {
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         let fopen_flags = convert::fopen_flags(flags.0, self.direct);
         let thread = req.pid();
-        // Without its top bit, the number stays the same if the kernel repeats the request for the next daemon.
-        let execution = convert::is_execution(flags.0).then(|| req.unique().0 << 1);
+        let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.unique().0));
         self.serve(
             CallKind::Open,
             req,

@@ -32,7 +32,7 @@ use raftstore::meta::{Ino, Op, Reply, SessionId};
 pub use self::earlier_leases::EarlierLeases;
 pub use self::kept::{EarlierAnswers, KeptMount};
 use self::memory_file::MemoryFile;
-pub use self::origin::{for_batch, for_request};
+pub use self::origin::{for_batch, for_request, number_of};
 pub use self::record::{Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner};
 use self::record::{LoggedPayload, Record};
 
@@ -350,7 +350,7 @@ impl MountLog {
     /// The kernel has the answer to `request`, for which something was recorded.
     pub fn answered(&self, request: u64) {
         self.write(|writer| {
-            let request = origin::number_of(request);
+            let request = number_of(request);
             if writer.unanswered.remove(&request) {
                 writer.append(&Record::Decided(request | record::ANSWERED, None))?;
             }

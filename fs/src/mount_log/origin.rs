@@ -12,7 +12,7 @@ tokio::task_local! {
 }
 
 /// A request keeps its number when the kernel repeats it.
-pub(super) fn number_of(request: u64) -> u64 {
+pub fn number_of(request: u64) -> u64 {
     request & !REPEATED
 }
 
