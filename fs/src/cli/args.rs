@@ -142,8 +142,8 @@ pub(super) enum Command {
         /// How long the token is valid: 30s, 10m, 1h or 2d, at most 30d.
         #[arg(long, value_parser = parse::duration, default_value = "1h")]
         valid: Duration,
-        /// How long the token is valid, in seconds.
-        #[arg(long, conflicts_with = "valid")]
+        /// Like --valid, in seconds. Existing scripts use it.
+        #[arg(long, hide = true, conflicts_with = "valid")]
         valid_s: Option<u64>,
     },
     /// List the nodes, remove a node, or change a node's address.
@@ -211,8 +211,8 @@ pub(super) enum Command {
         /// Start a scrub now. It continues in the background.
         #[arg(long)]
         now: bool,
-        /// Show the progress; this is the default.
-        #[arg(long, conflicts_with = "now")]
+        /// Has no effect. Existing scripts use it.
+        #[arg(long, hide = true, conflicts_with = "now")]
         status: bool,
     },
     /// Restart the cluster from this node alone, after the majority of the nodes was lost for good.
