@@ -14,5 +14,5 @@ pub mod session_timer;
 pub mod sessions;
 pub mod temporary;
 #[cfg(test)]
-pub(super) mod testing;
+pub mod testing;
 pub mod transfer;

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use raftstore::clock::SystemClock;
+use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
+use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 use crate::backend::{
     AnswerKind, Backend, CachedAnswer, KernelEntry, KernelNotifier, Propose, QuorumTimeout, ReadSet,
 };
+use crate::cluster::leader::testing::ManualClock;
 use crate::lease::table::{LeaseOrder, LeaseTable};
 use crate::lease::{GrantCount, LINK_MESSAGES_MAX, LeaseHolder, LeaseLink, ToLeader};
 use crate::mount_log::MountLog;
@@ -132,6 +134,16 @@ fn leased_node(
     limits: PosixLimits,
     options: WriteBehindOptions,
 ) -> (Arc<LeasedBackend>, Arc<Vfs>) {
+    node_with_clock(cluster, leader, limits, options, Arc::new(SystemClock))
+}
+
+fn node_with_clock(
+    cluster: &Arc<LocalCluster>,
+    leader: &Arc<LocalLeader>,
+    limits: PosixLimits,
+    options: WriteBehindOptions,
+    clock: Arc<dyn Clock>,
+) -> (Arc<LeasedBackend>, Arc<Vfs>) {
     let log: Arc<MountLog> = Arc::default();
     let inner = cluster.node().unwrap();
     let session = inner.session();
@@ -139,7 +151,7 @@ fn leased_node(
     let backend = LeasedBackend::new(
         inner.clone(),
         store.applied(),
-        Arc::new(SystemClock),
+        Arc::clone(&clock),
         options,
         QuorumTimeout::default(),
         Arc::clone(&log),
@@ -148,7 +160,7 @@ fn leased_node(
         inline_bytes_max: PosixLimits::for_write_behind().inline_bytes_max,
         ..limits
     };
-    let vfs = Vfs::new(backend.clone(), Arc::new(SystemClock), limits, log);
+    let vfs = Vfs::new(backend.clone(), clock, limits, log);
     let weak: std::sync::Weak<Vfs> = Arc::downgrade(&vfs);
     backend.set_kernel_cache(weak);
     store.observe(backend.clone());
@@ -549,51 +561,64 @@ async fn a_change_waits_for_what_the_kernel_may_tell_after_a_pause() {
     assert!(answered.elapsed() >= time + PAUSE);
 }
 
-/// Stands for the kernel, and lists the entries that the node makes it forget.
-#[derive(Default)]
-struct TestNotifier(Mutex<Vec<KernelEntry>>);
+/// Stands for a kernel that forgets an entry only when the test drops the sender that comes with it.
+struct SlowKernel(mpsc::Sender<(KernelEntry, oneshot::Sender<()>)>);
 
-impl KernelNotifier for TestNotifier {
+impl KernelNotifier for SlowKernel {
     fn can_forget(&self, _: AnswerKind) -> bool {
         true
     }
 
     fn forget(&self, entry: &KernelEntry) -> bool {
-        self.0.lock().push(entry.clone());
-        true
+        let (forgetting, forgotten) = oneshot::channel();
+        let is_told = self.0.blocking_send((entry.clone(), forgetting)).is_ok();
+        let _ = forgotten.blocking_recv();
+        is_told
     }
 }
 
 #[tokio::test]
 async fn the_kernel_forgets_a_name_before_another_node_removes_it() {
-    let (_, _, one, other) = leased_pair();
-    let kernel = Arc::<TestNotifier>::default();
-    one.set_notifier(kernel.clone());
+    const TTL: Duration = Duration::from_secs(3600);
+    let cluster = cluster();
+    let (leader, clock) = (LocalLeader::new(cluster.store()), ManualClock::at(0));
+    let options = WriteBehindOptions {
+        cache_ttl_max: TTL,
+        ..small_batches()
+    };
+    let (_, one) = node_with_clock(&cluster, &leader, small_limits(), options, clock.clone());
+    let other = leased_vfs(&cluster, &leader, small_limits());
+    let (kernel, mut notifications) = mpsc::channel(1);
+    one.set_notifier(Arc::new(SlowKernel(kernel)));
     let name = Bytes::from_static(b"f");
-    // On a busy machine, the kernel's time can be over before the other node's call.
-    for _ in 0..20 {
-        let (ino, handle) = opened(&one, "f").await;
-        one.release(ino, handle).await.unwrap();
-        loop {
-            let stamp = one.stamp();
-            one.lookup(ROOT_INO, b"f").await.unwrap();
-            let permit = one.cache_permit(CachedAnswer::name(ROOT_INO, name.clone(), ino), stamp);
-            if !permit.time.is_zero() {
-                break;
+    let (ino, handle) = opened(&one, "f").await;
+    one.release(ino, handle).await.unwrap();
+    commit_all(&one).await;
+    // Leases that no other node has wanted for a day allow the longest TTL.
+    clock.advance(24 * 3_600_000);
+    let lookup = one.answer_lookup(1, ROOT_INO, name.clone(), async { false });
+    assert_eq!(lookup.await.unwrap().1.time, TTL);
+    // The node notifies the kernel only once it has surely stored the answer.
+    clock.advance(1000);
+
+    let mut unlink = std::pin::pin!(other.unlink(ROOT_INO, b"f"));
+    let mut cached = vec![KernelEntry::Name(ROOT_INO, name), KernelEntry::Attributes(ino)];
+    while !cached.is_empty() {
+        let forget_slowly = async {
+            let (entry, _forgetting) = notifications.recv().await.unwrap();
+            // A node that does not wait for the kernel releases its lease during this pause.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            entry
+        };
+        tokio::select! {
+            _ = &mut unlink => panic!("the name was removed while the kernel had {cached:?}"),
+            entry = tokio::time::timeout(Duration::from_secs(60), forget_slowly) => {
+                let entry = entry.expect("the node does not notify the kernel");
+                cached.retain(|other| *other != entry);
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        other.unlink(ROOT_INO, b"f").await.unwrap();
-        let told = std::mem::take(&mut *kernel.0.lock());
-        let expected = [
-            KernelEntry::Name(ROOT_INO, name.clone()),
-            KernelEntry::Attributes(ino),
-        ];
-        if expected.iter().all(|entry| told.contains(entry)) {
-            return;
         }
     }
-    panic!("the kernel was not told to forget the name and the attributes");
+    unlink.await.unwrap();
 }
 
 #[tokio::test]
