@@ -1,6 +1,8 @@
 //! `kill -9` while workers record what was acknowledged.
 
-use std::io::Write as _;
+use std::fs::OpenOptions;
+use std::io::{IoSlice, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::Duration;
 
 use bramble_tests::load::Worker;
@@ -8,6 +10,7 @@ use bramble_tests::run::try_run;
 use bramble_tests::{Cluster, OwnCluster, Seed, brief_or_full, wait_for};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
+use rustix::io::{ReadWriteFlags, pwritev2};
 
 /// After a node's death, the others must continue within this time: 6 s, and the rest for a busy machine.
 const INTERRUPTION_MAX: Duration = Duration::from_secs(7);
@@ -247,4 +250,35 @@ fn a_drained_node_can_be_unplugged() {
         let found = std::fs::read_to_string(cluster.node(other).path(format!("file-{file}")));
         assert_eq!(found.unwrap(), format!("{file}"));
     }
+}
+
+#[test]
+fn synchronous_writes_survive_the_death_of_their_node() {
+    let cluster = Cluster::own("kill_synchronous", bramble_tests::Options::default());
+    let (writer, reader) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    let ways = [
+        // Its loss proves that no background commit and no sync of another file has saved the later writes.
+        ("plain", 0, ReadWriteFlags::empty()),
+        ("O_SYNC", libc::O_SYNC, ReadWriteFlags::empty()),
+        ("O_DSYNC", libc::O_DSYNC, ReadWriteFlags::empty()),
+        ("RWF_SYNC", 0, ReadWriteFlags::SYNC),
+        ("RWF_DSYNC", 0, ReadWriteFlags::DSYNC),
+    ];
+    let files = ways.map(|(name, open_flags, write_flags)| {
+        writer.open(name).sync_all().unwrap();
+        let file = OpenOptions::new()
+            .write(true)
+            .custom_flags(open_flags)
+            .open(writer.path(name));
+        (file.unwrap(), write_flags)
+    });
+    for (file, flags) in &files {
+        assert_eq!(pwritev2(file, &[IoSlice::new(b"data")], 0, *flags), Ok(4));
+    }
+    writer.kill9();
+    let names = ways.iter().map(|(name, ..)| *name);
+    let lost: Vec<_> = names
+        .filter(|name| std::fs::read(reader.path(name)).unwrap() != b"data")
+        .collect();
+    assert_eq!(lost, ["plain"]);
 }
