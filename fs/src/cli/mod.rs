@@ -28,7 +28,6 @@ use clap::Parser;
 use raftstore::disk::RealDisk;
 
 use crate::daemon;
-use crate::daemon::run_error::RunError;
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::{Config, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
@@ -39,10 +38,6 @@ use crate::fuse::probe::{self, ProbeTarget};
 use crate::status::Urgency;
 use args::{Cli, Command, MakeArgs, NodeCommand, store_option};
 use runtime::Runtime;
-
-/// With this exit status, systemd does not start the daemon again (`RestartPreventExitStatus` in
-/// bramble.service).
-const REPLACE_DEVICE_STATUS: i32 = 78;
 
 /// The result of a command. The error is a message for the user.
 pub(crate) type CommandResult = Result<(), String>;
@@ -165,13 +160,7 @@ fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResu
             status => std::process::exit(status),
         }
     }
-    match daemon::run::run(store, die_with_parent, plugin) {
-        Err(error @ RunError::ReplaceDevice(_)) => {
-            eprintln!("bramble: {error}");
-            std::process::exit(REPLACE_DEVICE_STATUS);
-        }
-        outcome => outcome.map_err(text),
-    }
+    daemon::run::run(store, die_with_parent, plugin).map_err(text)
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::runtime::Runtime;
 use super::text;
+use crate::daemon::end::RESTART_STATUS;
 use crate::daemon::{failed_starts, fd_store, instance_locks};
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::memory_dir::MemoryDir;
@@ -147,7 +148,7 @@ impl Parent {
                 }
                 Err(error) => return Err(error),
             };
-            let wants_restart = code == fd_store::RESTART_STATUS || request == Some(Signal::USR1);
+            let wants_restart = code == RESTART_STATUS || request == Some(Signal::USR1);
             // A daemon that stops removes its mount, and with it the descriptor.
             if request == Some(Signal::TERM) || !(wants_restart || self.has_mount()) {
                 self.end_mount();

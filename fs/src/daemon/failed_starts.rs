@@ -2,12 +2,15 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use crate::data_dir::memory_dir::MemoryDir;
 
 const SCRIPT: &str = include_str!("../../../scripts/systemd/daemon-ended");
 /// The script has ended the mount.
 const GAVE_UP_STATUS: i32 = 3;
+/// A daemon that has started and waited this long for a majority does not count as a failed start.
+const WAITING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Notes that a daemon has ended, and ends its mount if none has worked for a minute. Returns whether it did that.
 #[must_use]
@@ -24,6 +27,13 @@ pub fn give_up(memory: &MemoryDir) {
 pub(super) fn note_working(memory: &MemoryDir) {
     if let Err(error) = memory.create() {
         tracing::debug!(%error, "cannot note that this daemon works");
+    }
+}
+
+pub(super) async fn note_waiting(memory: MemoryDir) {
+    loop {
+        tokio::time::sleep(WAITING_INTERVAL).await;
+        note_working(&memory);
     }
 }
 

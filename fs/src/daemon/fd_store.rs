@@ -18,9 +18,6 @@ pub const VARIABLE: &str = "BRAMBLE_KEPT_FDS";
 /// The socket of systemd, or of the parent process.
 pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// With this exit status, a daemon asks to be started again.
-pub const RESTART_STATUS: i32 = 75;
-
 /// The connection to the kernel that serves the mount.
 pub const CONNECTION: &str = "connection";
 /// The [mount's log](crate::mount_log).

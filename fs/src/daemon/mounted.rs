@@ -9,6 +9,7 @@ use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{Ino, Observer};
 use tokio::task::JoinHandle;
 
+use super::end::MountStage;
 use super::node::RunningNode;
 use super::predecessor::{self, Predecessor};
 use super::run_error::RunError;
@@ -151,9 +152,12 @@ impl MountedFilesystem {
         })
     }
 
-    /// Whether the next daemon can continue this mount.
-    pub(super) fn can_be_continued(&self) -> bool {
-        self.log.is_enabled()
+    pub(super) fn stage(&self) -> MountStage {
+        if self.log.is_enabled() {
+            MountStage::Continuable
+        } else {
+            MountStage::Served
+        }
     }
 
     /// Returns once someone else has unmounted the filesystem, for example with `umount`.

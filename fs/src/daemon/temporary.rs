@@ -364,8 +364,12 @@ fn note_failure(memory: &MemoryDir, what: Option<String>) -> bool {
         return false;
     }
     let noted = memory.note_failure(&failure);
-    if let Err(error) = &noted {
-        tracing::warn!(%error, "cannot record that the device has failed");
+    match &noted {
+        Ok(()) => tracing::error!(
+            error = failure.what,
+            "the device has failed; the next daemon goes on without it"
+        ),
+        Err(error) => tracing::warn!(%error, "cannot record that the device has failed"),
     }
     noted.is_ok()
 }
