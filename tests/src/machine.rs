@@ -267,16 +267,20 @@ impl BootedMachine<'_> {
         })
     }
 
-    /// Connects the machine to the bridge in the network namespace `switch`.
+    /// Connects the machine to the bridge in the network namespace `switch`, as 10.77.0.`host`.
     ///
     /// # Panics
     /// If that does not work.
-    pub fn connect(&self, switch: &str, address: &str) {
+    pub fn connect(&self, switch: &str, host: usize) {
         let init = self.init;
-        let add =
-            format!("-n {switch} link add port{init} up master bridge type veth peer name eth0 netns {init}");
+        // udev would derive the same hardware address on all machines, because they share a machine id.
+        let add = format!(
+            "-n {switch} link add port{init} up master bridge type veth peer name eth0 address 02:00:00:00:00:{host:02x} netns {init}"
+        );
         run("ip", add.split(' '));
-        self.run(&format!("ip address add {address} dev eth0; ip link set eth0 up"));
+        self.run(&format!(
+            "ip address add 10.77.0.{host}/24 dev eth0; ip link set eth0 up"
+        ));
     }
 
     /// The end of the logs of the machine and its services.

@@ -76,6 +76,8 @@ impl Site {
             others.collect::<String>(),
         )
         .unwrap();
+        // The trigger of man-db would take seconds.
+        fs::write(machine.initial_file("var/lib/dpkg/triggers/File"), "").unwrap();
         let unit = "usr/lib/systemd/system/keepalived.service";
         fs::copy(format!("/{unit}"), machine.initial_file(unit)).unwrap();
         run(
@@ -102,7 +104,7 @@ impl Site {
 
     fn connect(&self, machine: &BootedMachine<'_>, host: usize) {
         machine.run("find /etc/apt/sources.list* -type f ! -name docker-test.list -delete");
-        machine.connect(&self.switch, &format!("10.77.0.{host}/24"));
+        machine.connect(&self.switch, host);
     }
 
     fn image(&self, name: &str) -> PathBuf {
@@ -136,14 +138,16 @@ impl Site {
     fn with_card(&self, name: &str, card: &str) -> Machine<'_> {
         let machine = self.blank(name);
         let seed = machine.initial_file("srv").parent().unwrap().to_owned();
-        let files = sh(&seed, &format!("losetup --noheadings --output BACK-FILE {card}"));
+        let image = sh(&seed, &format!("losetup --noheadings --output BACK-FILE {card}"));
         // debugfs reads the partitions without a mount, which other tests' namespaces would inherit.
-        let partition = |sector: u64| format!("'{}?offset={}'", files.trim(), sector * 512);
+        let partition = |sector: u64| format!("'{}?offset={}'", image.trim(), sector * 512);
         sh(
             &seed,
             &format!(
-                "mkdir -p boot/firmware
-            debugfs -R 'rdump /etc /usr .' {root}; debugfs -R 'rdump /var/lib/bramble-card var/lib' {root}
+                "mkdir -p boot/firmware ../card/var/lib
+            debugfs -R 'rdump /etc /usr ../card' {root}
+            debugfs -R 'rdump /var/lib/bramble-card ../card/var/lib' {root}
+            cp -r ../card/. .
             debugfs -R 'rdump / boot/firmware' {}",
                 partition(2048),
                 root = partition(67584)
@@ -154,7 +158,7 @@ impl Site {
 }
 
 fn wait_until(machine: &BootedMachine<'_>, script: &str) {
-    let deadline = Instant::now() + Duration::from_secs(180);
+    let deadline = Instant::now() + Duration::from_secs(120);
     while !machine.try_run(script) {
         assert!(
             Instant::now() < deadline,
