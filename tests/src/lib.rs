@@ -20,6 +20,7 @@ pub mod docker;
 pub mod half_joins;
 pub mod hosts;
 pub mod images;
+pub mod inbox;
 pub mod janitor;
 pub mod load;
 pub mod machine;

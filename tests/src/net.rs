@@ -1,5 +1,7 @@
 //! The network between the nodes of a cluster.
 
+use std::net::TcpListener;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -114,6 +116,34 @@ impl Network {
     #[must_use]
     pub fn listen(&self, node: usize) -> String {
         format!("{}:{PORT}", self.ip(node))
+    }
+
+    /// Opens a port that the nodes reach through their cables.
+    #[must_use]
+    pub fn listen_at_switch(&self) -> TcpListener {
+        let Self::Namespaces { switch } = self else {
+            panic!("a loopback network has no switch")
+        };
+        let ip = self.ip(249);
+        run(
+            "ip",
+            [
+                "-n",
+                switch,
+                "addr",
+                "replace",
+                &format!("{ip}/24"),
+                "dev",
+                "bridge",
+            ],
+        );
+        let netns = std::fs::File::open(format!("/run/netns/{switch}")).unwrap();
+        // The socket stays in the namespace when this thread ends.
+        let bind = move || {
+            rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
+            TcpListener::bind((ip, 0)).unwrap()
+        };
+        std::thread::spawn(bind).join().unwrap()
     }
 
     /// Cuts a node's cable at the switch. Everything that is sent from or to the node is lost silently.

@@ -46,6 +46,8 @@ pub struct ReplicatorParts {
 pub struct ReplicatorStats {
     /// Bad or missing copies on this node that were replaced from another node.
     pub repaired_chunks: u64,
+    /// The bad ones of these. A missing copy says nothing about the device: the node may have been off.
+    pub damage_repairs: u64,
     /// Reads that were answered by another node.
     pub remote_reads: u64,
     /// Copies that were given up because a node was too slow. That node repairs them later.
@@ -55,6 +57,7 @@ pub struct ReplicatorStats {
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) repaired_chunks: AtomicU64,
+    pub(super) damage_repairs: AtomicU64,
     pub(super) remote_reads: AtomicU64,
     pub(super) skipped_copies: AtomicU64,
 }
@@ -120,6 +123,7 @@ impl ChunkReplicator {
     pub fn stats(&self) -> ReplicatorStats {
         ReplicatorStats {
             repaired_chunks: self.counters.repaired_chunks.load(Ordering::Relaxed),
+            damage_repairs: self.counters.damage_repairs.load(Ordering::Relaxed),
             remote_reads: self.counters.remote_reads.load(Ordering::Relaxed),
             skipped_copies: self.counters.skipped_copies.load(Ordering::Relaxed),
         }

@@ -181,7 +181,7 @@ fn lost_chunks_are_fetched_again() {
     check(&cluster, victim, worker);
 }
 
-fn holds(dir: &Path, needle: &[u8]) -> bool {
+pub(super) fn holds(dir: &Path, needle: &[u8]) -> bool {
     files_below(dir).iter().any(|(path, _)| {
         fs::read(path).is_ok_and(|bytes| bytes.windows(needle.len()).any(|window| window == needle))
     })

@@ -21,21 +21,21 @@ fn previous_program() -> PathBuf {
 }
 
 /// The place where a package manager installs the program.
-struct Installation(tempfile::TempDir);
+pub(super) struct Installation(tempfile::TempDir);
 
 impl Installation {
-    fn new(program: &Path) -> Self {
+    pub(super) fn new(program: &Path) -> Self {
         let installation = Self(tempfile::tempdir().unwrap());
         installation.install(program);
         installation
     }
 
-    fn path(&self) -> PathBuf {
+    pub(super) fn path(&self) -> PathBuf {
         self.0.path().join("bramble")
     }
 
     /// Replaces the program, as dpkg does it.
-    fn install(&self, program: &Path) {
+    pub(super) fn install(&self, program: &Path) {
         let new = self.path().with_extension("dpkg-new");
         fs::copy(program, &new).unwrap();
         fs::rename(new, self.path()).unwrap();

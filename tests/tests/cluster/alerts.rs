@@ -1,0 +1,358 @@
+//! Real daemons send alerts to servers of the test. `BRAMBLE_TEST_FULL=1` waits for the default delays.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use bramble_tests::corrupt::damage_bytes;
+use bramble_tests::inbox::Inbox;
+use bramble_tests::run::describe;
+use bramble_tests::{Cluster, Node, Options, Seed, bramble, brief_or_full, full, sh, wait_for};
+use rand::Rng as _;
+use serde_json::{Value, json};
+
+use super::damage::holds;
+use super::upgrades::Installation;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A webhook that the cluster sends its alerts to.
+struct Webhook(Inbox);
+
+impl Webhook {
+    fn add(cluster: &Cluster) -> Self {
+        let inbox = Inbox::http(cluster.network().listen_at_switch());
+        let address = format!("http://{}/SECRET", inbox.address());
+        let _ = cluster
+            .node(cluster.follower())
+            .cli_ok(&["alert", "to", &address]);
+        assert!(inbox.take()[0].contains("This is a test"));
+        Self(inbox)
+    }
+
+    /// Waits for exactly these events, each as urgency, name and subject. Returns the text of their messages.
+    fn expect(&self, expected: &[&str]) -> String {
+        let (start, mut events, mut texts) = (Instant::now(), Vec::new(), String::new());
+        wait_for(&format!("{expected:?}"), MINUTE * brief_or_full(2, 13), || {
+            for request in self.0.take() {
+                let message: Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
+                let text = message["text"].as_str().unwrap();
+                eprintln!("after {} s:\n{text}", start.elapsed().as_secs());
+                texts += text;
+                for event in message["events"].as_array().unwrap() {
+                    let fields = ["urgency", "name", "subject"].map(|field| event[field].as_str().unwrap());
+                    events.push(fields.join(" ").trim().to_owned());
+                }
+            }
+            (events.len() >= expected.len()).then_some(())
+        });
+        let mut expected = expected.to_vec();
+        expected.sort_unstable();
+        events.sort_unstable();
+        assert_eq!(events, expected);
+        texts
+    }
+}
+
+fn shorten(cluster: &Cluster, alert: &str, time: &str) {
+    if !full() {
+        let _ = cluster.node(0).cli_ok(&["alert", "delay", alert, time]);
+    }
+}
+
+fn while_stopped(cluster: &Cluster, index: usize, work: impl FnOnce(&Node)) {
+    cluster.node(index).stop();
+    work(cluster.node(index));
+    cluster.start(index);
+    cluster.wait_healthy();
+}
+
+/// A figure of this node's wear, as the next node reports it.
+fn wear(cluster: &Cluster, index: usize, field: &str) -> Option<u64> {
+    cluster.node((index + 1) % 3).status().0["cluster"]["nodes"][index]["vitals"]["wear"][field].as_u64()
+}
+
+#[test]
+fn each_kind_of_address_is_tested_when_it_is_given() {
+    let options = Options {
+        nodes: 1,
+        namespaces: true,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("alert_addresses", options);
+    let (node, network, dir) = (cluster.node(0), cluster.network(), cluster.local_dir("alerts"));
+    let (web, mail) = (
+        Inbox::http(network.listen_at_switch()),
+        Inbox::smtp(network.listen_at_switch()),
+    );
+    let closed = network.listen_at_switch().local_addr().unwrap();
+    sh(
+        &dir,
+        r#"printf '#!/bin/sh\n{ echo "$1"; cat; } >"$0.got"\n' >notify; chmod 755 notify; echo word >password"#,
+    );
+    let alert = |words: &str| node.cli(&format!("alert {words}").split(' ').collect::<Vec<_>>());
+    let to_ntfy = format!("to ntfy:http://{}/topic", web.address());
+    let to_mail = format!("to mail:me@example.org --server {}", mail.address());
+    web.refuse(true);
+    for (words, reason) in [
+        (to_ntfy.clone(), "HTTP status 503"),
+        (format!("to http://{closed}/"), "connect"),
+        (format!("heartbeat http://{closed}/"), "connect"),
+        (
+            format!("{to_mail} --user me --password-file {}/password", dir.display()),
+            "STARTTLS",
+        ),
+        (format!("to run:{}/missing", dir.display()), "No such file"),
+        (format!("to run:{}", node.path("notify").display()), "own disk"),
+        ("to me@example.org".into(), "mail:NAME@DOMAIN"),
+        ("delay rain 5min".into(), "no alert \"rain\""),
+        ("test".into(), "go nowhere"),
+    ] {
+        let output = alert(&words);
+        assert!(
+            !output.status.success() && describe(&output).contains(reason),
+            "{words}: {}",
+            describe(&output)
+        );
+    }
+    web.refuse(false);
+    let heartbeat = format!("heartbeat http://{}/beat", web.address());
+    for words in [
+        &to_ntfy,
+        &to_mail,
+        &format!("to run:{}/notify", dir.display()),
+        &heartbeat,
+        &to_ntfy,
+        "rm 2",
+    ] {
+        let output = alert(words);
+        assert!(output.status.success(), "{words}: {}", describe(&output));
+    }
+    let program = fs::read_to_string(dir.join("notify.got")).unwrap();
+    for (received, parts) in [
+        (
+            web.take().concat(),
+            ["POST /topic ", "\nTitle: Bramble ", "POST /beat "],
+        ),
+        (
+            mail.take().concat(),
+            [
+                "RCPT TO:<me@example.org>",
+                "\nSubject: Bramble ",
+                "\r\n\r\nThis is a test",
+            ],
+        ),
+        (program, [": test\n{", "This is a test", r#""node":"node1""#]),
+    ] {
+        assert!(parts.iter().all(|part| received.contains(part)), "{received}");
+    }
+    assert_eq!(node.cli_ok(&["alert", "ls"]).matches("address ").count(), 2);
+    assert_eq!(node.cli_ok(&["alert", "test"]).matches("sent ").count(), 3);
+}
+
+#[test]
+fn each_cause_sends_one_message_and_one_when_it_is_over() {
+    let options = Options {
+        namespaces: true,
+        parents: true,
+        medium_mib: Some(1024),
+        limit: MINUTE * brief_or_full(10, 60),
+        ..Options::default()
+    };
+    let cluster = Cluster::own("alerts", options);
+    let hook = Webhook::add(&cluster);
+    for alert in ["volume_full", "device_full", "device_failed"] {
+        shorten(&cluster, alert, "1s");
+    }
+    let first = cluster.node(0);
+
+    let _ = first.cli_ok(&["volume", "create", "web", "--size", "20M"]);
+    sh(
+        &first.mount,
+        "yes PATTERN | head -c 19000000 >volumes/web/file; sync volumes/web/file",
+    );
+    damage(&cluster, 1);
+    assert_eq!(wear(&cluster, 1, "repair_days"), Some(1));
+    damage(&cluster, 1);
+    age(&cluster, 2);
+    let medium = first.store.parent().unwrap();
+    sh(
+        medium,
+        "fallocate -l $(stat -f -c '%a %b %S' . | awk '{ printf \"%d\", ($1 - $2 * 0.14) * $3 }') other",
+    );
+    let texts = hook.expect(&[
+        "LOOK volume_full web",
+        "LOOK damage_repeated node2",
+        "LOOK device_slow node3",
+        "LOOK device_full node3",
+        "LOOK device_full node1",
+    ]);
+    assert!(texts.contains("It will be full in") && texts.contains("syncs 3 times slower"));
+
+    // The ends of these alerts wait for an address that has stopped answering.
+    hook.0.refuse(true);
+    let _ = first.cli_ok(&["volume", "set", "web", "--size", "40M"]);
+    sh(medium, "rm other");
+    wait_for("status to name the address", MINUTE * 3, || {
+        first
+            .status_text()
+            .contains("Messages to address 1 (webhook) do not arrive")
+            .then_some(())
+    });
+    assert!(!first.status().0.to_string().contains("SECRET"));
+    hook.0.refuse(false);
+    hook.expect(&["OK volume_full web", "OK device_full node1"]);
+
+    let image = cluster.break_medium(0);
+    sh(&cluster.node(1).mount, "echo broken >noticed; sync noticed");
+    hook.expect(&["LOOK device_failed node1"]);
+    cluster.plug_medium(0, Some(&image));
+    hook.expect(&["OK device_failed node1"]);
+
+    // The next leader repeats none of the three alerts that are still open.
+    cluster.wait_healthy();
+    shorten(&cluster, "node_away", "5s");
+    let leader = cluster.leader();
+    let (dead, second) = (&cluster.node(leader).name, (leader + 1) % 3);
+    cluster.node(leader).kill9();
+    hook.expect(&[&format!("LOOK node_away {dead}")]);
+    if !full() {
+        let _ = cluster
+            .node((leader + 2) % 3)
+            .cli_ok(&["alert", "delay", "no_quorum", "4s"]);
+    }
+    while_stopped(&cluster, second, |_| {
+        assert!(
+            hook.expect(&["ACT no_quorum"])
+                .contains("Only 1 of 3 nodes answers")
+        );
+        cluster.start(leader);
+    });
+    hook.expect(&["OK no_quorum", &format!("OK node_away {dead}")]);
+}
+
+/// Damages one chunk of a node, two days later in the life of its device, and waits for the repair.
+fn damage(cluster: &Cluster, index: usize) {
+    let figure = |field| wait_for("the wear", MINUTE, || wear(cluster, index, field));
+    let (node, repaired) = (cluster.node(index), figure("chunks_repaired"));
+    let mark = format!("to-be-damaged-{repaired}");
+    sh(
+        &node.mount,
+        &format!("{{ echo {mark}; seq 400000; }} >{mark}; sync {mark}"),
+    );
+    wait_for("the chunk", MINUTE, || {
+        holds(&node.store.join("chunks"), mark.as_bytes()).then_some(())
+    });
+    let written_bytes = figure("written_bytes");
+    while_stopped(cluster, index, |node| {
+        assert!(damage_bytes(&node.store.join("chunks"), mark.as_bytes()) > 0);
+        node.edit_json("wear", |wear| {
+            wear["running_s"] = json!(wear["running_s"].as_u64().unwrap() + 2 * 86_400)
+        });
+    });
+    assert!(fs::read(node.path(&mark)).unwrap().starts_with(mark.as_bytes()));
+    wait_for("the repair", MINUTE, || {
+        (figure("chunks_repaired") > repaired).then_some(())
+    });
+    assert!(figure("written_bytes") > written_bytes, "the counter began again");
+}
+
+/// Gives a device a past in which its syncs became slow, and its use grew by 90 MiB a day. The node also misses chunks
+/// meanwhile, which is no damage.
+fn age(cluster: &Cluster, index: usize) {
+    while_stopped(cluster, index, |node| {
+        sh(
+            &cluster.node((index + 1) % 3).mount,
+            "seq 400000 >missed; sync missed",
+        );
+        node.edit_json("wear", |wear| {
+            wear["new_syncs_us"] = json!(vec![20_000; 7]);
+            wear["days"] = (0..8)
+                .map(|day| json!({"used_bytes": day * (90 << 20), "sync_us": 65_000}))
+                .collect();
+        });
+    });
+    let node = cluster.node(index);
+    fs::read(node.path("missed")).unwrap();
+    wait_for("the missed chunks", MINUTE, || {
+        (node.status().chunks_repaired() > 0).then_some(())
+    });
+    assert_eq!(
+        wait_for("the wear", MINUTE, || wear(cluster, index, "repair_days")),
+        0
+    );
+}
+
+#[test]
+#[ignore = "takes an hour"]
+fn an_hour_of_upgrades_restarts_and_short_outages_is_silent() {
+    let (mut seed, installed) = (Seed::new(), Installation::new(&bramble()));
+    let options = Options {
+        namespaces: true,
+        parents: true,
+        medium_mib: Some(2048),
+        program: Some(installed.path()),
+        limit: MINUTE * 80,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("silent_hour", options);
+    let (hook, network, start) = (Webhook::add(&cluster), cluster.network(), Instant::now());
+    let faults = [
+        "upgrade", "restart", "crash", "reboot", "cable", "switch", "blackout",
+    ];
+    for fault in faults
+        .into_iter()
+        .cycle()
+        .take_while(|_| start.elapsed() < MINUTE * 60)
+    {
+        let index = seed.random_range(0..3);
+        let (node, next) = (cluster.node(index), (index + 1) % 3);
+        let mut pause =
+            |from_s, to_s| std::thread::sleep(Duration::from_secs(seed.random_range(from_s..to_s)));
+        eprintln!("{} s: {fault}, {}", start.elapsed().as_secs(), node.name);
+        match fault {
+            "upgrade" => {
+                installed.install(&bramble());
+                assert_eq!(
+                    node.cli_ok(&["upgrade"]).matches("runs the new program").count(),
+                    3
+                );
+            }
+            "restart" => drop(node.restart()),
+            "crash" => drop(node.crash()),
+            "reboot" => while_stopped(&cluster, index, |_| {
+                sh(&cluster.node(next).mount, "seq 400000 >missed; sync missed");
+                pause(30, 240);
+            }),
+            "cable" => {
+                network.cut(index);
+                assert!(!network.reaches(index, next));
+                pause(5, 40);
+                network.heal(index);
+            }
+            "switch" => {
+                network.cut_all();
+                assert!(!network.reaches(index, next));
+                pause(5, 40);
+                network.heal_all();
+            }
+            _ => {
+                cluster.nodes().iter().for_each(Node::kill9);
+                for later in 0..3 {
+                    cluster.start((index + later) % 3);
+                    pause(0, 100);
+                }
+            }
+        }
+        cluster.wait_healthy();
+        sh(&node.mount, "date >>log; sync log");
+        wait_for("OK", MINUTE * 2, || {
+            (node.try_status()?.0["urgency"] == "OK").then_some(())
+        });
+        pause(10, 25);
+        assert_eq!(hook.0.take(), [""; 0]);
+    }
+    // The silence counts only if a real failure is still reported.
+    let _ = cluster.node(0).cli_ok(&["alert", "delay", "node_away", "10s"]);
+    cluster.node(2).kill9();
+    hook.expect(&["LOOK node_away node3"]);
+}
