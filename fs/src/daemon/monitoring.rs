@@ -21,7 +21,7 @@ use crate::lease::HolderStatus;
 use crate::status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
 use crate::status::wear::WearRecorder;
 use crate::status::{DaemonState, Inspector, InspectorParts, Leftover};
-use crate::task::SpawnBoxed as _;
+use crate::task::{self, SpawnBoxed as _};
 
 struct ThisDaemon {
     mount: MountSlots,
@@ -145,7 +145,7 @@ impl Monitoring {
         );
         tasks.spawn_boxed(async move {
             loop {
-                tokio::time::sleep(watch.interval()).await;
+                task::next_round(watch.interval()).await;
                 watch.check(&inspector.status().await).await;
             }
         });
