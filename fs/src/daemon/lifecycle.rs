@@ -119,6 +119,8 @@ pub(super) async fn run(
     if let Some(file) = log_file {
         keep_mount(&log, &file, &mounted);
     }
+    // This creates the directory in memory. The counters need it even if no daemon can continue the mount.
+    failed_starts::note_working(device.memory());
     let _copies = log.is_enabled().then(|| device.keep_copies());
     tracing::info!(mount = %mount.display(), "the filesystem is mounted");
     if let Some(watchdog) = &mut watchdog {

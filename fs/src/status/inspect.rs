@@ -155,7 +155,7 @@ impl Inspector {
             now_s: parts.clock.monotonic().as_secs(),
             space: process::device_space(&parts.store),
             written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
-            chunks_repaired: parts.chunks.stats().repaired_chunks,
+            chunks_repaired: parts.chunks.stats().damage_repairs,
             times: NodeTimes {
                 syncs: parts.journal.sync_times(),
                 requests: request_times(),
