@@ -71,6 +71,14 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
         "the filesystem is mounted"
     );
 
+    // curl can send alerts from the sandbox.
+    machine.run(
+        r"mkdir -p /run/hook/cgi-bin; cd /run/hook/cgi-bin
+        printf '#!/bin/sh\nhead -n 1 >got; echo Content-Type: text/plain; echo\n' >take; chmod 755 take
+        systemd-run --service-type=forking busybox httpd -p 127.0.0.1:8080 -h /run/hook
+        bramble alert to http://localhost:8080/cgi-bin/take && grep -q 'This is a test' got",
+    );
+
     // A killed daemon is restarted, and Docker continues.
     machine.run(&format!("kill -9 {before}"));
     wait_for("the daemon to be started again", PATIENCE, || {
