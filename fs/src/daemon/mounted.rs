@@ -168,7 +168,7 @@ impl MountedFilesystem {
             // entry while other mounts change, so one check is not enough.
             let mut missing = 0;
             while missing < 2 {
-                tokio::time::sleep(MOUNT_CHECK_INTERVAL).await;
+                task::next_round(MOUNT_CHECK_INTERVAL).await;
                 let is_gone = matches!(mount_point::is_mounted(&mount), Ok(false));
                 missing = if is_gone { missing + 1 } else { 0 };
             }

@@ -10,6 +10,7 @@ use raftstore::meta::VolumeHold;
 use super::cut_off::CutOffContainers;
 use crate::human::human_bytes;
 use crate::swarm::{Container, Docker as _, DockerError, DockerSocket};
+use crate::task;
 use crate::volumes::{Volumes, VolumesError, parse_options};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -62,7 +63,7 @@ impl ContainerWatch {
             {
                 tracing::debug!(%error, "cannot check the containers");
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            task::next_round(CHECK_INTERVAL).await;
         }
     }
 

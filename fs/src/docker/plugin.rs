@@ -155,7 +155,7 @@ impl PluginSupervisor {
             if !self.are_old_uses_released && self.active.is_some() {
                 self.are_old_uses_released = self.driver.release_earlier_boots().await.is_ok();
             }
-            tokio::time::sleep(if is_announced {
+            task::next_round(if is_announced {
                 CHECK_INTERVAL
             } else {
                 FIRST_CHECK_INTERVAL

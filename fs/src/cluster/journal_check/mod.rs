@@ -28,6 +28,7 @@ use super::client::wire::WireError;
 use super::raft::Raft;
 use crate::data_dir::files;
 use crate::data_dir::layout::Layout;
+use crate::task;
 
 /// Time between two reports of a node that takes part in Raft.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -101,7 +102,7 @@ impl JournalCheck {
         let start = self.admit().await?;
         self.raft.run();
         loop {
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            task::next_round(REPORT_INTERVAL).await;
             self.ask(&start, true, self.others().await).await?;
         }
     }
