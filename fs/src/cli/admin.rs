@@ -117,10 +117,6 @@ pub(super) async fn status_within(store: &Path) -> Result<Status, String> {
     parse_status(&ask_within(store, TIMEOUT, status_json).await?)
 }
 
-pub(super) async fn count_voters(store: &Path) -> Result<u64, String> {
-    Ok(status_within(store).await?.raft.voters)
-}
-
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
     println!("{}", fetch_status(store)?);
     Ok(())

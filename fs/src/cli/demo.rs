@@ -18,6 +18,7 @@ use crate::daemon::offline::create;
 use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::fuse::mount_point;
+use crate::status::web::WEB_VARIABLE;
 
 const NODES: usize = 3;
 /// A node that takes longer to start has failed.
@@ -203,10 +204,10 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
     loop {
         // The user is invited to kill a node only once all vote: before that, the others may lack a majority.
         if !explained
-            && admin::count_voters(&directory.store(1))
-                .await
-                .is_ok_and(|voters| voters >= NODES as u64)
+            && let Ok(status) = admin::status_within(&directory.store(1)).await
+            && status.raft.voters >= NODES as u64
         {
+            println!("Status page: {}", status.web.line());
             explain(directory, nodes);
             explained = true;
         }
@@ -240,6 +241,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
     Command::new(program)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
         .arg(directory.store(n))
+        .env(WEB_VARIABLE, format!("127.0.0.{n}"))
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(text)?)
         .stderr(log)

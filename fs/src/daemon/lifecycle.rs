@@ -33,9 +33,11 @@ use super::{failed_starts, fd_store, malloc};
 use crate::cluster::session::SessionState;
 use crate::data_dir::layout::Store;
 use crate::docker::PluginSocket;
+use crate::fuse;
 use crate::mount_log::MountLog;
+use crate::status::web;
 use crate::swarm::Docker;
-use crate::{fuse, task};
+use crate::task;
 
 /// When changes can no longer be committed, how long to wait for the report of the cause.
 const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
@@ -90,6 +92,7 @@ pub(super) async fn run(
     if let Err(error) = PidFile::write(&layout) {
         tracing::warn!(%error, "cannot write the pid file");
     }
+    let _web_server = start_web_server(&node);
     let mut failure = node.failure();
     let mut watchdog = Watchdog::start();
     let waiting = task::spawn(report_waiting(node.session_state()));
@@ -234,4 +237,15 @@ fn keep_mount(log: &MountLog, file: &OwnedFd, mounted: &MountedFilesystem) {
         tracing::info!(%error, "nobody keeps the mount if this process ends");
         log.disable();
     }
+}
+
+fn start_web_server(node: &RunningNode) -> AbortOnDropHandle<()> {
+    let setting = std::env::var_os(web::WEB_VARIABLE).unwrap_or_default();
+    let listen = node.store().config.listen.clone();
+    let server = web::serve(
+        Arc::clone(node.inspector()),
+        listen,
+        setting.to_string_lossy().into(),
+    );
+    AbortOnDropHandle::new(task::spawn(server))
 }

@@ -20,6 +20,7 @@ use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::Store;
 use crate::data_dir::listen::listen_error;
 use crate::data_dir::memory_dir::MemoryDir;
+use crate::data_dir::web_port::listen_with_priority;
 use crate::docker::PluginSocket;
 use crate::fuse::mount_point;
 use crate::task;
@@ -152,7 +153,7 @@ fn listener(
     if let Some(listener) = predecessor::listener(kept, listen) {
         return Ok((listener, true));
     }
-    let listener = listen.listen().map_err(|error| listen_error(listen, error))?;
+    let listener = listen_with_priority(listen).map_err(|error| listen_error(listen, error))?;
     let is_kept = predecessor::keep_listener(&listener);
     Ok((listener, is_kept))
 }

@@ -1,9 +1,10 @@
 //! Checks that a node can listen on its address, and explains a failure to the administrator.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 
 use super::address::{NameError, NodeAddress, SystemResolver};
+use super::web_port::listen_with_priority;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
@@ -22,7 +23,7 @@ pub enum ListenError {
 /// Checks that this machine can listen on `listen`. Returns the address that it resolves to now.
 pub fn check_listen(listen: &NodeAddress) -> Result<SocketAddr, ListenError> {
     let address = listen.resolve(&SystemResolver)?;
-    match TcpListener::bind(address) {
+    match listen_with_priority(&address.into()) {
         Ok(_) => Ok(address),
         Err(error) => Err(listen_error(listen, error)),
     }

@@ -13,3 +13,4 @@ pub mod listen;
 pub mod memory_dir;
 pub mod tls;
 pub mod token;
+pub mod web_port;

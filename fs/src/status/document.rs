@@ -34,6 +34,19 @@ pub struct Status {
     pub volumes: Vec<VolumeUse>,
     #[serde(default)]
     pub alerts: AlertsStatus,
+    #[serde(default)]
+    pub web: WebStatus,
+    /// When this status was collected: seconds since 1970, by this node's wall clock.
+    #[serde(default)]
+    pub at_s: i64,
+}
+
+/// This node's server for the status page and the metrics. Both fields are `null` if it is switched off.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct WebStatus {
+    pub url: Option<String>,
+    /// Why the server does not run.
+    pub problem: Option<String>,
 }
 
 /// How soon an administrator has to do something.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bramble_proto::NodeReport;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaStore, NodeId, NodeInfo};
@@ -17,7 +18,7 @@ use super::device_space::full_devices;
 use super::document::{
     ChunksStatus, ClusterStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover, MeasuredStatus,
     MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals, PendingStatus, RaftStatus,
-    Status, VolumeUse,
+    Status, VolumeUse, WebStatus,
 };
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
@@ -86,13 +87,31 @@ pub struct InspectorParts {
 pub struct Inspector {
     parts: InspectorParts,
     probe: MountProbe,
+    web: Mutex<WebStatus>,
 }
 
 impl Inspector {
     #[must_use]
     pub fn new(parts: InspectorParts) -> Self {
         let probe = MountProbe::new(&parts.config.mount, ProbeTarget::Tree);
-        Self { parts, probe }
+        Self {
+            parts,
+            probe,
+            web: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the state has changed.
+    pub(super) fn set_web(&self, web: &WebStatus) -> bool {
+        std::mem::replace(&mut *self.web.lock(), web.clone()) != *web
+    }
+
+    pub(super) fn has_member_at(&self, listen: &str) -> bool {
+        self.parts
+            .directory
+            .members()
+            .values()
+            .any(|member| member.listen == listen)
     }
 
     pub async fn status(&self) -> Status {
@@ -133,6 +152,8 @@ impl Inspector {
             volume_warnings,
             volumes,
             alerts: parts.alerts.status(),
+            web: self.web.lock().clone(),
+            at_s: parts.clock.wall().sec,
             config: Some(parts.config.clone()),
         }
     }

@@ -15,6 +15,7 @@ pub mod process;
 mod testing;
 mod text;
 pub mod wear;
+pub mod web;
 
 pub use self::document::*;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};

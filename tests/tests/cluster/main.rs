@@ -49,3 +49,4 @@ mod units;
 mod upgrades;
 mod vip;
 mod volumes;
+mod web;

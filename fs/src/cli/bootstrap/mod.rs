@@ -165,6 +165,9 @@ impl Bootstrap<'_> {
             "the filesystem is mounted at {}",
             config.mount.display()
         ));
+        if let Ok(status) = admin::parsed_status(&store) {
+            say(&format!("status page: {}", status.web.line()));
+        }
         if let Some(address) = args.vip {
             self.virtual_address(&store, address)?;
         }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::human::{human_bytes, human_time};
-use crate::status::document::{DeviceStatus, MeasuredStatus, Status, WearStatus};
+use crate::status::document::{DeviceStatus, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::status::findings::FindingKind;
 use crate::status::outlook::FaultTolerance;
 
@@ -112,6 +112,7 @@ impl Status {
                 self.node.store,
             );
         }
+        let _ = writeln!(text, "page      {}", self.web.line());
         for node in &self.cluster.nodes {
             if let Some(vitals) = &node.vitals {
                 let _ = writeln!(text, "wear      {}: {}", node.name, vitals.wear.line());
@@ -197,9 +198,21 @@ impl Status {
     }
 }
 
+impl WebStatus {
+    /// The address of the page, or why there is none.
+    #[must_use]
+    pub fn line(&self) -> String {
+        match (&self.url, &self.problem) {
+            (Some(url), _) => url.clone(),
+            (None, Some(problem)) => format!("NOT SERVED: {problem}"),
+            (None, None) => "off".into(),
+        }
+    }
+}
+
 impl WearStatus {
     /// Leaves out the figures that are not known yet.
-    fn line(&self) -> String {
+    pub(in crate::status) fn line(&self) -> String {
         let millis = |time_us: u64| format!("{:.1} ms", time_us as f64 / 1000.0);
         let parts = [
             Some(format!("in use for {}", human_time(self.running_s))),

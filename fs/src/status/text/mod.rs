@@ -3,3 +3,5 @@
 mod details;
 mod scrubbing;
 mod summary;
+
+pub(super) use self::summary::node_row;

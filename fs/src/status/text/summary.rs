@@ -37,7 +37,7 @@ impl Status {
     pub fn summary(&self) -> String {
         let mut text = self.headline();
         text.push('\n');
-        let rows: Vec<_> = self.cluster.nodes.iter().map(row).collect();
+        let rows: Vec<_> = self.cluster.nodes.iter().map(node_row).collect();
         let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
         let (name, state) = (width(0).unwrap_or(0), width(1).unwrap_or(0));
         for row in &rows {
@@ -49,7 +49,7 @@ impl Status {
 }
 
 /// Name, state, and either the use of the device or how long the node has been away.
-fn row(node: &MemberStatus) -> [String; 3] {
+pub(in crate::status) fn node_row(node: &MemberStatus) -> [String; 3] {
     if !node.reachable {
         let seen = node.silent_ms.map_or_else(String::new, |silent_ms| {
             format!("last seen {} ago", human_time(silent_ms / 1000))

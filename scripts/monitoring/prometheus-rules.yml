@@ -1,0 +1,100 @@
+# Alerting rules for Bramble. The name of the scrape job must begin with "bramble". Use one job for each cluster.
+# Every node reports on the whole cluster, so the rules merge the targets of a job.
+groups:
+  - name: bramble
+    rules:
+      - alert: BrambleUnreachable
+        expr: max by (job) (up{job=~"bramble.*"}) == 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node serves metrics"
+          description: "Check that the nodes run. `bramble status --verbose` shows the address of the metrics."
+      - alert: BrambleNoQuorum
+        expr: max by (job) (bramble_finding{name="no_quorum"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No quorum, programs wait"
+          description: "Are the nodes powered and connected? Run `bramble status`."
+      - alert: BrambleSecondCluster
+        expr: max by (job) (bramble_finding{name="second_cluster"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Former nodes run a second cluster"
+          description: "`bramble status` says how to keep one cluster."
+      - alert: BrambleDeviceFailed
+        expr: max by (job, subject) (bramble_finding{name="device_failed"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The device of {{ $labels.subject }} has failed"
+          description: "Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`."
+      - alert: BrambleNodeAway
+        expr: max by (job, subject) (bramble_finding{name="node_away"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} is away"
+          description: "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine."
+      - alert: BrambleNotMounted
+        expr: max by (job, subject) (bramble_finding{name="not_mounted"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The filesystem is not mounted on {{ $labels.subject }}"
+          description: "`journalctl -u bramble` on that node says why."
+      - alert: BrambleFilesDamaged
+        expr: max by (job, subject) (bramble_finding{name="files_damaged"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} has found files without a good copy"
+          description: "Restore them from a backup. `bramble status` says how to find them."
+      - alert: BrambleDeviceFull
+        expr: max by (job, subject) (bramble_finding{name="device_full"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The device of {{ $labels.subject }} will soon be full"
+          description: "Delete files. `bramble volume ls` shows the sizes of the volumes."
+      - alert: BrambleDeviceCriticallyFull
+        expr: min by (job, node) (bramble_device_available_bytes / bramble_device_capacity_bytes) <= 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The device of {{ $labels.node }} is 95 % full"
+          description: "It will soon take no more data. Delete files."
+      - alert: BrambleVolumeFull
+        expr: max by (job, subject) (bramble_finding{name="volume_full"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.subject }} is nearly full"
+          description: "Delete files in it, or raise its limit with `bramble volume set`."
+      - alert: BrambleDamageRepeated
+        expr: max by (job, subject) (bramble_finding{name="damage_repeated"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has repaired damage again"
+          description: "Order a new device, and run `bramble scrub --now`."
+      - alert: BrambleDeviceSlow
+        expr: max by (job, subject) (bramble_finding{name="device_slow"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The device of {{ $labels.subject }} has become slow"
+          description: "Order a new device. `bramble status --verbose` shows the sync times."
+      - alert: BrambleDeviceWorn
+        expr: max by (job, subject) (bramble_finding{name="device_worn"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The device of {{ $labels.subject }} is worn out"
+          description: "Order a new device."
+      - alert: BrambleAlertsFailing
+        expr: max by (job) (bramble_finding{name="alerts_failing"})
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Alerts do not arrive"
+          description: "Run `bramble alert test`."
