@@ -62,6 +62,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
         "./usr/share/fish/vendor_completions.d/bramble.fish",
         "./etc/bramble/environment",
         "./usr/share/doc/bramble/copyright",
+        "./usr/share/doc/bramble/INSTALL.md",
         "./usr/share/doc/bramble/stacks/zabbix.yml",
     ] {
         assert!(
@@ -113,6 +114,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          node='--listen 127.0.0.1 --name one --start background --docker-plugin off'
          ./bootstrap --deb *.deb $node >said || { cat said /var/lib/bramble/bramble.log; false; }
          grep '^installing bramble' said; grep 'complete and clean' said
+         if grep 'no daemon is running' said; then false; fi
          echo data >/mnt/cluster/file; sync /mnt/cluster/file
          ./bootstrap $node --deb ./*.deb >said || { cat said; false; }
          grep 'is installed already' said; grep 'one is already node 1' said; grep 'runs already' said; grep 'complete and clean' said

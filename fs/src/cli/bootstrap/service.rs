@@ -134,7 +134,9 @@ pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> 
         if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
             return Err(format!("the daemon does not run: {log}"));
         }
-        if why != last_reason {
+        // The message would tell the user to start a daemon that this command has just started.
+        let is_starting = absent > 0 && how != StartMode::Other;
+        if why != last_reason && !is_starting {
             say(&format!("waiting: {why}"));
             last_reason = why;
         }
