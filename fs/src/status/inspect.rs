@@ -228,7 +228,12 @@ impl Inspector {
         let members = parts.directory.members();
         let metrics = parts.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
+        let applied = parts.meta.applied_state();
+        let membership = match metrics.membership_config.log_id() {
+            Some(_) => metrics.membership_config.membership(),
+            // After a start, Raft publishes nothing until other nodes have confirmed this node's journal.
+            None => applied.membership.membership(),
+        };
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let learners: Vec<NodeId> = membership.learner_ids().collect();
         let view = parts.session.view().borrow().clone();

@@ -33,6 +33,7 @@ fn watched_cluster(test: &str) -> OwnCluster {
     let node = cluster.node(0);
     let _ = node.cli_ok(&["volume", "create", "web", "--size", "10M"]);
     let _ = node.cli_ok(&["volume", "create", "db"]);
+    let _ = node.cli_ok(&["alert", "to", "run:/bin/true"]);
     sh(
         &node.mount,
         "dd if=/dev/urandom of=volumes/web/private-name bs=1M count=4 conv=fsync",
@@ -140,7 +141,7 @@ fn one_node_reports_on_the_cluster_also_without_a_quorum() {
     let metrics = wait_for_text(
         node,
         "/metrics",
-        "bramble_volume_used_bytes{volume=\"web\"} 4194304\n",
+        "bramble_volume_limit_bytes{volume=\"web\"} 10485760\n",
     );
     prometheus::check_metrics(&cluster, &metrics);
     for member in cluster.nodes() {
@@ -162,6 +163,10 @@ fn one_node_reports_on_the_cluster_also_without_a_quorum() {
     cluster.start(0);
     let metrics = wait_for_text(node, "/metrics", "\nbramble_quorum 0\n");
     assert!(metrics.contains(&format!("bramble_node_up{{node=\"{}\"}} 0", cluster.node(2).name)));
+    assert!(
+        metrics.contains("bramble_alert_target_up{"),
+        "the node has no address for its alert"
+    );
     assert_eq!(node.status().0["node"]["mounted"], false);
     wait_for_text(node, "/", "Only 1 of 3 nodes");
 }

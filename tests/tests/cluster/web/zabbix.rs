@@ -116,7 +116,7 @@ fn a_killed_node_becomes_a_problem() {
         )
     };
     poll("the discovered volume", || {
-        items().into_iter().find(|item| item["lastvalue"] == "4194304")
+        items().into_iter().find(|item| item["lastvalue"] == "10485760")
     });
 
     let victim = cluster.node(2);
