@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_proto::NodeReport;
+use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use raftstore::TypeConfig;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaStore, NodeId, NodeInfo};
@@ -226,8 +228,7 @@ impl Inspector {
         let reachable: Vec<_> = probed.keys().copied().collect();
         let parts = &self.parts;
         let members = parts.directory.members();
-        let metrics = parts.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.raft_metrics();
         let applied = parts.meta.applied_state();
         let membership = match metrics.membership_config.log_id() {
             Some(_) => metrics.membership_config.membership(),
@@ -309,9 +310,13 @@ impl Inspector {
         groups.iter().map(|group| group.len()).min().unwrap_or(0)
     }
 
+    /// Returns a copy. A borrow would stop Raft for as long as the caller waits for metadata from the device.
+    fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
+        self.parts.raft.metrics().borrow_watched().clone()
+    }
+
     fn raft(&self) -> RaftStatus {
-        let metrics = self.parts.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.raft_metrics();
         let membership = metrics.membership_config.membership();
         RaftStatus {
             term: metrics.current_term,
@@ -371,13 +376,7 @@ impl Inspector {
     fn metadata(&self) -> MetadataStatus {
         MetadataStatus {
             engine: format!("{:?}", self.parts.config.engine).to_lowercase(),
-            flushed_index: self
-                .parts
-                .raft
-                .metrics()
-                .borrow_watched()
-                .snapshot
-                .map_or(0, |id| id.index),
+            flushed_index: self.raft_metrics().snapshot.map_or(0, |id| id.index),
             memory_bytes: self.parts.meta.memory_bytes(),
             read_s_ago: self.parts.checksums.read_ago().map(|ago| ago.as_secs()),
         }
