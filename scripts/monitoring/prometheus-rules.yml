@@ -45,6 +45,13 @@ groups:
         annotations:
           summary: "The filesystem is not mounted on {{ $labels.subject }}"
           description: "`journalctl -u bramble` on that node says why."
+      - alert: BrambleChunksDamaged
+        expr: max by (job, subject) (bramble_finding{name="chunks_damaged"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} cannot repair damaged chunks"
+          description: "The device is full, or no node that answers has a good copy."
       - alert: BrambleFilesDamaged
         expr: max by (job, subject) (bramble_finding{name="files_damaged"})
         for: 10m

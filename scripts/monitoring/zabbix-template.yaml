@@ -374,6 +374,24 @@ zabbix_export:
                   priority: AVERAGE
                   description: '`journalctl -u bramble` on that node says why.'
                   manual_close: 'YES'
+            - uuid: 'c5b9c95c61ff49c887e15decc177952e'
+              name: 'Node {#NODE}: Finding chunks_damaged'
+              type: DEPENDENT
+              key: 'bramble.finding.chunks_damaged[{#NODE}]'
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="chunks_damaged",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '824e873743ba4138a8ff594f38dcf7ce'
+                  name: 'Bramble: {#NODE} cannot repair damaged chunks'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  priority: HIGH
+                  description: The device is full, or no node that answers has a good copy.
+                  manual_close: 'YES'
             - uuid: a54052a4937048b99e9eba6a5959951c
               name: 'Node {#NODE}: Finding files_damaged'
               type: DEPENDENT

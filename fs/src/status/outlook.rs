@@ -74,7 +74,8 @@ impl Status {
             return None;
         }
         let mut vitals = cluster.nodes.iter().filter_map(|node| node.vitals.as_ref());
-        let has_damage = self.chunks.damaged > 0 || vitals.any(|vitals| vitals.files_damaged > 0);
+        let has_damage = self.chunks.damaged > 0
+            || vitals.any(|vitals| vitals.files_damaged > 0 || vitals.chunks_damaged > 0);
         let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();
         let files = if !has_damage && !has_warning && !self.volumes.iter().any(VolumeUse::is_full) {
             "All files are"

@@ -16,7 +16,7 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 12] = [
+pub(super) const RULES: [AlertRule; 13] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
@@ -27,6 +27,7 @@ pub(super) const RULES: [AlertRule; 12] = [
     rule(FindingKind::DamageRepeated, 0,     "The device of {} has had no new damage."),
     rule(FindingKind::DeviceSlow,     0,     "{} syncs fast enough again."),
     rule(FindingKind::DeviceWorn,     0,     "{} has a new device."),
+    rule(FindingKind::ChunksDamaged,  600,   "{} has no damaged chunks now."),
     rule(FindingKind::FilesDamaged,   600,   "{} knows of no damaged files now."),
     rule(FindingKind::AlertsFailing,  DAY_S, "No message waits for {} now."),
 ];

@@ -365,10 +365,31 @@ async fn the_heartbeat_needs_a_majority() {
     }
 }
 
+#[tokio::test]
+async fn damage_is_reported_only_if_its_repair_fails() {
+    let mut lab = Lab::new().await;
+    let mut status = three();
+    status.chunks.scrub.pass.bad = 2;
+    assert_eq!(lab.pass(60, &status).await, "");
+    vitals_of(&mut status, 1).chunks_damaged = 2;
+    assert_eq!(lab.pass(10, &status).await, "");
+    assert!(
+        lab.pass(1, &status)
+            .await
+            .contains("2 chunks are damaged on pi-2")
+    );
+}
+
 #[test]
-fn the_manual_lists_each_alert() {
-    for rule in &rules::RULES {
-        let row = format!("| `{}` |", rule.kind.name());
-        assert!(include_str!("../../../../docs/ALERTS.md").contains(&row), "{row}");
+fn the_manual_and_the_templates_have_each_alert() {
+    for path in [
+        "docs/ALERTS.md",
+        "scripts/monitoring/prometheus-rules.yml",
+        "scripts/monitoring/zabbix-template.yaml",
+    ] {
+        let text = std::fs::read_to_string(Path::new("..").join(path)).unwrap();
+        for name in rules::RULES.map(|rule| rule.kind.name()) {
+            assert!(text.contains(name), "{path} lacks {name}");
+        }
     }
 }

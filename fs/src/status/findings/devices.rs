@@ -64,18 +64,14 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
     findings
 }
 
-pub(super) fn own_damage(status: &Status) -> impl Iterator<Item = Finding> {
-    let (name, damaged) = (&status.node.name, status.chunks.damaged);
-    let unrepaired =
-        (damaged > 0).then(|| format!("{damaged} chunks are damaged on this node and not repaired yet"));
-    unrepaired
-        .into_iter()
-        .chain(status.scrub_problem())
-        .map(move |text| {
-            Finding::new(FindingKind::ChunksDamaged, name, text)
-                .in_public(format!("{name} has found damaged chunks"))
-                .run("bramble scrub")
-        })
+/// `place` is the name of the node, or "this node".
+pub(super) fn unrepaired(name: &str, place: &str, chunks: u64) -> Option<Finding> {
+    let text = |place| format!("{chunks} chunks are damaged on {place} and not repaired yet");
+    let advice = "If this lasts, the device is full, or no node that answers has a good copy";
+    (chunks > 0).then(|| {
+        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(place));
+        finding.in_public(text(name)).advise(advice).run("bramble scrub")
+    })
 }
 
 impl Status {

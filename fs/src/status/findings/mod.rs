@@ -37,7 +37,11 @@ impl Status {
         }
         findings.extend(nodes::own_warnings(self));
         findings.extend(cluster::other_versions(self));
-        findings.extend(devices::own_damage(self));
+        findings.extend(devices::unrepaired(
+            &self.node.name,
+            "this node",
+            self.chunks.damaged,
+        ));
         findings.extend(self.volumes.iter().filter_map(volumes::full));
         findings.extend(self.alerts.targets.iter().filter_map(cluster::failing_target));
         findings.sort_by_key(|finding| Reverse(finding.urgency));

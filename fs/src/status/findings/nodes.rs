@@ -1,6 +1,7 @@
 //! Findings about single nodes.
 
 use super::cluster::NODES_MIN;
+use super::devices::unrepaired;
 use super::finding::{Finding, FindingKind};
 use crate::human::human_time;
 use crate::status::document::{MemberStatus, Status};
@@ -107,13 +108,7 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     if !vitals.mounted {
         findings.push(not_mounted(name, name));
     }
-    if vitals.chunks_damaged > 0 {
-        let text = format!(
-            "{} chunks are damaged on {name} and not repaired yet",
-            vitals.chunks_damaged
-        );
-        findings.push(Finding::new(FindingKind::ChunksDamaged, name, text));
-    }
+    findings.extend(unrepaired(name, name, vitals.chunks_damaged));
     findings.extend(
         vitals
             .warnings
@@ -129,7 +124,12 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
         .warnings
         .iter()
         .map(move |text| warning(name, text).urgent_if(has_stopped));
-    of_node.chain(status.volume_warnings.iter().map(|text| warning(name, text)))
+    let others = status
+        .volume_warnings
+        .iter()
+        .cloned()
+        .chain(status.scrub_problem());
+    of_node.chain(others.map(|text| warning(name, &text)))
 }
 
 fn warning(name: &str, text: &str) -> Finding {

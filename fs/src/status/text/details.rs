@@ -159,6 +159,7 @@ impl Status {
             )
         });
         away.chain(defects.map(|finding| finding.text.trim_end_matches('.').to_owned()))
+            .chain(self.scrub_problem())
             .collect()
     }
 
