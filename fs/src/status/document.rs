@@ -212,8 +212,6 @@ pub struct NodeVitals {
     pub chunks_damaged: u64,
     /// Files with bytes of which this node has found no good copy on any node.
     pub files_damaged: u64,
-    /// Smoothed time of the journal's last syncs; 0 before the daemon's first one.
-    pub sync_latency_us: u64,
     pub times: NodeTimes,
     pub wear: WearStatus,
 }
@@ -333,7 +331,7 @@ pub struct ChunksStatus {
     pub bad: u64,
     /// Chunks that are damaged now.
     pub damaged: u64,
-    /// Damaged chunks that were replaced from another node since the daemon started.
+    /// Damaged or missing chunks that were replaced from another node since the daemon started.
     pub repaired: u64,
     /// Reads that another node answered.
     pub remote_reads: u64,

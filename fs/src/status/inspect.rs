@@ -193,7 +193,6 @@ impl Inspector {
                 .collect(),
             chunks_damaged: parts.chunks.store().stats().damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
-            sync_latency_us: micros(parts.journal.stats().sync_latency),
             times,
             wear,
         }
