@@ -16,6 +16,7 @@ fn example(volumes: &[&str]) -> Status {
     for node in 0..3_u64 {
         let wear = &mut vitals_of(&mut status, node as usize).wear;
         (wear.written_bytes, wear.written_bytes_per_day) = ((3100 - 150 * node) << 30, Some(7 << 30));
+        wear.running_s = 36_000_000;
         let sample = |n: u64| DeviceSample {
             duration_s: 1800,
             written_bytes: (260 - 8 * n.abs_diff(28) + n * n % 7 * 9) << 20,
