@@ -16,9 +16,9 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::args::{DEFAULT_STORE, store_option};
+use super::daemon_error::DaemonError;
 use super::runtime::Runtime;
 use super::{CommandResult, text};
-use crate::cluster::client::wire::WireError;
 use crate::daemon::control::socket::short_socket_path;
 use crate::daemon::offline::set_address::{self, ChangedAddress};
 use crate::data_dir::address::NodeAddress;
@@ -28,8 +28,6 @@ use crate::status::{Status, Urgency};
 
 /// A healthy node answers within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Errors begin with this if the daemon cannot be reached.
-pub(super) const NO_DAEMON: &str = "no daemon is running";
 /// Limit for all other requests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow device may need several seconds for all that a node keeps in memory.
@@ -42,14 +40,14 @@ pub(super) fn ask<T>(
     call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
 ) -> Result<T, String> {
     let runtime = Runtime::new()?;
-    runtime.block_on(ask_within(store, limit, call))
+    Ok(runtime.block_on(ask_within(store, limit, call))?)
 }
 
 /// Connects to the daemon of `store`. Separate from the generic functions that use it, because the compiler
 /// would otherwise copy the whole HTTP/2 client for each of them.
-async fn connect(store: &Path) -> Result<AdminClient<Channel>, String> {
+async fn connect(store: &Path) -> Result<AdminClient<Channel>, DaemonError> {
     let layout = served_layout(store);
-    Identity::load(&layout).map_err(text)?;
+    Identity::load(&layout)?;
     let socket = layout.control_socket();
     // The connector ignores this address and opens the socket.
     let endpoint = Endpoint::from_static("http://daemon").connect_timeout(HEALTH_TIMEOUT);
@@ -61,14 +59,14 @@ async fn connect(store: &Path) -> Result<AdminClient<Channel>, String> {
         }
     });
     let channel = endpoint.connect_with_connector(connector).await.map_err(|_| {
-        let start = match store {
+        let start_command = match store {
             store if store == Path::new(DEFAULT_STORE) => "systemctl start bramble".to_owned(),
             store => format!("bramble run{}", store_option(store)),
         };
-        format!(
-            "{NO_DAEMON} for the store {}: start it with `{start}`",
-            store.display()
-        )
+        DaemonError::NotRunning {
+            store: store.to_owned(),
+            start_command,
+        }
     })?;
     Ok(AdminClient::new(channel))
 }
@@ -78,18 +76,15 @@ async fn ask_within<T>(
     store: &Path,
     limit: Duration,
     call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
-) -> Result<T, String> {
+) -> Result<T, DaemonError> {
     let request = async {
         call(connect(store).await?)
             .await
-            .map_err(|status| WireError::from(status).to_string())
+            .map_err(|status| DaemonError::Request(status.into()))
     };
-    let too_late = |_| {
-        format!(
-            "the daemon for the store {} did not answer within {} s",
-            store.display(),
-            limit.as_secs()
-        )
+    let too_late = |_| DaemonError::TimedOut {
+        store: store.to_owned(),
+        limit_s: limit.as_secs(),
     };
     tokio::time::timeout(limit, request).await.map_err(too_late)?
 }
@@ -156,7 +151,7 @@ pub(super) async fn create_token(store: &Path, valid: Duration) -> Result<String
     };
     let call =
         async |mut client: AdminClient<Channel>| Ok(client.create_token(request).await?.into_inner().token);
-    ask_within(store, TIMEOUT, call).await
+    Ok(ask_within(store, TIMEOUT, call).await?)
 }
 
 pub(super) fn remove(store: &Path, node: String, force: bool) -> CommandResult {
@@ -187,12 +182,12 @@ pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> Com
         println!("{node} will listen on {listen} after its daemon has been restarted");
         return Ok(());
     }
-    let reloaded = ask(store, TIMEOUT, async |mut client| {
+    let reload = ask_within(store, TIMEOUT, async |mut client| {
         client.reload_addresses(ReloadAddressesRequest {}).await.map(drop)
     });
     // If no daemon runs, the next one reads the new address when it starts.
-    if let Err(why) = reloaded
-        && !why.contains(NO_DAEMON)
+    if let Err(why) = Runtime::new()?.block_on(reload)
+        && !matches!(why, DaemonError::NotRunning { .. })
     {
         return Err(format!(
             "the address was saved, but the daemon does not use it yet: {why}. Restart the daemon"
@@ -211,7 +206,7 @@ pub(super) fn health(store: &Path) -> CommandResult {
 /// Like [`check_health`], for synchronous code.
 pub(super) fn is_healthy(store: &Path) -> Result<Option<String>, String> {
     let runtime = Runtime::new()?;
-    runtime.block_on(check_health(store))
+    Ok(runtime.block_on(check_health(store))?)
 }
 
 pub(super) fn set_draining(store: &Path, on: bool) -> CommandResult {
@@ -264,8 +259,9 @@ pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
     let begun = Instant::now();
     let mut last_reason = String::new();
     runtime.block_on(async {
-        while let Err(why) = check_health(store).await {
-            if why.contains(&WireError::Removed.to_string()) {
+        while let Err(error) = check_health(store).await {
+            let why = error.to_string();
+            if matches!(error, DaemonError::Removed(_)) {
                 println!("WARNING: not waiting for the filesystem: {why}");
                 return;
             }
@@ -291,7 +287,7 @@ pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
 }
 
 /// Checks that the node is healthy. Returns why it must not have the virtual address all the same.
-pub(super) async fn check_health(store: &Path) -> Result<Option<String>, String> {
+pub(super) async fn check_health(store: &Path) -> Result<Option<String>, DaemonError> {
     let call =
         async |mut client: AdminClient<Channel>| Ok(client.health(HealthRequest {}).await?.into_inner());
     let health = ask_within(store, HEALTH_TIMEOUT, call).await?;
@@ -302,6 +298,6 @@ pub(super) async fn check_health(store: &Path) -> Result<Option<String>, String>
             .draining
             .then(|| reason.unwrap_or_else(|| "this node is draining".into())))
     } else {
-        Err(format!("not healthy: {}", health.reason))
+        Err(DaemonError::of_unhealthy(health))
     }
 }

@@ -4,6 +4,7 @@ mod admin;
 mod alert;
 mod args;
 mod bootstrap;
+mod daemon_error;
 mod demo;
 #[cfg(test)]
 mod documented;

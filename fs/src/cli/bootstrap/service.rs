@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::machine::Machine;
-use crate::cli::admin::NO_DAEMON;
 use crate::cli::args::DEFAULT_STORE;
+use crate::cli::daemon_error::DaemonError;
+use crate::cli::runtime::Runtime;
 use crate::cli::{CommandResult, admin};
-use crate::cluster::client::wire::WireError;
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::docker::PluginSocket;
 
@@ -120,22 +120,25 @@ pub(super) fn wait_for_store(store: &Path) {
 }
 
 pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> CommandResult {
+    let runtime = Runtime::new()?;
     let (mut last_reason, mut absent) = (String::new(), 0);
     for _ in 0..CHECKS_MAX {
-        let why = match admin::is_healthy(store) {
+        let error = match runtime.block_on(admin::check_health(store)) {
             Ok(_) => return Ok(()),
-            Err(why) => why,
+            Err(error @ DaemonError::Removed(_)) => return Err(error.into()),
+            Err(error) => error,
         };
-        if why.contains(&WireError::Removed.to_string()) {
-            return Err(why);
-        }
         let log = "the reason is in `journalctl -u bramble`, or in bramble.log next to the store";
-        absent = if why.contains(NO_DAEMON) { absent + 1 } else { 0 };
+        absent = match error {
+            DaemonError::NotRunning { .. } => absent + 1,
+            _ => 0,
+        };
         if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
             return Err(format!("the daemon does not run: {log}"));
         }
         // The message would tell the user to start a daemon that this command has just started.
         let is_starting = absent > 0 && how != StartMode::Other;
+        let why = error.to_string();
         if why != last_reason && !is_starting {
             say(&format!("waiting: {why}"));
             last_reason = why;
