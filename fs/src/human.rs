@@ -33,6 +33,12 @@ pub fn human_time(seconds: u64) -> String {
     format!("{number} {unit}{plural}")
 }
 
+/// Formats a short time: `18.5 ms`.
+#[must_use]
+pub fn human_millis(time_us: u64) -> String {
+    format!("{:.1} ms", time_us as f64 / 1000.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::human::{human_bytes, human_time};
+use crate::human::{human_bytes, human_millis, human_time};
 use crate::status::document::{DeviceStatus, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::status::findings::FindingKind;
 use crate::status::outlook::FaultTolerance;
@@ -58,14 +58,14 @@ impl Status {
         text.push_str(&self.nodes_table());
         let _ = writeln!(
             text,
-            "\nlog       entries {} to {}, applied {}; journal {} in {} + {} segments, sync {:.1} ms",
+            "\nlog       entries {} to {}, applied {}; journal {} in {} + {} segments, sync {}",
             self.raft.first_index,
             self.raft.last_index,
             self.raft.applied_index,
             human_bytes(self.journal.total_bytes),
             self.journal.live_segments,
             self.journal.free_segments,
-            self.journal.sync_latency_us as f64 / 1000.0,
+            human_millis(self.journal.sync_latency_us),
         );
         let _ = writeln!(
             text,
@@ -214,16 +214,15 @@ impl WebStatus {
 impl WearStatus {
     /// Leaves out the figures that are not known yet.
     pub(in crate::status) fn line(&self) -> String {
-        let millis = |time_us: u64| format!("{:.1} ms", time_us as f64 / 1000.0);
         let parts = [
             Some(format!("in use for {}", human_time(self.running_s))),
             Some(format!("{} written", human_bytes(self.written_bytes))),
             self.written_bytes_per_day
                 .map(|bytes| format!("{} a day", human_bytes(bytes))),
             self.sync_day_us
-                .map(|time_us| format!("sync {}", millis(time_us))),
+                .map(|time_us| format!("sync {}", human_millis(time_us))),
             self.sync_new_us
-                .map(|time_us| format!("{} when new", millis(time_us))),
+                .map(|time_us| format!("{} when new", human_millis(time_us))),
             self.repaired_s_ago
                 .map(|ago_s| format!("last repair {} ago", human_time(ago_s))),
             self.filesystem_errors
@@ -241,8 +240,8 @@ impl DeviceStatus {
     /// Its speed at the first start and now, and the batch sizes that follow from that.
     fn line(&self) -> String {
         let cost = |cost: &MeasuredStatus| {
-            let sync_ms = cost.sync_latency_us as f64 / 1000.0;
-            format!("sync {sync_ms:.1} ms, {}/s", human_bytes(cost.write_bytes_per_s))
+            let sync = human_millis(cost.sync_latency_us);
+            format!("sync {sync}, {}/s", human_bytes(cost.write_bytes_per_s))
         };
         let found = self.found.as_ref().map_or("not measured".to_owned(), cost);
         let mut line = format!("found {found}; now {}", cost(&self.now));

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::chart;
 use super::html::Html;
-use crate::human::{human_bytes, human_time};
+use crate::human::{human_bytes, human_millis, human_time};
 use crate::status::findings::{Finding, FindingKind};
 use crate::status::text::node_row;
 use crate::status::{DeviceSample, MemberStatus, Status, Urgency, WearStatus};
@@ -140,8 +140,7 @@ impl StatusPage<'_> {
             chart::gauge(&mut self.html, used_bytes, node.capacity_bytes);
         }
         if let Some(wear) = node.vitals.as_ref().map(|vitals| &vitals.wear) {
-            let millis = |time_us| format!("{:.1} ms", time_us as f64 / 1000.0);
-            self.chart("Sync time", wear, DeviceSample::sync_mean_us, millis);
+            self.chart("Sync time", wear, DeviceSample::sync_mean_us, human_millis);
             self.chart(
                 "Writes in 30 min",
                 wear,
