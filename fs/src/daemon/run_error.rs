@@ -5,11 +5,12 @@ use std::io;
 use tokio::task::JoinError;
 
 use super::start_error::StartError;
-use super::temporary::TemporaryError;
 use super::upkeep::repairs::RepairError;
 use crate::cluster::client::wire::WireError;
+use crate::data_dir::config::ConfigError;
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::listen::ListenError;
+use crate::data_dir::tls::TlsError;
 use crate::fuse::MountError;
 use crate::fuse::mount_point::MountPointError;
 
@@ -45,4 +46,19 @@ pub enum RunError {
     System(#[from] io::Error),
     #[error(transparent)]
     Task(#[from] JoinError),
+}
+
+/// Why no temporary node can start.
+#[derive(Debug, thiserror::Error)]
+pub enum TemporaryError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("cannot mount a filesystem in memory: {0}")]
+    Mount(io::Error),
+    #[error("the other nodes cannot continue this node's mount: {0}")]
+    Refused(String),
 }

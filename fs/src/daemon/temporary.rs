@@ -17,16 +17,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::device_check::{check_device, device_failure, unmount_if_gone};
 use super::node::RunningNode;
-use super::run_error::RunError;
+use super::run_error::{RunError, TemporaryError};
 use super::{failed_starts, fd_store, predecessor};
 use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::EarlierSession;
-use crate::data_dir::config::{Config, ConfigError, ResourceLimits, SEGMENT_BYTES_MIN};
+use crate::data_dir::config::{Config, ResourceLimits, SEGMENT_BYTES_MIN};
 use crate::data_dir::files;
 use crate::data_dir::layout::{self, Identity, NewStore, Store, StoreError};
 use crate::data_dir::memory_dir::{DeviceFailure, MemoryDir};
-use crate::data_dir::tls::{Credentials, TlsError};
+use crate::data_dir::tls::Credentials;
 use crate::task;
 
 /// The store may take this part of the machine's memory: 1/4.
@@ -48,21 +48,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const GOOD_CHECKS_MIN: u32 = 2;
 /// How many checks in a row must find the memory full.
 const FULL_CHECKS_MIN: u32 = 3;
-
-/// Why no temporary node can start.
-#[derive(Debug, thiserror::Error)]
-pub enum TemporaryError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error("cannot mount a filesystem in memory: {0}")]
-    Mount(io::Error),
-    #[error("the other nodes cannot continue this node's mount: {0}")]
-    Refused(String),
-}
 
 /// Why a temporary node ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
