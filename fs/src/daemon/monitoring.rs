@@ -15,7 +15,7 @@ use super::upkeep::repairs::Repairs;
 use super::upkeep::storage::Storage;
 use crate::chunk::ChunkMaintenance;
 use crate::data_dir::layout::Store;
-use crate::data_dir::memory_dir::MemoryDir;
+use crate::data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
 use crate::device::health::BlockDevice;
 use crate::lease::HolderStatus;
 use crate::status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
@@ -60,6 +60,7 @@ impl DaemonState for ThisDaemon {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Monitoring {
     pub(super) inspector: Arc<Inspector>,
     pub(super) alerts: Arc<AlertCommands>,
@@ -82,7 +83,7 @@ impl Monitoring {
             let repaired_at_s = Repairs::new(layout, clock).last_at_s();
             let wear = WearRecorder::open(
                 layout.clone(),
-                memory.copies().clone(),
+                is_run_dir_in_memory().then(|| memory.copies().clone()),
                 device,
                 boot_id,
                 repaired_at_s,
@@ -152,7 +153,7 @@ impl Monitoring {
         tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());
     }
 
-    /// Saves a last reading before the node stops. Blocks.
+    /// Saves a last reading before the daemon ends. Blocks.
     pub(super) fn finish(&self) {
         self.inspector.vitals();
         self.wear.save();

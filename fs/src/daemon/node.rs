@@ -252,13 +252,13 @@ impl RunningNode {
     }
 
     /// Prepares for the end of this process, after which another daemon continues its session: gives leadership to
-    /// another node, and writes the metadata to the device.
+    /// another node, and writes the counters and the metadata to the device.
     pub(super) async fn prepare_successor(&self) {
         if let Some(target) = self.transfer.target() {
             self.transfer.transfer_to(target).await;
         }
-        // The next daemon continues the counters from this reading.
-        self.inspector().vitals();
+        let monitoring = self.monitoring.clone();
+        let _ = tokio::task::spawn_blocking(move || monitoring.finish()).await;
         let meta = Arc::clone(&self.meta);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || meta.flush()).await {
             tracing::warn!(%error, "cannot flush the metadata; the next start reads it from the journal");

@@ -14,6 +14,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use raftstore::disk::{Disk as _, RealDisk};
 use serde::{Deserialize, Serialize};
 
@@ -171,6 +172,12 @@ impl MemoryDir {
         let _ = std::fs::remove_dir(root);
         Ok(())
     }
+}
+
+/// In a container, [`RUN_DIR`] is often on a device.
+#[must_use]
+pub fn is_run_dir_in_memory() -> bool {
+    statfs(RUN_DIR).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC)
 }
 
 /// Creates [`RUN_DIR`], which only root can enter. Any user who can open a file in it can also hold that file's lock.

@@ -80,6 +80,12 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
     );
 
     // A killed daemon is restarted, and Docker continues.
+    let changes = || {
+        let metric = r#"curl -s 127.0.0.1:7401/metrics | sed -n 's/^bramble_requests_total.*"change"} //p'"#;
+        machine.run(metric).parse::<u64>().unwrap()
+    };
+    let counted = changes();
+    assert!(counted > 0);
     machine.run(&format!("kill -9 {before}"));
     wait_for("the daemon to be started again", PATIENCE, || {
         let again = daemon();
@@ -87,6 +93,7 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
     });
     machine.wait_state("bramble.service", "active");
     machine.run("grep -q started /mnt/cluster/docker");
+    assert!(changes() >= counted, "a counter went back");
     machine.run("systemctl restart bramble.service && grep -q started /mnt/cluster/docker");
     assert_eq!(
         machine.property("docker.service", "MainPID"),

@@ -18,7 +18,7 @@ use crate::status::document::{NodeTimes, WearStatus};
 pub struct WearRecorder {
     /// Locked while the file is written.
     store: Mutex<Layout>,
-    memory: Layout,
+    memory: Option<Layout>,
     device: Option<BlockDevice>,
     /// The history, and the last reading in it.
     state: Mutex<(DeviceHistory, DaemonCounters)>,
@@ -31,7 +31,7 @@ impl WearRecorder {
     #[must_use]
     pub fn open(
         store: Layout,
-        memory: Layout,
+        memory: Option<Layout>,
         device: Option<BlockDevice>,
         boot_id: String,
         store_repaired_at_s: Option<i64>,
@@ -39,7 +39,8 @@ impl WearRecorder {
     ) -> Self {
         let serial = device.as_ref().and_then(BlockDevice::serial);
         // The store may have been copied to another device.
-        let known = load(&store, &memory).filter(|history| serial.is_none() || history.serial == serial);
+        let known =
+            load(&store, memory.as_ref()).filter(|history| serial.is_none() || history.serial == serial);
         let is_new = known.is_none();
         let mut history = known.unwrap_or_default();
         let attachment = device.as_ref().map(BlockDevice::attachment).unwrap_or_default();
@@ -86,7 +87,9 @@ impl WearRecorder {
             self.unsaved.notify_one();
         }
         *last = now;
-        if let Err(error) = files::replace_json(&**self.memory.disk(), &self.memory.wear(), history) {
+        if let Some(memory) = &self.memory
+            && let Err(error) = files::replace_json(&**memory.disk(), &memory.wear(), history)
+        {
             tracing::debug!(%error, "cannot keep the counters for the next daemon");
         }
         let wear = WearStatus {
@@ -116,9 +119,11 @@ impl WearRecorder {
     }
 }
 
-fn load(store: &Layout, memory: &Layout) -> Option<DeviceHistory> {
+fn load(store: &Layout, memory: Option<&Layout>) -> Option<DeviceHistory> {
     let read = |layout: &Layout| files::read_json::<DeviceHistory>(&**layout.disk(), &layout.wear());
     let saved = read(store)?;
-    let newer = read(memory).filter(|copy| copy.id == saved.id && copy.running_s >= saved.running_s);
+    let newer = memory
+        .and_then(read)
+        .filter(|copy| copy.id == saved.id && copy.running_s >= saved.running_s);
     Some(newer.unwrap_or(saved))
 }

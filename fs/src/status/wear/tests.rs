@@ -121,7 +121,7 @@ fn counters_continue_after_a_crash_and_end_with_their_store() {
     let run = |store: &Layout, memory: &Layout, boot: &str, repaired_at_s, saves: bool| {
         let recorder = WearRecorder::open(
             store.clone(),
-            memory.clone(),
+            Some(memory.clone()),
             None,
             boot.into(),
             repaired_at_s,
