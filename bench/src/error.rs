@@ -51,6 +51,9 @@ pub enum Error {
         /// Its exit status, and the last lines that it printed.
         what: String,
     },
+    /// A row of the lab is invalid, because its writer may have had another role than the row requires.
+    #[error("host 1 did not lead the cluster during the whole row")]
+    LeaderChanged,
     /// The request is invalid, or the machine lacks something. The text says what to do.
     #[error("{0}")]
     Usage(String),

@@ -108,6 +108,7 @@ fn run_jobs(args: &RunArgs) -> Result<()> {
         observer: &Progress::new(""),
         limit: None,
         keep: false,
+        other_mounts: &[],
     };
     let ran = runner.run(&jobs, &mut |outcome| {
         document.add(&outcome);

@@ -68,6 +68,8 @@ impl Outcome {
 pub struct Runner<'a> {
     /// The measured directory.
     pub files: &'a dyn Files,
+    /// The same directory on other hosts. The clones of a job use `files` and these in turn.
+    pub other_mounts: &'a [&'a dyn Files],
     /// The clock for all measurements.
     pub clock: &'a dyn Clock,
     /// Receives the progress.
@@ -146,10 +148,12 @@ impl Runner<'_> {
         };
         let (stats, verified) = std::thread::scope(|scope| {
             scope.spawn(|| self.watch(job, &live, &running, &ended));
+            let mounts = std::iter::once(&self.files).chain(self.other_mounts);
             let workers: Vec<_> = (0..job.clones)
-                .map(|clone| {
+                .zip(mounts.cycle())
+                .map(|(clone, files)| {
                     let (live, prepared, go) = (&live, &prepared, &go);
-                    let mut engine = engine::new(self.files, job, dir, clone, deadline);
+                    let mut engine = engine::new(*files, job, dir, clone, deadline);
                     scope.spawn(move || {
                         let ready = engine.prepare();
                         prepared.wait();
@@ -202,7 +206,7 @@ impl Runner<'_> {
 }
 
 /// Whether two jobs share a directory (option `tree`).
-fn same_tree(one: &Job, other: &Job) -> bool {
+pub(crate) fn same_tree(one: &Job, other: &Job) -> bool {
     one.tree.is_some() && one.tree == other.tree
 }
 

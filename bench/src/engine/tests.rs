@@ -58,6 +58,7 @@ fn run_observed(
         observer,
         limit,
         keep: false,
+        other_mounts: &[],
     };
     let mut outcomes = Vec::new();
     let mut each = |mut outcome: Outcome| {
@@ -275,4 +276,20 @@ fn a_job_that_fails_or_takes_too_long_leaves_the_others_their_turn() {
     let outcomes = run_all(&clock, &slow, &jobs.split_off(3), Some(Duration::from_secs(5)));
     assert!(outcomes.iter().all(Result::is_err));
     assert!(slow.calls()["open"] < 10, "{:?}", slow.calls());
+}
+
+#[test]
+fn clones_use_the_mounts_in_turn() {
+    let mounts = [disk().1, disk().1, disk().1];
+    let runner = Runner {
+        files: &mounts[0],
+        other_mounts: &[&mounts[1], &mounts[2]],
+        clock: &FakeClock::default(),
+        observer: &Quiet,
+        limit: None,
+        keep: true,
+    };
+    let jobs = job::parse("test.fio", "[a]\nrw=write\nbs=4k\nsize=4k\nnumjobs=8").unwrap();
+    runner.run(&jobs, &mut |_| Ok(())).unwrap();
+    assert_eq!(mounts.map(|files| files.writes().len()), [3, 3, 2]);
 }

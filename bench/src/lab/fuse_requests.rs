@@ -15,17 +15,24 @@ pub struct FuseRequests {
 }
 
 impl FuseRequests {
-    /// Starts to count.
-    pub fn start(janitor: &Janitor) -> Result<Self> {
+    /// Creates a counter that is switched off.
+    pub fn new(janitor: &Janitor) -> Result<Self> {
         let tracing = Path::new(TRACING);
         if !tracing.join("instances").exists() {
             run_line(&format!("mount -t tracefs tracefs {TRACING}"))?;
         }
-        let dir = tracing.join(format!("instances/bramble-lab-{}", std::process::id()));
+        let dir = tracing
+            .join("instances")
+            .join(janitor.dir().file_name().unwrap_or_default());
         janitor.register(Resource::KernelDirectory, &dir.display().to_string())?;
         files::make_dir(&dir)?;
-        files::write(&dir.join("events/fuse/fuse_request_send/enable"), "1")?;
         Ok(Self { dir })
+    }
+
+    /// Switches the counter on or off.
+    pub fn enable(&self, on: bool) -> Result<()> {
+        let switch = self.dir.join("events/fuse/fuse_request_send/enable");
+        files::write(&switch, if on { "1" } else { "0" })
     }
 
     /// Number of requests so far.

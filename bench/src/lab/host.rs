@@ -15,6 +15,7 @@ use super::fuse_requests::FuseRequests;
 use super::janitor::{Janitor, Resource};
 use super::link::{Traffic, traffic};
 use super::medium::{Device, Medium};
+use super::processor::cpu_seconds;
 use crate::layer::Directory;
 use crate::report::HostUse;
 use crate::{Error, Result, files};
@@ -41,12 +42,17 @@ pub struct Host {
     pub mount: PathBuf,
     /// Log file for the output of the host's daemons.
     pub log: PathBuf,
-    name: String,
+    /// Directory that contains the mount points and the log.
+    pub dir: PathBuf,
+    /// A name that is unique on the machine.
+    pub name: String,
     /// Network namespace of programs that use the filesystem, and whose processor time does not count.
     clients: String,
     device: Device,
     /// Process that keeps the host's namespaces alive.
     holder: Child,
+    /// The process of systemd, if the host runs it.
+    init: OnceLock<u32>,
 }
 
 /// Hosts that are connected by one switch.
@@ -62,7 +68,7 @@ impl Hosts {
     /// Creates `count` hosts. Needs root.
     pub fn new(parent: &Path, system: &str, count: u8, hardware: Hardware) -> Result<Self> {
         let janitor = Janitor::new(parent, system)?;
-        let tag = format!("bl{}", std::process::id());
+        let tag = format!("bl{}-{system}", std::process::id());
         let switch = format!("{tag}-switch");
         add_netns(&janitor, &switch)?;
         run_line(&format!("ip -n {switch} link add bridge type bridge"))?;
@@ -78,18 +84,30 @@ impl Hosts {
         })
     }
 
-    /// From now on, [`Hosts::used`] also has the number of FUSE requests.
-    pub fn count_fuse_requests(&self) -> Result<()> {
-        if self.fuse_requests.get().is_none() {
-            let _ = self.fuse_requests.set(FuseRequests::start(&self.janitor)?);
-        }
-        Ok(())
+    /// Runs `work`. During this time, [`Hosts::used`] also counts FUSE requests.
+    pub fn count_fuse_requests<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let counter = match self.fuse_requests.get() {
+            Some(counter) => counter,
+            None => {
+                let counter = FuseRequests::new(&self.janitor)?;
+                self.fuse_requests.get_or_init(|| counter)
+            }
+        };
+        counter.enable(true)?;
+        let done = work();
+        // The counter sees the requests of all filesystems, and makes them slower.
+        counter.enable(false).and(done)
+    }
+
+    #[must_use]
+    pub fn janitor(&self) -> &Janitor {
+        &self.janitor
     }
 
     /// Resources that each host has used so far.
     pub fn used(&self) -> Result<Vec<HostUse>> {
         let mut used = self.hosts.iter().map(Host::used).collect::<Result<Vec<_>>>()?;
-        // The jobs run on the first host, so only its kernel sends requests.
+        // The web site runs on the first host, so only its kernel sends requests.
         if let (Some(first), Some(counter)) = (used.first_mut(), self.fuse_requests.get()) {
             first.fuse_requests = counter.count()?;
         }
@@ -101,7 +119,7 @@ impl Hosts {
         &self.hosts
     }
 
-    /// The first host. The jobs run there.
+    /// The first host. Most jobs run there.
     pub fn first(&self) -> Result<&Host> {
         self.hosts
             .first()
@@ -168,6 +186,8 @@ impl Host {
             clients: clients_netns(tag),
             device,
             holder,
+            dir: base,
+            init: OnceLock::new(),
         })
     }
 
@@ -187,11 +207,34 @@ impl Host {
     fn enter(&self, network: &str, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command
+            .args(self.init.get().map(|_| "--pid"))
             .args([network, "--mount", "--uts", "--target"])
-            .arg(self.holder.id().to_string())
+            .arg(self.namespace_pid().to_string())
             .arg("--")
             .arg(program);
         command
+    }
+
+    /// From now on, commands and paths use the namespaces of this systemd.
+    pub fn set_init(&self, pid: u32) {
+        let _ = self.init.set(pid);
+    }
+
+    fn namespace_pid(&self) -> u32 {
+        self.init.get().copied().unwrap_or(self.holder.id())
+    }
+
+    /// Starts a daemon that prints to the host's log, and returns its process id. The janitor kills it.
+    pub fn spawn(&self, command: &mut Command) -> Result<u32> {
+        let log = files::append_to(&self.log)?;
+        let errors = log.try_clone().map_err(Error::io("open", &self.log))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(log)
+            .stderr(errors)
+            .spawn()
+            .map(|child| child.id())
+            .map_err(Error::io("start a daemon on", &self.log))
     }
 
     /// Moves the calling thread into the network of [`Host::client_command`].
@@ -210,14 +253,14 @@ impl Host {
 
     /// Opens a directory. `path` is the path that the host sees.
     pub fn directory(&self, path: &Path) -> Result<Directory> {
-        let path = PathBuf::from(format!("/proc/{}/root{}", self.holder.id(), path.display()));
-        Directory::open(&path).map_err(Error::io("open", &path))
+        directory_of(self.namespace_pid(), path)
     }
 
     /// Writes all cached changes to the host's medium.
     pub fn sync(&self) -> Result<()> {
         use crate::layer::Files as _;
-        let directory = self.directory(&self.medium)?;
+        // Only the holder survives `kill_all`.
+        let directory = directory_of(self.holder.id(), &self.medium)?;
         directory.sync_tree(".").map_err(Error::io("sync", &self.medium))
     }
 
@@ -261,6 +304,12 @@ impl Host {
         used.memory_peak_bytes += program_bytes;
         Ok(used)
     }
+}
+
+/// Opens a directory in the mount namespace of a process.
+fn directory_of(pid: u32, path: &Path) -> Result<Directory> {
+    let path = PathBuf::from(format!("/proc/{pid}/root{}", path.display()));
+    Directory::open(&path).map_err(Error::io("open", &path))
 }
 
 fn clients_netns(tag: &str) -> String {
@@ -310,18 +359,6 @@ fn add_netns(janitor: &Janitor, name: &str) -> Result<()> {
     run_line(&format!("ip -n {name} link set lo up")).map(drop)
 }
 
-/// Reads the processor time of a process and of its exited children from `/proc/PID/stat`.
-fn cpu_seconds(stat: &str) -> Option<f64> {
-    // The name is in brackets and can contain any character. After it, fields 12 to 15 are the four times.
-    let fields: Vec<_> = stat.rsplit(')').next()?.split_whitespace().collect();
-    let ticks: u64 = fields
-        .get(11..15)?
-        .iter()
-        .filter_map(|field| field.parse::<u64>().ok())
-        .sum();
-    Some(ticks as f64 / 100.0)
-}
-
 fn kib(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok())
@@ -334,9 +371,6 @@ mod tests {
 
     #[test]
     fn processes_are_read_as_proc_writes_them() {
-        let stat = "77 (a ) b) S 1 77 77 0 -1 4194560 100 0 0 0 250 50 7 3 20 0 4 0 1 2 3";
-        assert_eq!(cpu_seconds(stat), Some(3.1));
-        assert_eq!(cpu_seconds("garbage"), None);
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t    1024 kB\n";
         assert_eq!(
             (kib(status, "VmRSS:"), kib(status, "VmHWM:"), kib("", "VmRSS:")),

@@ -25,6 +25,8 @@ pub enum Resource {
     Limit,
     /// A directory in which the kernel shows an object, such as a control group. The janitor removes it.
     KernelDirectory,
+    /// A control group. The janitor removes it and all groups below it.
+    GroupTree,
 }
 
 impl Janitor {
@@ -55,6 +57,7 @@ impl Janitor {
             Resource::Netns => "netns",
             Resource::Loop => "loops",
             Resource::Limit => "limits",
+            Resource::GroupTree => "group-trees",
             Resource::KernelDirectory => "kernel-directories",
         };
         files::append(&self.dir.join(list), &format!("{line}\n"))

@@ -33,20 +33,23 @@ pub fn job(threads: u32, time: Duration) -> Job {
     }
 }
 
-/// Runs sysbench's oltp_write_only with each number of threads, on a database on the first host. Calls `each`
-/// with each outcome, also of failed rows.
-pub fn oltp(bench: &Bench, threads: &[u32], each: &mut dyn FnMut(Outcome) -> Result<()>) -> Result<()> {
-    let database = Database::start(bench);
-    for threads in threads {
-        let job = job(*threads, bench.time);
-        let outcome = match &database {
-            Ok(database) => database.measure(bench, job.clone()),
-            Err(error) => Err(Error::Usage(format!("cannot start MariaDB: {error}"))),
-        };
-        each(outcome.or_else(|failure| Outcome::failed(job, failure))?)?;
+/// Starts a server on the first host, and loads its tables.
+pub fn start(bench: &Bench) -> Result<()> {
+    Database::on(bench)?.start(&bench.mount.join("mariadb"))
+}
+
+/// Runs sysbench's oltp_write_only on the started server.
+/// Each run needs its own `seed`: MariaDB skips an update that sets the value that a row already has.
+pub fn oltp(bench: &Bench, threads: u32, seed: usize) -> Result<Outcome> {
+    Database::on(bench)?.measure(bench, job(threads, bench.time), seed)
+}
+
+/// Kills the server, if it still runs. A normal shutdown would only write data that is not measured.
+pub fn kill(bench: &Bench) -> Result<()> {
+    let database = Database::on(bench)?;
+    if database.sql("DO 0").is_ok() {
+        database.sh(&format!("kill -9 $(cat {PID})"))?;
     }
-    // The server runs until its host is removed. A normal shutdown would only write data that is not
-    // measured.
     Ok(())
 }
 
@@ -57,29 +60,30 @@ struct Database<'a> {
 }
 
 impl<'a> Database<'a> {
-    /// Starts a server on the measured filesystem, and loads its tables. Afterwards its memory has many
-    /// unwritten pages, as in any busy database. It writes them during the measurement.
-    fn start(bench: &Bench<'a>) -> Result<Self> {
-        let this = Self {
+    fn on(bench: &Bench<'a>) -> Result<Self> {
+        Ok(Self {
             host: bench.hosts.first()?,
             limit: bench.limit,
-        };
-        let data = bench.mount.join("mariadb");
+        })
+    }
+
+    /// Starts a server on the measured filesystem, and loads its tables. Afterwards its memory has many
+    /// unwritten pages, as in any busy database. It writes them during the measurement.
+    fn start(&self, data: &Path) -> Result<()> {
         // Creating the system tables takes thousands of small writes, so this happens in memory. The server
         // replaces the redo log of 8 MiB with a new one on the measured filesystem. So the measurement begins
         // with a new redo log.
-        this.sh(&format!(
+        self.sh(&format!(
             "mariadb-install-db --no-defaults --user=root --datadir={memory} --auth-root-authentication-method=normal \
                --skip-test-db --innodb-log-file-size=8M >/dev/null
              cp -r {memory} {data}; rm -r {memory}; sync -f {data}",
             memory = "/run/mariadb",
             data = data.display()
         ))?;
-        this.run_server(&data)?;
-        this.sql("CREATE DATABASE sbtest; SET GLOBAL innodb_flush_log_at_trx_commit=0")?;
-        this.sysbench("prepare")?;
-        this.sql("SET GLOBAL innodb_flush_log_at_trx_commit=1")?;
-        Ok(this)
+        self.run_server(data)?;
+        self.sql("CREATE DATABASE sbtest; SET GLOBAL innodb_flush_log_at_trx_commit=0")?;
+        self.sysbench("--rand-seed=1 prepare")?;
+        self.sql("SET GLOBAL innodb_flush_log_at_trx_commit=1")
     }
 
     fn run_server(&self, data: &Path) -> Result<()> {
@@ -92,11 +96,11 @@ impl<'a> Database<'a> {
         wait_for("MariaDB to answer", self.limit, || Ok(self.sql("DO 0").is_ok()))
     }
 
-    fn measure(&self, bench: &Bench, job: Job) -> Result<Outcome> {
+    fn measure(&self, bench: &Bench, job: Job, seed: usize) -> Result<Outcome> {
         bench.meter.begins(&job);
         let seconds = bench.time.as_secs().max(1);
         let text = self.sysbench(&format!(
-            "--threads={} --time={seconds} --histogram --report-interval=1 run",
+            "--rand-seed={seed} --threads={} --time={seconds} --histogram --report-interval=1 run",
             job.clones
         ));
         bench.meter.ended(&job);
@@ -111,7 +115,7 @@ impl<'a> Database<'a> {
     fn sysbench(&self, what: &str) -> Result<String> {
         self.sh(&format!(
             "sysbench oltp_write_only --db-driver=mysql --mysql-socket={SOCKET} --mysql-user=root \
-             --tables={TABLES} --table-size={ROWS} --rand-seed=1 {what}"
+             --tables={TABLES} --table-size={ROWS} {what}"
         ))
     }
 

@@ -4,11 +4,13 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use super::host::Hosts;
+use super::host::{Host, Hosts};
+use super::medium::Medium;
+use super::processor;
 use crate::clock::{Clock as _, SystemClock};
 use crate::job::{Job, Kind};
 use crate::progress::Progress;
-use crate::report::HostUse;
+use crate::report::{HostUse, ProcessorUse};
 use crate::run::Observer;
 use crate::stats::LiveCounters;
 use crate::{Result, files};
@@ -16,20 +18,34 @@ use crate::{Result, files};
 /// Longest wait for quiet media after a job. Filesystems write some data of a job only after its end. That
 /// data counts for the job.
 const SETTLE_MAX: Duration = Duration::from_secs(12);
-/// A medium is quiet if less than this was written in a second.
+/// A medium is quiet if less than this was written between two checks.
 const QUIET_BYTES: u64 = 64 << 10;
+/// A host is quiet if it also uses less than this share of a processor.
+const QUIET_CPU_SHARE: f64 = 0.2;
+
+/// What a job has used.
+#[derive(Debug, Default)]
+pub struct Costs {
+    pub hosts: Vec<HostUse>,
+    pub processor: Option<ProcessorUse>,
+}
 
 /// Reads the hosts' counters before and after each job.
 pub struct Meter<'a> {
     hosts: &'a Hosts,
-    progress: Progress,
+    /// The hosts of all running filesystems. They share the processors, so a job waits until all are quiet.
+    running: &'a [&'a Hosts],
+    /// How long hosts must be quiet.
+    quiet_time: Duration,
+    progress: &'a Progress,
     state: Mutex<MeterState>,
 }
 
 #[derive(Default)]
 struct MeterState {
     before: Vec<HostUse>,
-    costs: Vec<HostUse>,
+    processor_before: ProcessorUse,
+    costs: Costs,
     /// First error. `Observer`'s methods cannot return it, so `take` does.
     failed: Option<crate::Error>,
 }
@@ -37,16 +53,19 @@ struct MeterState {
 impl<'a> Meter<'a> {
     /// Creates a meter for these hosts.
     #[must_use]
-    pub fn new(hosts: &'a Hosts, progress: Progress) -> Self {
+    pub fn new(hosts: &'a Hosts, running: &'a [&'a Hosts], medium: Medium, progress: &'a Progress) -> Self {
         Self {
             hosts,
+            running,
+            // On a slow medium, a single request can wait for a large part of a second.
+            quiet_time: Duration::from_millis(if medium == Medium::None { 250 } else { 1000 }),
             progress,
             state: Mutex::default(),
         }
     }
 
     /// Returns and clears what the last job used on each host. Empty if the job did not finish.
-    pub fn take(&self) -> Result<Vec<HostUse>> {
+    pub fn take(&self) -> Result<Costs> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let costs = std::mem::take(&mut state.costs);
         state.failed.take().map_or(Ok(costs), Err)
@@ -57,36 +76,34 @@ impl<'a> Meter<'a> {
         let before = self.hosts.used()?;
         self.with_state(|state| {
             state.before = before;
+            state.processor_before = processor::read()?;
             Ok(())
         });
         Ok(())
     }
 
-    /// Syncs all media until they are quiet.
-    fn wait_for_quiet(&self) -> Result<()> {
+    /// Syncs the media of these filesystems until their hosts are quiet.
+    fn wait_for_quiet(&self, systems: &[&Hosts]) -> Result<()> {
         let start = SystemClock.now();
-        let mut before = self.hosts.used()?;
+        let hosts = || systems.iter().flat_map(|hosts| hosts.all());
+        let used = || hosts().map(Host::used).collect::<Result<Vec<_>>>();
+        let mut before = used()?;
         loop {
             // Sync all media at the same time, because each may have much to write.
             std::thread::scope(|scope| {
-                let syncs: Vec<_> = self
-                    .hosts
-                    .all()
-                    .iter()
-                    .map(|host| scope.spawn(|| host.sync()))
-                    .collect();
+                let syncs: Vec<_> = hosts().map(|host| scope.spawn(|| host.sync())).collect();
                 syncs.into_iter().try_for_each(|sync| {
                     let lost = || crate::Error::Usage("a thread that syncs a medium panicked".to_owned());
                     sync.join().map_err(|_| lost()).flatten()
                 })
             })?;
-            SystemClock.sleep(Duration::from_secs(1));
-            let now = self.hosts.used()?;
-            let pairs = now.iter().zip(&before);
-            let most = pairs
-                .map(|(now, before)| now.written_bytes.saturating_sub(before.written_bytes))
-                .max();
-            if most.unwrap_or(0) < QUIET_BYTES || SystemClock.now().saturating_sub(start) > SETTLE_MAX {
+            SystemClock.sleep(self.quiet_time);
+            let now = used()?;
+            let quiet = now
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| is_quiet(&now.since(before), self.quiet_time));
+            if quiet || SystemClock.now().saturating_sub(start) > SETTLE_MAX {
                 return Ok(());
             }
             before = now;
@@ -102,6 +119,11 @@ impl<'a> Meter<'a> {
     }
 }
 
+/// Whether a host is quiet that has used this much in `time`.
+fn is_quiet(used: &HostUse, time: Duration) -> bool {
+    used.written_bytes < QUIET_BYTES && used.cpu_seconds < QUIET_CPU_SHARE * time.as_secs_f64()
+}
+
 /// Whether a job measures reads from the medium, so that caches must be empty.
 fn reads_media(job: &Job) -> bool {
     job.kind == Kind::Blocks && job.access.read_percent > 0 && job.invalidate && !job.pre_read
@@ -114,19 +136,20 @@ impl Observer for Meter<'_> {
 
     fn begins(&self, job: &Job) {
         self.with_state(|state| {
-            state.costs.clear();
+            state.costs = Costs::default();
             Ok(())
         });
         self.progress
             .say(&format!("{}: waiting for quiet media", job.name));
         self.with_state(|state| {
-            self.wait_for_quiet()?;
+            self.wait_for_quiet(self.running)?;
             if reads_media(job) {
                 // The job drops cached pages only on its own mount. This also drops those of the hosts'
                 // media.
                 files::write(Path::new("/proc/sys/vm/drop_caches"), "1\n")?;
             }
             state.before = self.hosts.used()?;
+            state.processor_before = processor::read()?;
             Ok(())
         });
     }
@@ -140,8 +163,9 @@ impl Observer for Meter<'_> {
             .say(&format!("{}: waiting for quiet media", job.name));
         self.with_state(|state| {
             // The processor time ends here. It does not include the wait for quiet media.
+            let processor = Some(processor::since(state.processor_before)?);
             let ended = self.hosts.used()?;
-            self.wait_for_quiet()?;
+            self.wait_for_quiet(&[self.hosts])?;
             let settled = self.hosts.used()?;
             let hosts = settled.iter().zip(&ended).zip(&state.before);
             let costs = hosts.map(|((settled, ended), before)| HostUse {
@@ -149,13 +173,16 @@ impl Observer for Meter<'_> {
                 fuse_requests: ended.since(before).fuse_requests,
                 ..settled.since(before)
             });
-            state.costs = costs.collect();
+            state.costs = Costs {
+                hosts: costs.collect(),
+                processor,
+            };
             Ok(())
         });
         self.progress.ended(job);
     }
 
     fn hangs(&self, _: &Job) {
-        self.with_state(|_| self.hosts.all().iter().try_for_each(super::host::Host::kill_all));
+        self.with_state(|_| self.hosts.all().iter().try_for_each(Host::kill_all));
     }
 }

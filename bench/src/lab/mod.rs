@@ -10,31 +10,30 @@ mod link;
 mod mariadb;
 mod medium;
 mod meter;
+mod nodes;
 mod plan;
+mod processor;
 mod results;
+mod rows;
 mod system;
+mod systemd;
+mod tables;
+mod testbed;
 mod web;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use database::Bench;
-use host::{Hardware, Hosts};
 use medium::Medium;
-use meter::Meter;
 use plan::Plan;
 use results::Results;
+use rows::Step;
 use system::System;
+use testbed::Testbed;
 
 use crate::clock::{Clock as _, SystemClock};
-use crate::job::{self, Job};
-use crate::progress::Progress;
-use crate::report::compare::{self, Figure};
-use crate::report::table::{self, Table};
-use crate::report::{Document, HostUse, html};
-use crate::run::{Outcome, Runner};
 use crate::suite::Suite;
-use crate::{Error, Result, files};
+use crate::{Error, Result};
 
 /// Command line options of the lab.
 #[derive(Debug, clap::Args)]
@@ -53,6 +52,16 @@ pub struct Options {
     /// Path of the bramble program.
     #[arg(long, default_value = "target/release/bramble")]
     bramble: PathBuf,
+    /// Path of a second bramble program. The lab measures it in the column `baseline`.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// Number of runs of each row. The filesystems take turns, and the tables show medians.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Adds rows that fill each filesystem with this many empty files, measure synced writes, and remove the
+    /// files.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=5_000_000))]
+    files: Option<u64>,
     /// Seconds that each time-based job runs.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
@@ -65,7 +74,11 @@ pub struct Options {
     /// Runs only the jobs whose names contain one of these texts.
     #[arg(long, value_delimiter = ',')]
     job: Vec<String>,
-    /// Seconds after which a row fails. Default: 600, or 3600 with the suite `metadata`.
+    /// Runs only the rows with exactly these names, and those that --job selects.
+    #[arg(long, value_delimiter = ',')]
+    row: Vec<String>,
+    /// Seconds after which a row fails. Default: 600, or 3600 with the suite `metadata`, and one more for each
+    /// 100 of --files.
     #[arg(long)]
     limit: Option<u64>,
     /// Rate of each host's link, in the format of tc.
@@ -89,58 +102,112 @@ impl Options {
             Suite::Metadata => 3600,
             _ => 600,
         };
-        Duration::from_secs(self.limit.unwrap_or(usual.max(2 * self.seconds)))
+        let usual = usual.max(2 * self.seconds) + self.files.unwrap_or(0) / 100;
+        Duration::from_secs(self.limit.unwrap_or(usual))
+    }
+
+    /// The filesystems to measure, each once.
+    fn columns(&self) -> Vec<System> {
+        let baseline = self.baseline.as_ref().map(|_| System::Baseline);
+        let mut columns = Vec::new();
+        for system in self.systems.iter().copied().chain(baseline) {
+            if !columns.contains(&system) {
+                columns.push(system);
+            }
+        }
+        columns
+    }
+
+    /// The bramble program of a column, or `None` for another filesystem.
+    fn program(&self, system: System) -> Option<&Path> {
+        match system {
+            System::Ext4 | System::Glusterfs => None,
+            System::Bramble | System::BrambleSystemd => Some(&self.bramble),
+            System::Baseline => self.baseline.as_deref(),
+        }
     }
 }
 
 /// Runs the lab. If a filesystem fails, the others are still measured and reported. Always removes the hosts
 /// at the end.
 pub fn run(options: &Options) -> Result<()> {
-    check_machine(options)?;
-    let jobs = jobs(options)?;
-    let databases = database::Journal::ALL
-        .iter()
-        .filter(|mode| database_row(options, mode.job_name()))
-        .count();
+    let steps = rows::select(options)?;
+    check_machine(options, &steps)?;
     let plan = Plan {
-        jobs: &jobs,
+        steps: &steps,
         medium: options.medium,
         seconds: options.seconds,
-        sqlite_rows: databases as u64,
-        mariadb_rows: mariadb_rows(options).len() as u64,
-        web_rows: u64::from(database_row(options, web::JOB_NAME)),
+        runs: options.runs,
     };
-    println!("{}\n", plan.text(&options.systems));
+    let columns = options.columns();
+    println!("{}\n", plan.text(&columns));
     let mut results = Results::new(options.json.clone());
-    for system in &options.systems {
-        let start = SystemClock.now();
-        results.begin(system.name());
-        let done = measure(*system, &jobs, options, &mut results);
-        let minutes = SystemClock.now().saturating_sub(start).as_secs_f64() / 60.0;
-        results.end(minutes, done.err());
+    // A single run has no turns, so each filesystem can have the machine for itself.
+    let together = if options.runs == 1 {
+        1
+    } else {
+        columns.len().max(1)
+    };
+    for systems in columns.chunks(together) {
+        measure(systems, &steps, options, &mut results);
     }
-    report(options, results.documents())?;
+    tables::report(options, results.documents())?;
     results.failure()
 }
 
-fn check_machine(options: &Options) -> Result<()> {
+/// Starts these filesystems, and lets them take turns with each step.
+fn measure(systems: &[System], steps: &[Step], options: &Options, results: &mut Results) {
+    let start = SystemClock.now();
+    let mut testbeds = Vec::new();
+    for system in systems {
+        results.begin(system.name());
+        match Testbed::start(*system, steps, options) {
+            Ok(testbed) => testbeds.push(testbed),
+            Err(error) => results.stop(system.name(), &error),
+        }
+    }
+    let running: Vec<_> = testbeds.iter().map(Testbed::hosts).collect();
+    for turn in rows::turns(steps, options.runs, testbeds.len()) {
+        let testbed = &testbeds[turn.column];
+        if results.has_stopped(testbed.name()) {
+            continue;
+        }
+        if let Err(error) = testbed.measure(turn, &running, results) {
+            results.stop(testbed.name(), &error);
+        }
+    }
+    let minutes = SystemClock.now().saturating_sub(start).as_secs_f64() / 60.0;
+    for system in systems {
+        results.end(system.name(), minutes);
+    }
+}
+
+fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(Error::Usage(
             "the lab creates namespaces and mounts: run it as root".to_owned(),
         ));
     }
-    let mut programs = vec!["ip", "tc", "nsenter", "unshare", "losetup", "mkfs.ext4", "xargs"];
-    if database::Journal::ALL
-        .iter()
-        .any(|mode| database_row(options, mode.job_name()))
-    {
-        programs.extend(["sqlite3", "timeout"]);
+    let mut programs = vec![
+        "ip",
+        "tc",
+        "nsenter",
+        "unshare",
+        "losetup",
+        "mkfs.ext4",
+        "xargs",
+        "timeout",
+    ];
+    for step in steps {
+        match step {
+            Step::Sqlite(_) => programs.push("sqlite3"),
+            Step::Mariadb(_) => programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "sysbench"]),
+            Step::Web => programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "php", "apache2"]),
+            Step::Jobs(..) | Step::Fill(_) | Step::Remove(_) => {}
+        }
     }
-    if !mariadb_rows(options).is_empty() {
-        programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "sysbench"]);
-    }
-    if database_row(options, web::JOB_NAME) {
-        programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "php", "apache2"]);
+    if options.systems.contains(&System::BrambleSystemd) {
+        programs.push("systemctl");
     }
     if options.systems.contains(&System::Glusterfs) {
         programs.push("glusterd");
@@ -151,14 +218,25 @@ fn check_machine(options: &Options) -> Result<()> {
         if !found {
             let packages = "iproute2 util-linux e2fsprogs findutils procps glusterfs-server sqlite3 \
                             mariadb-client-core mariadb-server-core sysbench apache2 libapache2-mod-php php-mysql \
-                            wordpress wordpress-theme-twentytwentythree";
+                            wordpress wordpress-theme-twentytwentythree systemd";
             return Err(Error::Usage(format!(
                 "{program} is missing: run 'apt-get install {packages}', or choose other rows (--job) \
                  or filesystems (--only)"
             )));
         }
     }
-    if options.systems.contains(&System::Bramble) && !options.bramble.exists() {
+    if let Some(baseline) = options.baseline.as_ref().filter(|path| !path.is_file()) {
+        return Err(Error::Usage(format!(
+            "{} is missing: check the path after --baseline",
+            baseline.display()
+        )));
+    }
+    if options
+        .systems
+        .iter()
+        .any(|system| options.program(*system).is_some())
+        && !options.bramble.exists()
+    {
         let what = format!(
             "{} is missing: build it with 'cargo build --release -p bramble', or give its path with --bramble",
             options.bramble.display()
@@ -166,248 +244,4 @@ fn check_machine(options: &Options) -> Result<()> {
         return Err(Error::Usage(what));
     }
     Ok(())
-}
-
-fn jobs(options: &Options) -> Result<Vec<Job>> {
-    let mut jobs = match &options.jobs {
-        Some(path) => job::parse(&path.display().to_string(), &files::read(path)?)?,
-        None => options.suite.jobs()?,
-    };
-    for job in &mut jobs {
-        job.run_for(Duration::from_secs(options.seconds));
-    }
-    jobs.retain(|job| wanted(options, &job.name));
-    Ok(jobs)
-}
-
-fn wanted(options: &Options, name: &str) -> bool {
-    options.job.is_empty() || options.job.iter().any(|part| name.contains(part))
-}
-
-/// Whether to measure this row of a database. The suite `metadata` and job files do not include databases.
-fn database_row(options: &Options, name: &str) -> bool {
-    options.jobs.is_none() && options.suite != Suite::Metadata && wanted(options, name)
-}
-
-/// Numbers of threads of the MariaDB rows to measure.
-fn mariadb_rows(options: &Options) -> Vec<u32> {
-    let wanted = |threads: &u32| database_row(options, &mariadb::job_name(*threads));
-    [1, 8].into_iter().filter(wanted).collect()
-}
-
-/// Measures one filesystem. After an error, `results` has the rows that were finished before.
-fn measure(system: System, jobs: &[Job], options: &Options, results: &mut Results) -> Result<()> {
-    let prefix = format!("{}: ", system.name());
-    let progress = Progress::new(&prefix);
-    progress.say("building hosts");
-    let hardware = Hardware {
-        medium: options.medium,
-        link: &options.link,
-        files: jobs
-            .iter()
-            .map(|job| job.files * u64::from(job.clones))
-            .max()
-            .unwrap_or(0),
-    };
-    let hosts = Hosts::new(
-        &absolute(&options.images)?,
-        system.name(),
-        system.hosts(),
-        hardware,
-    )?;
-    progress.say("starting");
-    let mount = system.start(&hosts, &absolute(&options.bramble)?)?;
-    let meter = Meter::new(&hosts, Progress::new(&prefix));
-    let mut logs_shown = false;
-    let mut each = |outcome: Outcome| {
-        progress.say("");
-        if outcome.failure.is_some() && !std::mem::replace(&mut logs_shown, true) {
-            eprintln!("{}", hosts.logs());
-        }
-        results.add(&outcome, meter.take()?, hosts.used()?)
-    };
-    let directory = hosts.first()?.directory(&mount)?;
-    let limit = options.limit();
-    let runner = Runner {
-        files: &directory,
-        clock: &SystemClock,
-        observer: &meter,
-        limit: Some(limit),
-        keep: true,
-    };
-    runner.run(jobs, &mut each)?;
-    let bench = Bench {
-        hosts: &hosts,
-        mount: &mount,
-        time: Duration::from_secs(options.seconds),
-        limit,
-        meter: &meter,
-    };
-    for mode in database::Journal::ALL {
-        if database_row(options, mode.job_name()) {
-            let done = database::sqlite(&bench, mode);
-            each(done.or_else(|failure| Outcome::failed(mode.job(bench.time), failure))?)?;
-        }
-    }
-    let threads = mariadb_rows(options);
-    if !threads.is_empty() {
-        progress.say("preparing MariaDB");
-        mariadb::oltp(&bench, &threads, &mut each)?;
-    }
-    if database_row(options, web::JOB_NAME) {
-        progress.say("preparing a web site");
-        let done = web::pages(&bench);
-        each(done.or_else(|failure| Outcome::failed(web::job(bench.time), failure))?)?;
-    }
-    progress.say("cleaning up");
-    Ok(())
-}
-
-/// Programs on the hosts have a different working directory, so they need absolute paths.
-fn absolute(path: &Path) -> Result<PathBuf> {
-    std::path::absolute(path).map_err(Error::io("find", path))
-}
-
-const WRITTEN: Figure = Figure {
-    name: "written to a medium per operation",
-    value: |job| job.per_operation(|host| host.written_bytes as f64),
-    text: table::bytes,
-};
-
-const REQUESTS: Figure = Figure {
-    name: "write requests to a medium per operation",
-    value: |job| job.per_operation(|host| host.write_requests as f64),
-    text: table::number,
-};
-
-const ALL_CPU: Figure = Figure {
-    name: "processor time of all nodes per operation",
-    value: |job| {
-        let hosts = &job.bramble_bench.as_ref()?.hosts;
-        let seconds = hosts.iter().map(|host| host.cpu_seconds).reduce(|a, b| a + b)?;
-        (job.operations() > 0).then(|| seconds * 1e9 / job.operations() as f64)
-    },
-    text: table::time,
-};
-
-const FUSE_REQUESTS: Figure = Figure {
-    name: "FUSE requests per operation",
-    value: |job| {
-        let requests = job.per_operation(|host| host.fuse_requests as f64);
-        requests.filter(|requests| *requests > 0.0)
-    },
-    text: table::number,
-};
-
-const CPU: Figure = Figure {
-    name: "processor time of a node per operation",
-    value: |job| job.per_operation(|host| host.cpu_seconds * 1e9),
-    text: table::time,
-};
-
-fn report(options: &Options, documents: &[(&str, Document)]) -> Result<()> {
-    let reports: Vec<html::NamedReport> = documents
-        .iter()
-        .map(|(name, document)| (*name, document))
-        .collect();
-    let pairs = pairs(&reports);
-    let figures = [
-        compare::RATE,
-        compare::WAIT_P50,
-        compare::WAIT_P99,
-        WRITTEN,
-        REQUESTS,
-        CPU,
-        ALL_CPU,
-        FUSE_REQUESTS,
-        MEMORY,
-    ];
-    let mut tables: Vec<Table> = figures
-        .iter()
-        .map(|figure| figure.table(&reports, &pairs))
-        .collect();
-    tables.push(link::table(&reports, &options.link));
-    tables.push(host_table(documents));
-    for table in tables.iter().filter(|table| table.rows().len() > 1) {
-        println!("{}", table.text());
-    }
-    for (name, document) in documents {
-        for failure in document.failures() {
-            println!("{name} {failure}");
-        }
-    }
-    if let Some(path) = &options.html {
-        let note = format!(
-            "Medium: {:?}; links: {}; {} s a job.",
-            options.medium, options.link, options.seconds
-        );
-        let tables: Vec<_> = tables.iter().collect();
-        files::write(path, &html::page("Lab", &note, &tables, &reports))?;
-    }
-    Ok(())
-}
-
-/// Pairs that compare Bramble with each other filesystem, or each filesystem with the first one if Bramble is
-/// missing.
-fn pairs(reports: &[html::NamedReport]) -> Vec<(usize, usize)> {
-    match reports
-        .iter()
-        .position(|(name, _)| *name == System::Bramble.name())
-    {
-        Some(bramble) => (0..reports.len())
-            .filter(|index| *index != bramble)
-            .map(|index| (bramble, index))
-            .collect(),
-        None => compare::to_first(reports),
-    }
-}
-
-const MEMORY: Figure = Figure {
-    name: "peak memory of a node so far",
-    value: |job| {
-        let hosts = &job.bramble_bench.as_ref()?.hosts;
-        hosts
-            .iter()
-            .map(|host| host.memory_peak_bytes as f64)
-            .reduce(f64::max)
-    },
-    text: table::bytes,
-};
-
-fn host_table(documents: &[(&str, Document)]) -> Table {
-    let mut table = Table::new([
-        "host, since its daemons started",
-        "memory",
-        "peak",
-        "processor",
-        "written",
-        "write requests",
-        "flushes",
-        "read",
-        "read requests",
-        "sent",
-        "received",
-    ]);
-    for (name, document) in documents {
-        for (i, host) in document.hosts.iter().enumerate() {
-            table.row(host_cells(&format!("{name} {}", i + 1), host));
-        }
-    }
-    table
-}
-
-fn host_cells(name: &str, host: &HostUse) -> [String; 11] {
-    [
-        name.to_owned(),
-        table::bytes(host.memory_bytes as f64),
-        table::bytes(host.memory_peak_bytes as f64),
-        format!("{:.1} s", host.cpu_seconds),
-        table::bytes(host.written_bytes as f64),
-        table::grouped(host.write_requests),
-        table::grouped(host.flushes),
-        table::bytes(host.read_bytes as f64),
-        table::grouped(host.read_requests),
-        table::bytes(host.sent_bytes as f64),
-        table::bytes(host.received_bytes as f64),
-    ]
 }

@@ -1,28 +1,22 @@
 //! Estimates how long the lab will take.
 
 use super::medium::{Limits, Medium};
+use super::rows::Step;
 use super::system::System;
 use crate::job::{Job, Kind};
 
 /// The rows that the lab will run on each filesystem.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan<'a> {
-    /// Jobs on files.
-    pub jobs: &'a [Job],
+    pub steps: &'a [Step],
     /// The medium of each host.
     pub medium: Medium,
     /// Duration of each time-based row.
     pub seconds: u64,
-    /// Number of SQLite rows.
-    pub sqlite_rows: u64,
-    /// Number of MariaDB rows.
-    pub mariadb_rows: u64,
-    /// Number of rows with a web site: 0 or 1.
-    pub web_rows: u64,
+    /// Number of runs of each step that repeats.
+    pub runs: u32,
 }
 
-/// Time to wait for quiet media before and after a row.
-const QUIET_SECONDS: f64 = 5.0;
 /// Size of a prepared MariaDB database, and the seconds to prepare and start it.
 const MARIADB_BYTES: f64 = 190e6;
 const MARIADB_SECONDS: f64 = 25.0;
@@ -52,7 +46,7 @@ impl Plan<'_> {
             })
             .collect();
         let sum: f64 = systems.iter().map(|system| self.seconds_of(*system)).sum();
-        let rows = self.jobs.len() as u64 + self.sqlite_rows + self.mariadb_rows + self.web_rows;
+        let rows = self.steps.iter().flat_map(Step::row_names).count();
         format!(
             "{rows} rows on each of {} filesystems: about {:.0} minutes ({}).",
             systems.len(),
@@ -65,17 +59,34 @@ impl Plan<'_> {
         let start = match system {
             System::Ext4 => 3.0,
             System::Glusterfs => 25.0,
-            System::Bramble => 20.0,
+            _ => 20.0,
         };
-        let jobs: f64 = self.jobs.iter().map(|job| self.job_seconds(system, job)).sum();
-        let limits = self.limits();
-        let mariadb = match self.mariadb_rows {
-            0 => 0.0,
-            _ => MARIADB_SECONDS + MARIADB_BYTES / limits.write_bytes as f64,
-        };
-        let web = self.web_rows as f64 * (WEB_SECONDS + WEB_BYTES / limits.write_bytes as f64);
-        let programs = (self.sqlite_rows + self.mariadb_rows + self.web_rows) as f64;
-        start + jobs + mariadb + web + programs * (self.seconds as f64 + QUIET_SECONDS)
+        let written = |bytes: f64| bytes / self.limits().write_bytes as f64;
+        let mut seconds = start;
+        if self.steps.iter().any(|step| matches!(step, Step::Mariadb(_))) {
+            seconds += MARIADB_SECONDS + written(MARIADB_BYTES);
+        }
+        if self.steps.contains(&Step::Web) {
+            seconds += written(WEB_BYTES);
+        }
+        let timed = self.seconds as f64 + self.quiet_seconds();
+        for step in self.steps {
+            let once = match step {
+                Step::Jobs(..) | Step::Fill(_) => {
+                    step.jobs().iter().map(|job| self.job_seconds(system, job)).sum()
+                }
+                Step::Sqlite(_) | Step::Mariadb(_) => timed,
+                Step::Web => WEB_SECONDS + timed,
+                Step::Remove(files) => *files as f64 / files_per_second(system),
+            };
+            seconds += once * if step.repeats() { f64::from(self.runs) } else { 1.0 };
+        }
+        seconds
+    }
+
+    /// Time to wait for quiet media before and after a row.
+    fn quiet_seconds(&self) -> f64 {
+        if self.medium == Medium::None { 2.0 } else { 5.0 }
     }
 
     fn limits(&self) -> Limits {
@@ -92,7 +103,7 @@ impl Plan<'_> {
         let file = match system {
             System::Ext4 => 0.5,
             System::Glusterfs => 4.0,
-            System::Bramble => 0.05,
+            _ => 0.05,
         };
         let all = job.bytes_of_file() * job.files;
         let ends = |seconds: f64| {
@@ -110,7 +121,7 @@ impl Plan<'_> {
                 } else {
                     0.0
                 };
-                let scattered = job.access.random && system != System::Bramble;
+                let scattered = job.access.random && matches!(system, System::Ext4 | System::Glusterfs);
                 let work = match (job.access.read_percent, scattered) {
                     (0, true) => requests(job.operations() as f64),
                     (0, false) => written(job.operations() * job.block_bytes),
@@ -120,50 +131,48 @@ impl Plan<'_> {
             }
             Kind::CreateFiles | Kind::Untar | Kind::FileCreate | Kind::TreeCreate => {
                 let work = requests(file * job.files as f64) + written(all);
-                (0.0, work + job.files as f64 / 4000.0)
+                (0.0, work + job.files as f64 / files_per_second(system))
             }
             Kind::TreeStat | Kind::TreeList => (0.0, job.operations() as f64 / 10_000.0),
             _ => (requests(file * job.files as f64) + written(all), 0.0),
         };
-        QUIET_SECONDS + layout + timed.unwrap_or_else(|| ends(work))
+        self.quiet_seconds() + layout + timed.unwrap_or_else(|| ends(work))
+    }
+}
+
+/// Assumed rate at which a filesystem creates or removes files, if the medium is no limit.
+fn files_per_second(system: System) -> f64 {
+    if system == System::Glusterfs {
+        250.0
+    } else {
+        4000.0
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::Suite;
-    use std::time::Duration;
+    use crate::lab::rows::tests::selected;
 
-    fn plan(jobs: &[Job], medium: Medium, seconds: u64) -> f64 {
+    fn minutes(medium: Medium, seconds: u64, runs: u32) -> f64 {
+        let steps = selected(&format!("--seconds {seconds}")).unwrap();
         let plan = Plan {
-            jobs,
+            steps: &steps,
             medium,
             seconds,
-            sqlite_rows: 2,
-            mariadb_rows: 2,
-            web_rows: 1,
+            runs,
         };
         let all = [System::Ext4, System::Glusterfs, System::Bramble];
-        assert!(
-            plan.text(&all)
-                .starts_with(&format!("{} rows on each of 3", jobs.len() + 5))
-        );
+        assert!(plan.text(&all).starts_with("20 rows on each of 3"));
         all.iter().map(|system| plan.seconds_of(*system)).sum::<f64>() / 60.0
     }
 
     #[test]
-    fn slower_media_and_longer_rows_take_longer() {
-        let jobs = |seconds| {
-            let mut jobs = Suite::Core.jobs().unwrap();
-            for job in &mut jobs {
-                job.run_for(Duration::from_secs(seconds));
-            }
-            jobs
-        };
-        let short = plan(&jobs(6), Medium::Usb, 6);
-        assert!((10.0..25.0).contains(&short), "{short} minutes");
-        assert!(plan(&jobs(20), Medium::Usb, 20) > short + 5.0);
-        assert!(plan(&jobs(6), Medium::Sd, 6) < short);
+    fn slower_media_longer_rows_and_more_runs_take_longer() {
+        let short = minutes(Medium::Usb, 6, 1);
+        assert!((10.0..35.0).contains(&short), "{short} minutes");
+        assert!(minutes(Medium::Usb, 20, 1) > short + 5.0);
+        assert!(minutes(Medium::Sd, 6, 1) < short);
+        assert!((2.0 * short..3.0 * short).contains(&minutes(Medium::Usb, 6, 3)));
     }
 }

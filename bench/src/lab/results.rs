@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use super::meter::Costs;
 use crate::clock::{Clock as _, SystemClock};
-use crate::report::{Document, HostUse, table};
+use crate::report::{Document, HostUse, JobReport, table};
 use crate::run::Outcome;
 use crate::{Error, Result, files};
 
@@ -14,7 +15,8 @@ use crate::{Error, Result, files};
 pub struct Results {
     json: Option<PathBuf>,
     documents: Vec<(&'static str, Document)>,
-    failures: Vec<String>,
+    /// Why the measurement of a filesystem has stopped early.
+    failures: BTreeMap<&'static str, String>,
 }
 
 impl Results {
@@ -27,50 +29,57 @@ impl Results {
         }
     }
 
-    /// Starts the report of a filesystem. The next rows belong to it.
+    /// Starts the report of a filesystem.
     pub fn begin(&mut self, system: &'static str) {
         self.documents
             .push((system, Document::new(&[], SystemClock.unix_ms())));
     }
 
-    /// Adds a row. `costs` is what it used on each host, and `used` is what the hosts have used since their
-    /// start.
-    pub fn add(&mut self, outcome: &Outcome, costs: Vec<HostUse>, used: Vec<HostUse>) -> Result<()> {
-        let Some((system, document)) = self.documents.last_mut() else {
+    /// Adds a run of a row. `used` is what the hosts have used since their start.
+    pub fn add(&mut self, system: &str, outcome: &Outcome, costs: Costs, used: Vec<HostUse>) -> Result<()> {
+        let Some((_, document)) = self.documents.iter_mut().find(|(name, _)| *name == system) else {
             return Ok(());
         };
-        let job = document.add(outcome);
+        let mut job = JobReport::new(document.jobs.len(), outcome);
         if let Some(extra) = &mut job.bramble_bench {
-            extra.hosts = costs;
+            extra.hosts = costs.hosts;
+            extra.processor = costs.processor;
         }
         match &outcome.failure {
             None => println!(
-                "{system:<10} {:<32} {:>12} /s",
+                "{system:<15} {:<36} {:>12} /s",
                 job.jobname,
                 table::number(job.rate())
             ),
-            Some(failure) => println!("{system:<10} {:<32} {:>12}    {failure}", job.jobname, "-"),
+            Some(failure) => println!("{system:<15} {:<36} {:>12}    {failure}", job.jobname, "-"),
         }
+        document.add_run(job);
         document.hosts = used;
         document.date(SystemClock.unix_ms());
         self.write()
     }
 
-    /// Ends the report of a filesystem, and prints its summary. `error` is what stopped its measurement, if
-    /// anything.
-    pub fn end(&mut self, minutes: f64, error: Option<Error>) {
-        let Some((system, document)) = self.documents.last() else {
+    /// Records and prints the error that has stopped the measurement of a filesystem.
+    pub fn stop(&mut self, system: &'static str, error: &Error) {
+        let failure = format!("the measurement of {system} stopped early: {error}");
+        eprintln!("{failure}\n");
+        // The full message was just printed.
+        self.failures.insert(system, failure.lines().take(1).collect());
+    }
+
+    #[must_use]
+    pub fn has_stopped(&self, system: &str) -> bool {
+        self.failures.contains_key(system)
+    }
+
+    /// Prints the summary of a filesystem.
+    pub fn end(&self, system: &str, minutes: f64) {
+        let Some((_, document)) = self.documents.iter().find(|(name, _)| *name == system) else {
             return;
         };
         println!("\n{system}, in {minutes:.1} minutes:");
         if !document.jobs.is_empty() {
             println!("{}", table::summary(document).text());
-        }
-        if let Some(error) = error {
-            let failure = format!("the measurement of {system} stopped early: {error}");
-            eprintln!("{failure}\n");
-            // The full message was just printed.
-            self.failures.extend(failure.lines().next().map(str::to_owned));
         }
     }
 
@@ -85,7 +94,9 @@ impl Results {
         if self.failures.is_empty() {
             return Ok(());
         }
-        Err(Error::Usage(self.failures.join("\n")))
+        Err(Error::Usage(
+            Vec::from_iter(self.failures.into_values()).join("\n"),
+        ))
     }
 
     fn write(&self) -> Result<()> {
@@ -125,13 +136,13 @@ mod tests {
             sent_bytes: 5,
             ..HostUse::default()
         };
-        results.add(&good, vec![host], vec![host]).unwrap();
+        results.add("one", &good, Costs::default(), vec![host]).unwrap();
         assert_eq!(names("one"), ["good"]);
         let bad = Outcome::failed(job("bad"), Error::Usage("why".to_owned())).unwrap();
-        results.add(&bad, Vec::new(), vec![host]).unwrap();
-        results.end(0.1, None);
         results.begin("two");
-        results.end(0.1, Some(Error::Usage("does not start".to_owned())));
+        results.stop("two", &Error::Usage("does not start".to_owned()));
+        results.add("one", &bad, Costs::default(), vec![host]).unwrap();
+        assert!(results.has_stopped("two") && !results.has_stopped("one"));
         assert_eq!(names("one"), ["good", "bad"]);
         assert_eq!(results.documents().len(), 2);
         let why = results.failure().unwrap_err().to_string();

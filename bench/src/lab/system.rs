@@ -1,12 +1,12 @@
 //! The filesystems that the lab compares, and how it starts them.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use super::command::{output, run, wait_for};
+use super::command::wait_for;
 use super::host::{Host, Hosts};
-use crate::{Error, Result, files};
+use super::nodes::Nodes;
+use crate::{Error, Result};
 
 /// A filesystem to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -17,10 +17,15 @@ pub enum System {
     Glusterfs,
     /// Bramble with three nodes.
     Bramble,
+    /// Bramble with three nodes, which systemd runs with the unit of the package.
+    BrambleSystemd,
+    /// Three nodes of the program after `--baseline`.
+    #[value(skip)]
+    Baseline,
 }
 
-const START: Duration = Duration::from_secs(120);
-const PORT: u16 = 7400;
+/// Longest wait for each step of a start.
+pub const START: Duration = Duration::from_secs(120);
 
 impl System {
     /// The name on the command line.
@@ -30,6 +35,8 @@ impl System {
             Self::Ext4 => "ext4",
             Self::Glusterfs => "glusterfs",
             Self::Bramble => "bramble",
+            Self::BrambleSystemd => "bramble-systemd",
+            Self::Baseline => "baseline",
         }
     }
 
@@ -38,73 +45,30 @@ impl System {
     pub fn hosts(self) -> u8 {
         match self {
             Self::Ext4 => 1,
-            Self::Glusterfs | Self::Bramble => 3,
+            _ => 3,
         }
     }
 
-    /// Starts the filesystem, and returns its mount point on the first host. An error includes the daemons'
-    /// logs.
-    pub fn start(self, hosts: &Hosts, bramble: &Path) -> Result<PathBuf> {
-        let started = match self {
-            Self::Ext4 => return Ok(hosts.first()?.medium.clone()),
-            Self::Glusterfs => start_glusterfs(hosts),
-            Self::Bramble => start_bramble(hosts, bramble),
-        };
-        started.map_err(|e| Error::Usage(format!("cannot start {}: {e}\n{}", self.name(), hosts.logs())))?;
-        Ok(hosts.first()?.mount.clone())
+    /// The filesystem's mount point, as the host sees it.
+    #[must_use]
+    pub fn mount(self, host: &Host) -> &Path {
+        match self {
+            Self::Ext4 => &host.medium,
+            _ => &host.mount,
+        }
     }
-}
 
-fn start_bramble(hosts: &Hosts, bramble: &Path) -> Result<()> {
-    let mut first: Option<(&Host, String)> = None;
-    for host in hosts.all() {
-        let store = host.medium.join("store");
-        let listen = format!("{}:{PORT}", host.ip);
-        let mut command = host.command(bramble);
-        match &first {
-            None => command.arg("init"),
-            Some((first, first_listen)) => {
-                let mut token = first.command(bramble);
-                token.arg("token").arg("--store").arg(first.medium.join("store"));
-                let token = run(&mut token)?;
-                let token = token.split_whitespace().last().unwrap_or_default();
-                command.args(["join", "--peer", first_listen, "--token", token])
-            }
+    /// Starts the filesystem, and mounts it on all hosts. Only Bramble has a `program`, and returns nodes. An
+    /// error includes the daemons' logs.
+    pub fn start(self, hosts: &Hosts, program: Option<PathBuf>) -> Result<Option<Nodes>> {
+        let started = match (self, program) {
+            (Self::Glusterfs, _) => start_glusterfs(hosts).map(|()| None),
+            (Self::BrambleSystemd, Some(program)) => Nodes::start_under_systemd(hosts, &program).map(Some),
+            (_, Some(program)) => Nodes::start(hosts, program).map(Some),
+            (_, None) => Ok(None),
         };
-        command.arg("--store").arg(&store).arg("--mount").arg(&host.mount);
-        run(command.args(["--listen", &listen]))?;
-        spawn(host, host.command(bramble).arg("run").arg("--store").arg(&store))?;
-        wait_for("a node to be healthy", START, || {
-            let mut health = host.command(bramble);
-            Ok(output(health.arg("health").arg("--store").arg(&store))?
-                .status
-                .success())
-        })?;
-        first.get_or_insert((host, listen));
+        started.map_err(|e| Error::Usage(format!("cannot start {}: {e}\n{}", self.name(), hosts.logs())))
     }
-    wait_for("three voters", START, || {
-        let Some((host, _)) = &first else { return Ok(false) };
-        let mut status = host.command(bramble);
-        status
-            .args(["status", "--json", "--store"])
-            .arg(host.medium.join("store"));
-        let status: serde_json::Value =
-            serde_json::from_slice(&output(&mut status)?.stdout).unwrap_or_default();
-        Ok(status.pointer("/raft/voters").and_then(serde_json::Value::as_u64) == Some(3))
-    })
-}
-
-/// Starts a daemon that prints to the host's log. The janitor kills it when it removes the host.
-fn spawn(host: &Host, command: &mut std::process::Command) -> Result<()> {
-    let log = files::append_to(&host.log)?;
-    let errors = log.try_clone().map_err(Error::io("open", &host.log))?;
-    command
-        .stdin(Stdio::null())
-        .stdout(log)
-        .stderr(errors)
-        .spawn()
-        .map(drop)
-        .map_err(Error::io("start a daemon on", &host.log))
 }
 
 fn start_glusterfs(hosts: &Hosts) -> Result<()> {
@@ -140,10 +104,10 @@ fn start_glusterfs(hosts: &Hosts) -> Result<()> {
         bricks.join(" ")
     ))?;
     gluster("volume start lab")?;
-    wait_for("GlusterFS to mount", START, || {
-        let script = format!("mount -t glusterfs {}:/lab {}", first.ip, first.mount.display());
-        Ok(first.sh(&script).is_ok())
-    })?;
+    for host in hosts.all() {
+        let script = format!("mount -t glusterfs {}:/lab {}", host.ip, host.mount.display());
+        wait_for("GlusterFS to mount", START, || Ok(host.sh(&script).is_ok()))?;
+    }
     wait_for("GlusterFS's bricks", START, || {
         let status = gluster("volume heal lab info")?;
         Ok(status.matches("Status: Connected").count() == bricks.len())

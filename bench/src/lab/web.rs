@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::command::{run, wait_for};
 use super::database::Bench;
-use super::host::Host;
 use crate::clock::{Clock as _, SystemClock};
 use crate::job::Job;
 use crate::run::{Observer as _, Outcome};
@@ -39,16 +38,14 @@ pub fn job(time: Duration) -> Job {
     }
 }
 
-/// Opens pages of a new site on the first host.
+/// Opens pages of the site on the first host.
 pub fn pages(bench: &Bench) -> Result<Outcome> {
     let host = bench.hosts.first()?;
-    bench.hosts.count_fuse_requests()?;
-    start_site(bench, host)?;
     // The host's programs listen in a network namespace of their own.
     std::thread::scope(|scope| {
         let visitor = scope.spawn(|| {
             host.enter_clients_network()?;
-            visit(bench)
+            bench.hosts.count_fuse_requests(|| visit(bench))
         });
         let lost = || Error::Usage("the thread that opens pages panicked".to_owned());
         visitor.join().map_err(|_| lost()).flatten()
@@ -56,7 +53,8 @@ pub fn pages(bench: &Bench) -> Result<Outcome> {
 }
 
 /// Creates a site, and starts its database and its web server. They run until the host is removed.
-fn start_site(bench: &Bench, host: &Host) -> Result<()> {
+pub fn start_site(bench: &Bench) -> Result<()> {
+    let host = bench.hosts.first()?;
     let files = bench.mount.join("wordpress");
     let script = format!(
         r#"

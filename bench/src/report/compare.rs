@@ -46,7 +46,7 @@ fn wait(job: &JobReport, percent: f64) -> Option<f64> {
 
 impl Figure {
     /// Creates a table with one row for each job, one column for each report, and a column with the ratio a /
-    /// b for each pair `(a, b)` of reports.
+    /// b for each pair `(a, b)` of reports. For a repeated job, it shows medians and their ratios.
     #[must_use]
     pub fn table(&self, reports: &[NamedReport], pairs: &[(usize, usize)]) -> Table {
         let name = |index: usize| reports.get(index).map_or("", |(name, _)| name);
@@ -57,15 +57,45 @@ impl Figure {
         for job in job_names(reports) {
             let values: Vec<_> = reports
                 .iter()
-                .map(|(_, document)| document.job(job).and_then(self.value))
+                .map(|(_, document)| Median::of(document.runs_of(job).iter().filter_map(self.value)))
                 .collect();
             let value = |index: usize| values.get(index).copied().flatten();
             let mut cells = vec![job.to_owned()];
-            cells.extend(values.iter().map(|value| value.map_or("-".to_owned(), self.text)));
+            cells.extend(
+                values
+                    .iter()
+                    .map(|value| value.map_or("-".to_owned(), |median| median.text(self.text))),
+            );
             cells.extend(pairs.iter().map(|(a, b)| ratio(value(*a), value(*b))));
             table.row(cells);
         }
         table
+    }
+}
+
+/// The median of a figure over the runs of a job.
+#[derive(Clone, Copy)]
+struct Median {
+    value: f64,
+    /// Half the distance between the extremes, as a share of the median. `None` for a single run.
+    spread: Option<f64>,
+}
+
+impl Median {
+    fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
+        let mut values: Vec<_> = values.collect();
+        values.sort_by(f64::total_cmp);
+        let range = values.last()? - values.first()?;
+        let value = (values[(values.len() - 1) / 2] + values[values.len() / 2]) / 2.0;
+        let spread = (values.len() > 1 && value > 0.0).then(|| range / 2.0 / value);
+        Some(Self { value, spread })
+    }
+
+    fn text(self, format: fn(f64) -> String) -> String {
+        match self.spread {
+            Some(spread) => format!("{} ±{:.0} %", format(self.value), spread * 100.0),
+            None => format(self.value),
+        }
     }
 }
 
@@ -76,9 +106,13 @@ pub fn to_first(reports: &[NamedReport]) -> Vec<(usize, usize)> {
 }
 
 /// Formats a ratio like `2.5 x`, or `-` if a value is missing.
-fn ratio(value: Option<f64>, base: Option<f64>) -> String {
+fn ratio(value: Option<Median>, base: Option<Median>) -> String {
     match (value, base) {
-        (Some(value), Some(base)) if base > 0.0 => format!("{} x", table::number(value / base)),
+        (Some(value), Some(base)) if base.value > 0.0 => match value.value / base.value {
+            // Only repeated runs are precise enough for a second decimal.
+            ratio if value.spread.is_some() && ratio < 10.0 => format!("{ratio:.2} x"),
+            ratio => format!("{} x", table::number(ratio)),
+        },
         _ => "-".to_owned(),
     }
 }

@@ -31,9 +31,12 @@ pub struct Document {
     /// End of the run, in milliseconds since 1970.
     #[serde(default)]
     pub timestamp_ms: u64,
-    /// The jobs, in the order in which they ran.
+    /// The jobs, in the order in which they ran. Of a repeated job, this has the run with the median rate.
     #[serde(default)]
     pub jobs: Vec<JobReport>,
+    /// Only from the lab: all runs of each repeated job, in order, by the job's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub runs: BTreeMap<String, Vec<JobReport>>,
     /// Only from the lab: the resources that each host used from the start of its daemons to the end of the
     /// last job.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -96,6 +99,18 @@ pub struct Extra {
     /// Only from the lab: the resources that the job used on each host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<HostUse>,
+    /// Only from the lab: processor time that `hosts` does not show.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processor: Option<ProcessorUse>,
+}
+
+/// Processor time on the machine that runs the lab.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct ProcessorUse {
+    /// Time of the benchmark and of the programs that it ran to their end, with their system calls.
+    pub benchmark_seconds: f64,
+    /// Time in which the machine's processors were not idle.
+    pub machine_seconds: f64,
 }
 
 /// Resources that one host of the lab used.
@@ -236,15 +251,42 @@ impl Document {
     }
 
     /// Adds the result of another job.
-    pub fn add(&mut self, outcome: &Outcome) -> &mut JobReport {
-        let index = self.jobs.len();
-        self.jobs.push(JobReport::new((index, outcome)));
-        &mut self.jobs[index]
+    pub fn add(&mut self, outcome: &Outcome) {
+        self.jobs.push(JobReport::new(self.jobs.len(), outcome));
     }
 
-    /// One line for each failed job: its name and the error.
+    /// Adds a run of a job, which may have run before.
+    pub fn add_run(&mut self, mut run: JobReport) {
+        let Some(shown) = self.jobs.iter_mut().find(|job| job.jobname == run.jobname) else {
+            self.jobs.push(run);
+            return;
+        };
+        run.groupid = shown.groupid;
+        let runs = self
+            .runs
+            .entry(run.jobname.clone())
+            .or_insert_with(|| vec![shown.clone()]);
+        runs.push(run);
+        let mut good: Vec<_> = runs.iter().filter(|run| run.error == 0).collect();
+        good.sort_by(|a, b| a.rate().total_cmp(&b.rate()));
+        if let Some(median) = good.get(good.len().saturating_sub(1) / 2) {
+            shown.clone_from(median);
+        }
+    }
+
+    /// All runs of a job.
+    #[must_use]
+    pub fn runs_of(&self, name: &str) -> &[JobReport] {
+        match self.runs.get(name) {
+            Some(runs) => runs,
+            None => self.job(name).map_or(&[], std::slice::from_ref),
+        }
+    }
+
+    /// One line for each failed run of a job: its name and the error.
     pub fn failures(&self) -> impl Iterator<Item = String> + '_ {
-        self.jobs.iter().filter(|job| job.error != 0).map(|job| {
+        let runs = self.jobs.iter().flat_map(|job| self.runs_of(&job.jobname));
+        runs.filter(|job| job.error != 0).map(|job| {
             let why = job
                 .bramble_bench
                 .as_ref()
@@ -262,7 +304,8 @@ impl Document {
 }
 
 impl JobReport {
-    fn new((index, outcome): (usize, &Outcome)) -> Self {
+    /// The report of the job at position `index`.
+    pub(crate) fn new(index: usize, outcome: &Outcome) -> Self {
         let stats = &outcome.stats;
         let seconds = stats.elapsed.as_secs_f64();
         let extra = Extra {
@@ -274,6 +317,7 @@ impl JobReport {
             sync: Rates::new(&stats.sync.series),
             failure: outcome.failure.as_ref().map(ToString::to_string),
             hosts: Vec::new(),
+            processor: None,
         };
         Self {
             jobname: outcome.job.name.clone(),

@@ -118,6 +118,7 @@ fn json_has_the_keys_of_fios_own() {
         observer: &Quiet,
         limit: None,
         keep: false,
+        other_mounts: &[],
     };
     let mut document = Document::new(&[], 0);
     let mut each = |outcome: Outcome| {
@@ -238,5 +239,45 @@ fn a_page_is_complete_in_itself() {
     assert_eq!(
         html.matches("<section>").count(),
         html.matches("</section>").count()
+    );
+}
+
+/// A report with one run of a job for each rate. A run without a rate has failed.
+fn repeated(rates: &[Option<f64>]) -> Document {
+    let mut document = Document::default();
+    for rate in rates {
+        document.add_run(JobReport {
+            jobname: "job".to_owned(),
+            error: i32::from(rate.is_none()),
+            write: Direction {
+                iops: rate.unwrap_or(0.0),
+                ..Direction::default()
+            },
+            ..JobReport::default()
+        });
+    }
+    document
+}
+
+#[test]
+fn the_json_has_every_run_and_shows_the_median_one() {
+    let rates = [None, Some(900.0), Some(200.0), Some(100.0)];
+    let json = serde_json::to_string(&repeated(&rates)).unwrap();
+    let document: Document = serde_json::from_str(&json).unwrap();
+    let rates_of = |jobs: &[JobReport]| jobs.iter().map(JobReport::known_rate).collect::<Vec<_>>();
+    assert_eq!(rates_of(&document.runs["job"]), rates);
+    assert_eq!(rates_of(&document.jobs), [Some(200.0)]);
+    assert_eq!(document.failures().count(), 1);
+}
+
+#[test]
+fn tables_show_the_median_and_the_spread_of_the_good_runs() {
+    let odd = repeated(&[Some(330.0), None, Some(270.0), Some(290.0)]);
+    let even = repeated(&[Some(210.0), Some(190.0)]);
+    let failed = repeated(&[None, None]);
+    let table = compare::RATE.table(&[("a", &odd), ("b", &even), ("c", &failed)], &[(0, 1), (0, 2)]);
+    assert_eq!(
+        table.rows()[1],
+        ["job", "290 ±10 %", "200 ±5 %", "-", "1.45 x", "-"]
     );
 }
