@@ -9,7 +9,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::{Cluster, Options, brief_or_full, full, sh, wait_for};
 
 /// Most resident memory that a node may use.
-const MEMORY_BYTES_MAX: u64 = 100_000_000;
+pub const MEMORY_BYTES_MAX: u64 = 100_000_000;
 
 #[test]
 fn a_node_with_many_files_under_load_stays_small() {

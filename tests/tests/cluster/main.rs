@@ -21,6 +21,7 @@ mod damage;
 mod databases;
 mod docker;
 mod files;
+mod growth;
 mod kernel_cache;
 mod limits;
 mod links;

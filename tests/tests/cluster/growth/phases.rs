@@ -1,0 +1,136 @@
+//! Measures what one program's work costs the daemons and other programs.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use bramble_tests::{Cluster, Node, Options, full, sh};
+
+use crate::limits::MEMORY_BYTES_MAX;
+
+/// Longest time that a call of another program may take.
+const CALL_TIME_MAX: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The program works on node 0, in the directories `tree/0`, `tree/1` and so on. Probes run on nodes 0 and 1.
+pub struct Phases<'a> {
+    cluster: &'a Cluster,
+    /// The directory of `tree` that the probe on node 1 uses.
+    pub shared_dir: AtomicUsize,
+    probe_files: AtomicUsize,
+    exceeded: std::sync::Mutex<Vec<String>>,
+}
+
+impl<'a> Phases<'a> {
+    pub fn options() -> Options {
+        Options {
+            // The log of the mount takes memory, too.
+            parents: true,
+            limit: Duration::from_secs(if super::is_large() { 7200 } else { 400 }),
+            ..Options::default()
+        }
+    }
+
+    pub fn new(cluster: &'a Cluster) -> Self {
+        sh(&cluster.node(0).mount, "mkdir -p probe tree/0; sync -f .");
+        eprintln!(
+            "\n{} leads\n| phase | time, s | processor time, s | peak memory, MB | longest write / create / list, s |\n\
+             |---|---|---|---|---|",
+            cluster.node(cluster.leader()).name
+        );
+        Self {
+            cluster,
+            shared_dir: AtomicUsize::new(0),
+            probe_files: AtomicUsize::new(0),
+            exceeded: std::sync::Mutex::default(),
+        }
+    }
+
+    /// Runs `work` beside the probes, and prints a row. `work` may start a node, but must not stop one.
+    pub fn measure<T>(&self, name: &str, work: impl FnOnce() -> T) -> T {
+        let running = || self.cluster.nodes().iter().filter(|node| node.is_started());
+        for node in running() {
+            // Resets the peak of the resident memory.
+            fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").unwrap();
+        }
+        let cpu = || running().map(Node::cpu).sum::<Duration>();
+        let synced = self.cluster.node(0).open("probe/synced");
+        let write = || {
+            synced.write_all_at(&[1; 512], 0).unwrap();
+            synced.sync_data().unwrap();
+        };
+        let calls: [&(dyn Fn() + Sync); 3] = [&write, &|| self.create(), &|| self.list()];
+        let (began, cpu_before) = (Instant::now(), cpu());
+        let (result, time, longest) = std::thread::scope(|scope| {
+            // A probe ends when its sender is dropped, so also if `work` panics.
+            let probes = calls.map(|call| {
+                let (sender, ended) = mpsc::channel();
+                (sender, scope.spawn(move || longest_call(call, &ended)))
+            });
+            let (result, time) = (work(), began.elapsed());
+            let threads = probes.map(|(_, thread)| thread);
+            (result, time, threads.map(|thread| thread.join().unwrap()))
+        });
+        let peaks: Vec<u64> = running().map(Node::rss_peak_bytes).collect();
+        let peaks_mb: Vec<String> = peaks.iter().map(|peak| (peak / 1_000_000).to_string()).collect();
+        let seconds = |time: Duration| format!("{:.2}", time.as_secs_f64());
+        let row = format!(
+            "| {name} | {} | {} | {} | {} |",
+            seconds(time),
+            seconds(cpu() - cpu_before),
+            peaks_mb.join(" / "),
+            longest.map(seconds).join(" / ")
+        );
+        eprintln!("{row}");
+        if peaks.iter().any(|peak| *peak >= MEMORY_BYTES_MAX)
+            || longest.iter().any(|call| *call >= CALL_TIME_MAX)
+        {
+            self.exceeded.lock().unwrap().push(row);
+        }
+        result
+    }
+
+    /// Checks memory and the probes' calls. The short version does not, because it runs on busy machines.
+    pub fn check_limits(self) {
+        let rows = self.exceeded.into_inner().unwrap();
+        assert!(
+            !full() || rows.is_empty(),
+            "above the limits:\n{}",
+            rows.join("\n")
+        );
+    }
+
+    fn create(&self) {
+        let number = self.probe_files.fetch_add(1, Ordering::Relaxed);
+        let path = self.cluster.node(0).path(format!("probe/{number}"));
+        File::create(path).unwrap().sync_all().unwrap();
+    }
+
+    /// Reads the first entry of `tree` and of the shared directory, with its attributes.
+    fn list(&self) {
+        let tree = self.cluster.node(1).path("tree");
+        let shared = tree.join(self.shared_dir.load(Ordering::Relaxed).to_string());
+        for dir in [tree, shared] {
+            let listed = fs::read_dir(&dir)
+                .and_then(|entries| entries.take(1).try_for_each(|entry| entry?.metadata().map(drop)));
+            if let Err(error) = listed {
+                let is_removed = matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE));
+                assert!(is_removed, "{}: {error}", dir.display());
+            }
+        }
+    }
+}
+
+fn longest_call(call: impl Fn(), ended: &Receiver<()>) -> Duration {
+    let mut longest = Duration::ZERO;
+    loop {
+        let began = Instant::now();
+        call();
+        longest = longest.max(began.elapsed());
+        if ended.recv_timeout(PROBE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            return longest;
+        }
+    }
+}
