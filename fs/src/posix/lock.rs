@@ -146,9 +146,9 @@ impl Vfs {
     /// so this node's state is recent enough.
     fn all_still_block(&self, steps: &[Edge]) -> Result<bool, FsError> {
         for step in steps {
-            let held = self.backend.reader().locks(step.ino)?;
-            let blocks = |held: &Lock| held.owner == step.blocker && conflict(held, &step.lock);
-            if !held.iter().any(blocks) {
+            let locks = self.backend.reader().file_locks(step.ino)?;
+            let mut held = locks.of_owner(step.blocker, step.lock.start, step.lock.end);
+            if !held.any(|held| conflict(&held, &step.lock)) {
                 return Ok(false);
             }
         }
@@ -190,7 +190,7 @@ impl Vfs {
         let session = self.backend.session();
         let mut found = Vec::new();
         for ino in self.locks.inodes_of_readers() {
-            for lock in self.backend.reader().locks(ino)? {
+            for lock in self.backend.reader().file_locks(ino)?.iter() {
                 if lock.owner.session == session && self.locks.was_reader(LockHolder::of(ino, lock.owner)) {
                     found.push((ino, lock));
                 }
@@ -212,8 +212,9 @@ impl Vfs {
             };
             let _turn = active.turn().await;
             // Read again in the turn: the kernel may have given the token to a new process, whose locks must stay.
-            for lock in self.backend.reader().locks(ino)? {
-                if lock.owner == owner && lock.pid == pid {
+            let locks = self.backend.reader().file_locks(ino)?;
+            for lock in locks.of_owner(owner, 0, u64::MAX) {
+                if lock.pid == pid {
                     let Lock { start, end, .. } = lock;
                     propose_unlock(&*self.backend, ino, owner, LockRange { start, end }).await?;
                 }
@@ -286,13 +287,11 @@ impl Vfs {
     }
 
     fn conflicting(&self, ino: Ino, lock: &Lock) -> Result<Option<Lock>, FsError> {
-        let held = self.backend.reader().locks(ino)?;
-        Ok(held.into_iter().find(|held| conflict(held, lock)))
+        Ok(self.backend.reader().file_locks(ino)?.blocker(lock))
     }
 
     fn holds(&self, ino: Ino, owner: LockOwner) -> Result<bool, FsError> {
-        let held = self.backend.reader().locks(ino)?;
-        Ok(held.iter().any(|held| held.owner == owner))
+        Ok(self.backend.reader().file_locks(ino)?.has_owner(owner))
     }
 }
 
@@ -343,18 +342,13 @@ impl LockProposal {
 
     /// The owner's locks on the bytes that `lock` covers.
     fn held_within(&self, lock: &Lock) -> Result<Vec<Lock>, FsError> {
-        let held = self.backend.reader().locks(self.request.ino)?;
-        let mut within: Vec<_> = held
-            .into_iter()
-            .filter(|held| held.owner == lock.owner && held.start <= lock.end && lock.start <= held.end)
-            .map(|held| Lock {
-                start: held.start.max(lock.start),
-                end: held.end.min(lock.end),
-                ..held
-            })
-            .collect();
-        within.sort_by_key(|held| held.start);
-        Ok(within)
+        let held = self.backend.reader().file_locks(self.request.ino)?;
+        let within = held.of_owner(lock.owner, lock.start, lock.end).map(|held| Lock {
+            start: held.start.max(lock.start),
+            end: held.end.min(lock.end),
+            ..held
+        });
+        Ok(within.collect())
     }
 
     /// Restores the owner's locks from before `lock` was granted. If one of them was stronger, another owner
@@ -438,8 +432,7 @@ fn forget_if_free(
     ino: Ino,
     owner: LockOwner,
 ) -> Result<(), FsError> {
-    let held = backend.reader().locks(ino)?;
-    if !held.iter().any(|held| held.owner == owner) {
+    if !backend.reader().file_locks(ino)?.has_owner(owner) {
         active.freed();
     }
     Ok(())

@@ -292,10 +292,8 @@ impl Pending {
             } => (*ino, *owner, *start, *end),
             _ => return Ok(None),
         };
-        let locks = self.overlay.reader().locks(ino)?;
-        let mut held = locks
-            .into_iter()
-            .filter(|held| held.owner == owner && held.start <= end && start <= held.end);
+        let locks = self.overlay.reader().file_locks(ino)?;
+        let mut held = locks.of_owner(owner, start, end);
         Ok(match (op, held.next(), held.next()) {
             (Op::Lock { .. }, None, _) => Some(Op::Unlock {
                 ino,

@@ -98,10 +98,7 @@ pub(super) fn of(
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
             leases.add_exclusive(*ino);
             // If other nodes hold locks on this file or wait for one, they must see the change at once.
-            let foreign = reader
-                .locks(*ino)?
-                .iter()
-                .any(|lock| lock.owner.session != session);
+            let foreign = reader.file_locks(*ino)?.has_other_session(session);
             if is_contended || foreign {
                 Route::Direct
             } else {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::lock_index::{self, FileLocks, LockSource};
 use super::types::*;
 use super::volume::*;
 use super::{keys, tables, volume_tables};
@@ -41,17 +42,20 @@ pub struct ChunkUse {
 #[derive(Clone)]
 pub struct Reader {
     kv: Arc<dyn Read>,
+    locks: Option<Arc<dyn LockSource>>,
 }
 
 impl Reader {
     /// Reads through `kv`.
     #[must_use]
     pub fn new(kv: Arc<dyn Read>) -> Self {
-        Self { kv }
+        Self { kv, locks: None }
     }
 
-    pub(super) fn shared_kv(&self) -> Arc<dyn Read> {
-        self.kv.clone()
+    /// Uses an index of the state's locks.
+    pub(super) fn with_locks(mut self, locks: Arc<dyn LockSource>) -> Self {
+        self.locks = Some(locks);
+        self
     }
 
     pub(crate) fn kv(&self) -> &dyn Read {
@@ -96,7 +100,12 @@ impl Reader {
         tables::extents(self.kv.as_ref(), ino, offset, end, extents_max)
     }
 
-    /// All locks on an inode.
+    /// The locks on an inode, for searches. They usually come from memory.
+    pub fn file_locks(&self, ino: Ino) -> Result<FileLocks, KvError> {
+        lock_index::read(self.kv(), self.locks.as_deref(), ino)
+    }
+
+    /// Reads the rows of all locks on an inode.
     pub fn locks(&self, ino: Ino) -> Result<Vec<Lock>, KvError> {
         tables::locks_with(self.kv.as_ref(), &keys::locks(ino))
     }

@@ -9,6 +9,7 @@ use openraft::entry::RaftEntry;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
+use super::lock_index::CommittedLocks;
 use super::{AppliedState, Event, Observer, Reader, Txn, UnfitChanges, apply};
 use crate::disk::Disk;
 use crate::kv::{Batch, Engine, Generation, KeyRange, KvError, Read, Scan, StoreDir, StoreOptions};
@@ -22,6 +23,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub struct MetaStore {
     dir: Arc<StoreDir>,
     current: Arc<SharedGeneration>,
+    /// Each batch that may change locks must be written through this.
+    locks: Arc<CommittedLocks>,
     /// Locked while the state changes, which may wait for the device.
     writer: Mutex<()>,
     state: Mutex<AppliedState>,
@@ -108,9 +111,11 @@ impl MetaStore {
         // Raft may purge the log up to the applied index, so this state must be durable before it is
         // announced.
         engine.flush()?;
+        let current = Arc::new(SharedGeneration(RwLock::new(generation.clone())));
         Ok(Self {
             dir: generation.dir().clone(),
-            current: Arc::new(SharedGeneration(RwLock::new(generation))),
+            locks: Arc::new(CommittedLocks::new(current.clone())),
+            current,
             applied: watch::Sender::new(state.index()),
             writer: Mutex::default(),
             state: Mutex::new(state),
@@ -142,7 +147,7 @@ impl MetaStore {
     /// use [`MetaStore::snapshot`] to read one consistent state.
     #[must_use]
     pub fn reader(&self) -> Reader {
-        Reader::new(self.current.clone())
+        Reader::new(self.current.clone()).with_locks(self.locks.clone())
     }
 
     #[cfg(test)]
@@ -233,7 +238,7 @@ impl MetaStore {
     /// Writes rows directly to the engine, for tests of limits and damage.
     #[cfg(test)]
     pub(super) fn poke(&self, batch: crate::kv::Batch) -> Result<(), KvError> {
-        self.current.generation().engine()?.write(batch)
+        self.locks.write(&**self.current.generation().engine()?, batch)
     }
 
     /// Adds an observer of all later changes.
@@ -268,7 +273,7 @@ impl MetaStore {
     fn apply_batch(&self, entries: &[Entry], answers: &mut Vec<Answer>) -> Result<(), KvError> {
         let generation = self.current.generation();
         let engine = generation.engine()?;
-        let mut txn = Txn::new(&**engine);
+        let mut txn = Txn::new(&**engine).with_locks(&*self.locks);
         let mut events = Vec::new();
         let mut next = self.applied_state();
         let mut unfit = self.unfit_changes();
@@ -315,7 +320,7 @@ impl MetaStore {
         if is_new {
             put(unfit.to_record()?);
         }
-        engine.write(batch)?;
+        self.locks.write(engine, batch)?;
         if is_new {
             *self.unfit.lock() = unfit;
         }
@@ -348,6 +353,7 @@ impl MetaStore {
         self.install_lacks_space.store(lacks_space, Ordering::Relaxed);
         switched?;
         *self.current.0.write() = new;
+        self.locks.reset();
         let index = applied.index();
         *self.state() = applied;
         self.announce(index, &[Event::Reset]);

@@ -6,6 +6,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::Ino;
+use super::lock_index::{self, FileLocks, LockIndex, LockSource};
 use crate::kv::{Batch, KeyRange, KvError, Pair, Read, Scan, is_empty_range};
 
 /// A transaction on an engine. Its reads see its own changes. The engine gets them as one [`Batch`] at the
@@ -18,6 +20,8 @@ pub struct Txn<'a> {
     bytes: usize,
     /// Work since the last [`Txn::seal`].
     cost: Cost,
+    base_locks: Option<&'a dyn LockSource>,
+    locks: LockIndex,
 }
 
 /// Number of rows that were put or deleted, and the bytes of their keys and values. Changes that were rolled
@@ -53,7 +57,25 @@ impl<'a> Txn<'a> {
             undo: Vec::new(),
             bytes: 0,
             cost: Cost::default(),
+            base_locks: None,
+            locks: LockIndex::default(),
         }
+    }
+
+    /// Uses an index of the base's locks.
+    pub(super) fn with_locks(mut self, locks: &'a dyn LockSource) -> Self {
+        self.base_locks = Some(locks);
+        self
+    }
+
+    /// The locks of a file, including own changes.
+    pub(super) fn file_locks(&mut self, ino: Ino) -> Result<FileLocks, KvError> {
+        if let Some(locks) = self.locks.get(ino) {
+            return Ok(locks);
+        }
+        let base = lock_index::read(self.base, self.base_locks, ino)?;
+        self.locks
+            .build(ino, base, lock_index::rows_of(&self.changes, ino))
     }
 
     /// The value of `key`, including own changes.
@@ -79,6 +101,7 @@ impl<'a> Txn<'a> {
         self.bytes += bytes;
         self.cost.rows += 1;
         self.cost.bytes += bytes;
+        self.locks.follow(&key, value.as_ref());
         let before = self.changes.insert(key.clone(), value);
         self.undo.push((key, before));
     }
@@ -118,6 +141,7 @@ impl<'a> Txn<'a> {
             let Some((key, before)) = self.undo.pop() else {
                 return;
             };
+            self.locks.forget(&key);
             match before {
                 Some(change) => self.changes.insert(key, change),
                 None => self.changes.remove(&key),

@@ -6,20 +6,14 @@ use crate::meta::{Event, Refusal, Reply, keys, tables, value};
 
 use super::step::{Fail, Step, malformed};
 
-/// Most locks on one inode. Each lock request reads all of them.
+/// Most locks on one inode. One log entry may have to release all of them.
 pub(super) const LOCKS_PER_INODE_MAX: usize = 16_384;
 
 pub(super) fn lock(step: &mut Step<'_, '_>, ino: Ino, lock: Lock) -> Result<Reply, Fail> {
     check(step, lock.owner, lock.start, lock.end)?;
     step.inode(ino)?;
-    let conflict = |held: &&Lock| {
-        held.owner != lock.owner
-            && held.owner.kind == lock.owner.kind
-            && overlap(held, lock.start, lock.end)
-            && (held.exclusive || lock.exclusive)
-    };
-    let held = tables::locks_with(step.txn, &keys::locks(ino))?;
-    if let Some(blocker) = held.iter().find(conflict) {
+    let held = step.txn.file_locks(ino)?;
+    if let Some(blocker) = held.blocker(&lock) {
         // flock(2) releases the old lock before it waits for the new one. Otherwise two holders of shared
         // locks that both want an exclusive one would block each other.
         if lock.owner.kind == LockKind::Flock {
@@ -30,9 +24,9 @@ pub(super) fn lock(step: &mut Step<'_, '_>, ino: Ino, lock: Lock) -> Result<Repl
             ino,
             by: lock.owner.session,
         });
-        return Ok(Reply::Blocked(*blocker));
+        return Ok(Reply::Blocked(blocker));
     }
-    if held.len() >= LOCKS_PER_INODE_MAX {
+    if held.count() >= LOCKS_PER_INODE_MAX {
         return Err(Refusal::NoLocks.into());
     }
     let taken = step.take_from(ino, lock.owner, lock.start, lock.end)?;
@@ -66,10 +60,6 @@ fn check(step: &Step<'_, '_>, owner: LockOwner, start: u64, end: u64) -> Result<
     Ok(())
 }
 
-fn overlap(lock: &Lock, start: u64, end: u64) -> bool {
-    lock.start <= end && start <= lock.end
-}
-
 impl Step<'_, '_> {
     fn put_lock(&mut self, ino: Ino, lock: Lock) -> Result<(), Fail> {
         self.txn.put(
@@ -86,10 +76,7 @@ impl Step<'_, '_> {
     /// Releases the bytes `start..=end` of an owner's locks. Returns the released parts.
     fn take_from(&mut self, ino: Ino, owner: LockOwner, start: u64, end: u64) -> Result<Vec<Lock>, Fail> {
         let mut taken = Vec::new();
-        for held in tables::locks_with(self.txn, &keys::locks_of_owner(ino, owner))? {
-            if !overlap(&held, start, end) {
-                continue;
-            }
+        for held in self.txn.file_locks(ino)?.of_owner(owner, start, end) {
             self.txn.delete(keys::lock(ino, owner, held.start).into());
             if let Some(before) = start.checked_sub(1).filter(|last| *last >= held.start) {
                 self.put_lock(ino, Lock { end: before, ..held })?;
@@ -109,7 +96,8 @@ impl Step<'_, '_> {
     /// Removes the owner's locks that are adjacent to `lock` and of the same type. Returns a lock that covers
     /// all of them.
     fn join_neighbours(&mut self, ino: Ino, mut lock: Lock) -> Result<Lock, Fail> {
-        for held in tables::locks_with(self.txn, &keys::locks_of_owner(ino, lock.owner))? {
+        let (before, after) = (lock.start.saturating_sub(1), lock.end.saturating_add(1));
+        for held in self.txn.file_locks(ino)?.of_owner(lock.owner, before, after) {
             let touches =
                 held.end.checked_add(1) == Some(lock.start) || lock.end.checked_add(1) == Some(held.start);
             if touches && held.exclusive == lock.exclusive {
@@ -126,7 +114,7 @@ impl Step<'_, '_> {
     fn locks_given_up(&mut self, ino: Ino, session: SessionId, given_up: bool) -> Result<(), Fail> {
         if given_up {
             self.events.push(Event::LockFreed { ino });
-            if !tables::any(self.txn, &keys::locks_of_session(ino, session))? {
+            if !self.txn.file_locks(ino)?.has_session(session) {
                 self.txn.delete(keys::session_lock(session, ino).into());
             }
         }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::kv::{KeyRange, KvError, Pair, Read, Scan, is_empty_range, rest_after};
+use crate::meta::lock_index::{self, FileLocks, LockIndex, LockSource};
 use crate::meta::txn::{KeyChange, Merged};
+use crate::meta::{Ino, Reader};
 
 /// Estimated memory of a row in addition to the bytes of its key and value: entries in two maps, and two
 /// allocations.
@@ -35,12 +36,15 @@ pub(super) struct Changes {
     pub(super) rows: BTreeMap<Bytes, Row>,
     /// Estimate of their memory.
     pub(super) bytes: usize,
+    /// The base's locks with the changes on top.
+    locks: Mutex<LockIndex>,
 }
 
 impl Changes {
     /// Stores a change. Returns whether the key had no change with the same number.
     pub(super) fn put(&mut self, key: Bytes, row: Row) -> bool {
         let number = row.number;
+        self.locks.get_mut().follow(&key, row.value.as_ref());
         self.bytes += row.bytes(&key);
         let Some(old) = self.rows.insert(key.clone(), row) else {
             return true;
@@ -50,6 +54,7 @@ impl Changes {
     }
 
     pub(super) fn remove(&mut self, key: &Bytes) {
+        self.locks.get_mut().forget(key);
         if let Some(old) = self.rows.remove(key) {
             self.bytes -= old.bytes(key);
         }
@@ -74,12 +79,12 @@ impl Changes {
 /// The base with the changes on top. Both may change during a read, so each read checks the changes first: a
 /// change is only dropped once the base contains it.
 pub(super) struct Layers {
-    base: Arc<dyn Read>,
+    base: Reader,
     changes: RwLock<Changes>,
 }
 
 impl Layers {
-    pub(super) fn new(base: Arc<dyn Read>) -> Self {
+    pub(super) fn new(base: Reader) -> Self {
         Self {
             base,
             changes: RwLock::default(),
@@ -95,12 +100,31 @@ impl Layers {
     }
 }
 
+impl LockSource for Layers {
+    fn file_locks(&self, ino: Ino) -> Result<FileLocks, KvError> {
+        let changes = self.read();
+        let mut rows = lock_index::rows_of(&changes.rows, ino).peekable();
+        if rows.peek().is_none() {
+            // The base may have to read the device, and the writer need not wait for that.
+            drop(rows);
+            drop(changes);
+            return self.base.file_locks(ino);
+        }
+        let committed = self.base.file_locks(ino)?;
+        let mut index = changes.locks.lock();
+        match index.get_based_on(ino, &committed) {
+            Some(locks) => Ok(locks),
+            None => index.build(ino, committed, rows.map(|(key, row)| (key, &row.value))),
+        }
+    }
+}
+
 impl Read for Layers {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
         let change = self.read().rows.get(key).map(|row| row.value.clone());
         match change {
             Some(value) => Ok(value),
-            None => self.base.get(key),
+            None => self.base.kv().get(key),
         }
     }
 
@@ -138,7 +162,7 @@ impl LayeredScan<'_> {
             }
             _ => range,
         };
-        let base = self.layers.base.scan(page, self.reverse);
+        let base = self.layers.base.kv().scan(page, self.reverse);
         self.page = if changes.is_empty() {
             base
         } else {

@@ -33,7 +33,7 @@ impl Overlay {
     #[must_use]
     pub fn new(base: &Reader) -> Self {
         Self {
-            layers: Arc::new(Layers::new(base.shared_kv())),
+            layers: Arc::new(Layers::new(base.clone())),
             touched: BTreeMap::new(),
         }
     }
@@ -50,7 +50,7 @@ impl Overlay {
         proposal: &Proposal,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let layers = self.layers.clone();
-        let mut txn = Txn::new(&*layers);
+        let mut txn = Txn::new(&*layers).with_locks(&*layers);
         let mut events = Vec::new();
         let answer = apply::speculate(&mut txn, proposal, &mut events)?;
         Ok(answer.map(|reply| {
@@ -122,7 +122,7 @@ impl Overlay {
     /// show changes that are made while it runs. Each of its rows is consistent.
     #[must_use]
     pub fn reader(&self) -> Reader {
-        Reader::new(self.layers.clone())
+        Reader::new(self.layers.clone()).with_locks(self.layers.clone())
     }
 
     /// Adds the changes in one step, so that readers see all of them or none.

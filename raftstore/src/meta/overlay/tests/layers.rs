@@ -27,7 +27,7 @@ fn scans_see_the_base_with_the_changes_on_top() {
                 changes: below.collect(),
             })
             .unwrap();
-        let layers = Arc::new(Layers::new(engine.clone()));
+        let layers = Arc::new(Layers::new(crate::meta::Reader::new(engine.clone())));
         let mut txn = Txn::new(&*engine);
         for number in 0..rng.random_range(0..900u64) {
             let key = random_key(&mut rng);

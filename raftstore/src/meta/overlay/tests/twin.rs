@@ -378,6 +378,10 @@ fn compare_rows(shown: &Reader, expected: &Reader, ino: Ino) {
         expected.locks(ino).unwrap(),
         "locks on {ino}"
     );
+    for reader in [shown, expected] {
+        let indexed: Vec<_> = reader.file_locks(ino).unwrap().iter().collect();
+        assert_eq!(indexed, reader.locks(ino).unwrap(), "index of the locks on {ino}");
+    }
 }
 
 /// An overlay only estimates the allocated bytes.

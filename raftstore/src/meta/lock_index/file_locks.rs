@@ -1,0 +1,205 @@
+//! The locks of one file, ordered for the questions that a lock request asks.
+
+use rpds::RedBlackTreeMapSync;
+
+use crate::meta::types::*;
+
+/// Identifies a lock. The order is that of the rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LockKey {
+    pub(super) session: SessionId,
+    pub(super) kind: LockKind,
+    pub(super) token: u64,
+    pub(super) start: u64,
+}
+
+impl LockKey {
+    fn new(owner: LockOwner, start: u64) -> Self {
+        let LockOwner { session, token, kind } = owner;
+        Self {
+            session,
+            kind,
+            token,
+            start,
+        }
+    }
+
+    fn owner(self) -> LockOwner {
+        let Self {
+            session, kind, token, ..
+        } = self;
+        LockOwner { session, token, kind }
+    }
+
+    fn lock(self, details: LockDetails) -> Lock {
+        let LockDetails { end, pid, exclusive } = details;
+        Lock {
+            owner: self.owner(),
+            pid,
+            exclusive,
+            start: self.start,
+            end,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct LockDetails {
+    end: u64,
+    pid: u32,
+    exclusive: bool,
+}
+
+/// Orders locks of about the same length by their start. Those that reach a byte then start shortly before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LockPlace {
+    kind: LockKind,
+    exclusive: bool,
+    /// Significant bits of `end - start`.
+    length_bits: u32,
+    start: u64,
+    session: SessionId,
+    token: u64,
+}
+
+impl LockPlace {
+    fn of(lock: &Lock) -> Self {
+        let LockOwner { session, token, kind } = lock.owner;
+        let length_bits = u64::BITS - lock.end.saturating_sub(lock.start).leading_zeros();
+        Self {
+            kind,
+            exclusive: lock.exclusive,
+            length_bits,
+            start: lock.start,
+            session,
+            token,
+        }
+    }
+
+    fn key(self) -> LockKey {
+        let Self {
+            session,
+            kind,
+            token,
+            start,
+            ..
+        } = self;
+        LockKey {
+            session,
+            kind,
+            token,
+            start,
+        }
+    }
+}
+
+/// The locks of one file at one moment. A clone shares its memory with the original.
+#[derive(Debug, Clone, Default)]
+pub struct FileLocks {
+    by_owner: RedBlackTreeMapSync<LockKey, LockDetails>,
+    by_place: RedBlackTreeMapSync<LockPlace, LockDetails>,
+    /// One bit for each [`LockPlace::length_bits`] that a lock has or had.
+    lengths: u128,
+    /// Identifies the committed locks that these are based on, if the store has them in memory.
+    pub(super) version: Option<u64>,
+}
+
+impl FileLocks {
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.by_owner.size()
+    }
+
+    /// All locks, in the order of their rows.
+    pub fn iter(&self) -> impl Iterator<Item = Lock> {
+        self.by_owner.iter().map(|(key, details)| key.lock(*details))
+    }
+
+    /// The locks of `owner` that have a byte in `start..=end`, by start.
+    pub fn of_owner(&self, owner: LockOwner, start: u64, end: u64) -> impl Iterator<Item = Lock> {
+        let key = |start| LockKey::new(owner, start);
+        // The locks of one owner do not overlap. So only the last one before `start` can reach it.
+        let before = self.by_owner.range(key(0)..key(start)).next_back();
+        let locks = before
+            .into_iter()
+            .chain(self.by_owner.range(key(start)..=key(u64::MAX)));
+        locks
+            .map(|(key, details)| key.lock(*details))
+            .skip_while(move |lock| lock.end < start)
+            .take_while(move |lock| lock.start <= end)
+    }
+
+    #[must_use]
+    pub fn has_owner(&self, owner: LockOwner) -> bool {
+        let first = self.by_owner.range(LockKey::new(owner, 0)..).next();
+        first.is_some_and(|(key, _)| key.owner() == owner)
+    }
+
+    #[must_use]
+    pub fn has_session(&self, session: SessionId) -> bool {
+        let lowest = LockKey {
+            session,
+            kind: LockKind::Posix,
+            token: 0,
+            start: 0,
+        };
+        let first = self.by_owner.range(lowest..).next();
+        first.is_some_and(|(key, _)| key.session == session)
+    }
+
+    #[must_use]
+    pub fn has_other_session(&self, session: SessionId) -> bool {
+        let ends = [self.by_owner.first(), self.by_owner.last()];
+        ends.into_iter().flatten().any(|(key, _)| key.session != session)
+    }
+
+    /// The lock that keeps `wanted` from being granted. Of several, all nodes name the one with the first row.
+    #[must_use]
+    pub fn blocker(&self, wanted: &Lock) -> Option<Lock> {
+        let blockers = self.near(wanted).filter(|held| {
+            held.owner != wanted.owner && held.start <= wanted.end && wanted.start <= held.end
+        });
+        blockers.min_by_key(|held| LockKey::new(held.owner, held.start))
+    }
+
+    /// The locks of a conflicting kind and type that may overlap `wanted`.
+    pub(super) fn near(&self, wanted: &Lock) -> impl Iterator<Item = Lock> {
+        let lengths = (0..=u64::BITS).filter(|bits| (self.lengths >> bits) & 1 == 1);
+        let groups = lengths.flat_map(|bits| [(bits, true), (bits, false)]);
+        let conflicting = groups.filter(|(_, exclusive)| *exclusive || wanted.exclusive);
+        let found = conflicting.flat_map(|(length_bits, exclusive)| {
+            let reach = u64::MAX.checked_shr(u64::BITS - length_bits).unwrap_or(0);
+            let place = |start, owner| LockPlace {
+                kind: wanted.owner.kind,
+                exclusive,
+                length_bits,
+                start,
+                session: SessionId(owner),
+                token: owner,
+            };
+            let first = wanted.start.saturating_sub(reach);
+            self.by_place
+                .range(place(first, 0)..=place(wanted.end.max(first), u64::MAX))
+        });
+        found.map(|(place, details)| place.key().lock(*details))
+    }
+
+    pub(super) fn put(&mut self, lock: Lock) {
+        let (key, place) = (LockKey::new(lock.owner, lock.start), LockPlace::of(&lock));
+        let Lock {
+            end, pid, exclusive, ..
+        } = lock;
+        let details = LockDetails { end, pid, exclusive };
+        self.remove(key);
+        self.by_owner.insert_mut(key, details);
+        self.by_place.insert_mut(place, details);
+        self.lengths |= 1 << place.length_bits;
+    }
+
+    pub(super) fn remove(&mut self, key: LockKey) {
+        if let Some(details) = self.by_owner.get(&key) {
+            self.by_place.remove_mut(&LockPlace::of(&key.lock(*details)));
+            self.by_owner.remove_mut(&key);
+        }
+    }
+}
