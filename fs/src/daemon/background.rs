@@ -51,15 +51,17 @@ pub(crate) fn start(
     tasks.spawn_boxed(reconciler.run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
     let limits = store.config.limits.clone();
-    let housekeeping = Housekeeping::new(
-        shared.raft.clone(),
-        Arc::clone(&shared.meta),
-        Arc::clone(&shared.journal),
-        handles.transfers,
-        Arc::clone(&shared.checksums),
-        limits.clone(),
-        housekeeping_interval,
-    );
+    let housekeeping = Housekeeping {
+        raft: shared.raft.clone(),
+        meta: Arc::clone(&shared.meta),
+        journal: Arc::clone(&shared.journal),
+        transfers: handles.transfers,
+        checksums: Arc::clone(&shared.checksums),
+        layout: store.layout.clone(),
+        device: shared.device,
+        limits: limits.clone(),
+        interval: housekeeping_interval,
+    };
     tasks.spawn_boxed(housekeeping.run());
     let reserve = SpaceReserve::new(&store.layout);
     tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));

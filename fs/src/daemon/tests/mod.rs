@@ -21,6 +21,7 @@ use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::layout::Store;
 use crate::data_dir::token::JoinToken;
 
+mod absences;
 mod addresses;
 mod checksums;
 mod joins;

@@ -3,19 +3,28 @@
 //! An entry may be purged once the key-value engine has its changes on the device, and no file uses payload
 //! at or below it. So a node that installs a snapshot finds the data of that snapshot's files either in
 //! chunks, which are replicated and repaired, or in the log that follows the snapshot.
+//!
+//! The leader purges earlier for a node that has missed many changes ([`super::absences`]). The journal then keeps the
+//! payload of purged entries, and that node fetches it as it fetches missing chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::journal::{Journal, JournalStats};
 use raftstore::kv::KvError;
 use raftstore::meta::MetaStore;
 
+use super::absences::{Absences, ChangeCounter, LogProgress};
+use super::leftovers::bytes_of;
 use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::client::transfers::Transfers;
+use crate::cluster::leader::reconcile::FOLLOWS_WITHIN;
 use crate::cluster::raft::Raft;
 use crate::data_dir::config::ResourceLimits;
+use crate::data_dir::layout::Layout;
+use crate::device::DeviceSpeed;
 use crate::task;
 
 /// How often a node checks its journal.
@@ -24,46 +33,71 @@ pub const INTERVAL: Duration = Duration::from_secs(2);
 const PURGE_ENTRIES_MIN: u64 = 64;
 
 pub struct Housekeeping {
-    raft: Raft,
-    meta: Arc<MetaStore>,
-    journal: Arc<Journal>,
-    transfers: Arc<Transfers>,
-    checksums: Arc<MetaChecksums>,
-    limits: ResourceLimits,
-    interval: Duration,
+    pub raft: Raft,
+    pub meta: Arc<MetaStore>,
+    pub journal: Arc<Journal>,
+    /// For a while, the log keeps the entries that a node needs after one of these snapshots.
+    pub transfers: Arc<Transfers>,
+    pub checksums: Arc<MetaChecksums>,
+    pub layout: Layout,
+    pub device: Option<DeviceSpeed>,
+    pub limits: ResourceLimits,
+    pub interval: Duration,
 }
 
 impl Housekeeping {
-    /// Keeps the journal within `limits`. For a while, the log keeps the entries that a node needs after a
-    /// snapshot in `transfers`.
-    #[must_use]
-    pub fn new(
-        raft: Raft,
-        meta: Arc<MetaStore>,
-        journal: Arc<Journal>,
-        transfers: Arc<Transfers>,
-        checksums: Arc<MetaChecksums>,
-        limits: ResourceLimits,
-        interval: Duration,
-    ) -> Self {
-        Self {
-            raft,
-            meta,
-            journal,
-            transfers,
-            checksums,
-            limits,
-            interval,
-        }
-    }
-
     /// Runs until it is dropped.
     pub async fn run(self) {
+        let changes = Arc::new(ChangeCounter::default());
+        self.meta.observe(changes.clone());
+        let mut absences = Absences::default();
         loop {
             task::next_round(self.interval).await;
             if let Err(error) = self.check().await {
                 tracing::warn!(%error, "journal housekeeping failed; it will be retried");
             }
+            self.purge_for_absent(&mut absences, changes.get()).await;
+        }
+    }
+
+    /// Purges an entry that an absent node lacks, if a snapshot is faster for that node than the log.
+    async fn purge_for_absent(&self, absences: &mut Absences, changes: u64) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        // Only a leader has these times.
+        let answers = metrics.heartbeat.iter().flatten();
+        let away = answers
+            .filter(|(id, at)| **id != metrics.id && at.is_none_or(|at| at.elapsed() >= FOLLOWS_WITHIN))
+            .map(|(id, _)| *id)
+            .collect();
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        let purged = metrics.purged.map_or(0, |id| id.index);
+        let Some(missed) = absences.update(&away, LogProgress { last_index, changes }, purged) else {
+            return;
+        };
+        let present = metrics
+            .replication
+            .iter()
+            .flatten()
+            .filter(|(id, _)| !away.contains(id));
+        let received = present.map(|(_, last)| last.map_or(0, |id| id.index));
+        if received
+            .chain(self.transfers.purge_limit())
+            .any(|last| last < missed.index)
+        {
+            // Another node would need a snapshot, too.
+            return;
+        }
+        let layout = self.layout.clone();
+        let state_bytes = tokio::task::spawn_blocking(move || bytes_of(&**layout.disk(), &layout.meta()));
+        if let Ok(state_bytes) = state_bytes.await
+            && missed.is_snapshot_faster(state_bytes, self.device.as_ref())
+            && self.purge(missed.index).await
+        {
+            tracing::info!(
+                node = missed.node,
+                state_bytes,
+                "a node has missed many changes: it will get a snapshot"
+            );
         }
     }
 
@@ -84,9 +118,14 @@ impl Housekeeping {
             .borrow_watched()
             .purged
             .map_or(0, |id| id.index);
-        if target < purged + PURGE_ENTRIES_MIN {
-            return Ok(());
+        if target >= purged + PURGE_ENTRIES_MIN && self.purge(target).await {
+            self.checksums.log_is_cut();
         }
+        Ok(())
+    }
+
+    /// Purges the log up to `target`. Returns false if the engine has to be flushed first.
+    async fn purge(&self, target: u64) -> bool {
         let snapshot = self
             .raft
             .metrics()
@@ -98,13 +137,12 @@ impl Housekeeping {
             // This flushes the engine. A later check purges the log.
             trigger.snapshot().await
         } else {
-            self.checksums.log_is_cut();
             trigger.purge_log(target).await
         };
         if let Err(error) = done {
             tracing::debug!(%error, "Raft has stopped");
         }
-        Ok(())
+        snapshot >= target
     }
 }
 

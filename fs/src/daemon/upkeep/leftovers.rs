@@ -158,7 +158,7 @@ fn is_leftover(name: &str, prefix: &str) -> bool {
 }
 
 /// Bytes of a file, or of all files in a directory.
-fn bytes_of(disk: &dyn Disk, path: &Path) -> u64 {
+pub(super) fn bytes_of(disk: &dyn Disk, path: &Path) -> u64 {
     let mut bytes = 0;
     files::visit(disk, path, DEPTH_MAX, &mut |file| {
         bytes += file.len().unwrap_or(0)

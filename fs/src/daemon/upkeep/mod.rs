@@ -1,5 +1,6 @@
 //! Keeps the store of a running node usable: opens and repairs it, frees space, and watches its device.
 
+pub mod absences;
 pub mod drain;
 pub mod failed_writes;
 pub mod housekeeping;
