@@ -12,6 +12,8 @@ use crate::backend::{BackendError, ReadSet};
 const READ_TRIES: u32 = 64;
 /// After this many tries, a read may combine bytes from before and after a change, but none beyond the end.
 const STRICT_TRIES: u32 = 8;
+/// Unneeded bytes between two pieces of a chunk that one read may include.
+const GAP_BYTES_MAX: u32 = 16 << 10;
 
 /// Bytes of a chunk that a read needs.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +24,20 @@ struct Piece {
     /// Offset in the chunk.
     offset: u32,
     len: u32,
+}
+
+impl Piece {
+    fn end(&self) -> u32 {
+        self.offset.saturating_add(self.len)
+    }
+
+    /// Whether one read for this piece and the `next` one is cheaper than two.
+    fn is_read_with(&self, next: &Self) -> bool {
+        // The journal reads and verifies a whole payload for any part of it.
+        self.chunk == next.chunk
+            && (self.chunk.payload_index().is_some()
+                || next.offset.saturating_sub(self.end()) <= GAP_BYTES_MAX)
+    }
 }
 
 impl Vfs {
@@ -98,7 +114,7 @@ impl Vfs {
             {
                 // One chunk has all of it, as in a file that was written sequentially. So nothing needs to be
                 // copied.
-                return Ok(Some(self.fetch_piece(piece).await?.1));
+                return Ok(Some(self.fetch_piece(piece).await?));
             }
             let more = extents.len() >= self.limits.extents_max;
             let next = extents.last().map_or(end, Extent::end);
@@ -125,22 +141,40 @@ impl Vfs {
         end: u64,
         data: &mut [u8],
     ) -> Result<(), FsError> {
-        let pieces = extents.iter().filter_map(|extent| clip(extent, start, from, end));
+        let mut pieces: Vec<Piece> = extents
+            .iter()
+            .filter_map(|extent| clip(extent, start, from, end))
+            .collect();
+        pieces.sort_unstable_by_key(|piece| (piece.chunk, piece.offset));
         // A loop collects them: the compiler cannot prove that a stream over a closure is `Send`.
-        let mut fetches = Vec::new();
-        for piece in pieces {
-            fetches.push(self.fetch_piece(piece));
+        let mut groups = Vec::new();
+        for group in pieces.chunk_by(Piece::is_read_with) {
+            groups.push(self.fetch_group(group));
         }
-        let mut fetched = stream::iter(fetches).buffered(self.limits.chunk_reads_max);
-        while let Some((piece, bytes)) = fetched.try_next().await? {
-            if let Some(target) = data.get_mut(piece.at..piece.at + bytes.len()) {
-                target.copy_from_slice(&bytes);
+        let mut fetched = stream::iter(groups).buffered(self.limits.chunk_reads_max);
+        while let Some(group) = fetched.try_next().await? {
+            for (at, bytes) in group {
+                if let Some(target) = data.get_mut(at..at + bytes.len()) {
+                    target.copy_from_slice(&bytes);
+                }
             }
         }
         Ok(())
     }
 
-    async fn fetch_piece(&self, piece: Piece) -> Result<(Piece, Bytes), FsError> {
+    /// Fetches sorted pieces of one chunk with one read. Returns their bytes, each with its offset in the result.
+    async fn fetch_group(&self, pieces: &[Piece]) -> Result<Vec<(usize, Bytes)>, FsError> {
+        let (Some(first), Some(end)) = (pieces.first(), pieces.iter().map(Piece::end).max()) else {
+            return Ok(Vec::new());
+        };
+        let len = end - first.offset;
+        let bytes = self.fetch_piece(Piece { len, ..*first }).await?;
+        let within = |offset: u32| (offset - first.offset) as usize;
+        let cut = |piece: &Piece| (piece.at, bytes.slice(within(piece.offset)..within(piece.end())));
+        Ok(pieces.iter().map(cut).collect())
+    }
+
+    async fn fetch_piece(&self, piece: Piece) -> Result<Bytes, FsError> {
         let bytes = self
             .backend
             .read_chunk(piece.chunk, piece.offset, piece.len)
@@ -148,7 +182,7 @@ impl Vfs {
         if bytes.len() != piece.len as usize {
             return Err(BackendError::ChunkLost(piece.chunk).into());
         }
-        Ok((piece, bytes))
+        Ok(bytes)
     }
 }
 

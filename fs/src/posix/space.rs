@@ -73,9 +73,12 @@ impl Vfs {
             return Ok(if what == Seek::Data { offset } else { size });
         }
         let mut at = offset;
+        // Most searches end at the first or second extent, and `cp` makes two for each piece of a sparse file.
+        let mut page_extents = 2;
         loop {
-            let extents = reader.extents(ino, at, size, self.limits.extents_max)?;
-            let more = extents.len() >= self.limits.extents_max;
+            let extents = reader.extents(ino, at, size, page_extents)?;
+            let more = extents.len() >= page_extents;
+            page_extents = self.limits.extents_max.min(4 * page_extents);
             for extent in extents {
                 let written = extent.source != Source::Zero;
                 match what {

@@ -38,6 +38,7 @@ struct LocalChunks {
     bytes: HashMap<ChunkId, Bytes>,
     since_sweep: usize,
     stored_bytes: u64,
+    reads: u64,
 }
 
 impl LocalCluster {
@@ -128,6 +129,12 @@ impl LocalCluster {
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.chunks().stored_bytes
+    }
+
+    /// Reads of chunks and payloads so far.
+    #[must_use]
+    pub fn chunk_reads(&self) -> u64 {
+        self.chunks().reads
     }
 
     /// Number of stored chunks and payloads.
@@ -289,7 +296,8 @@ impl Backend for LocalBackend {
     }
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
-        let chunks = self.cluster.chunks();
+        let mut chunks = self.cluster.chunks();
+        chunks.reads += 1;
         let bytes = chunks.bytes.get(&id).ok_or(BackendError::ChunkGone(id))?;
         let range = offset as usize..offset as usize + len as usize;
         if range.end > bytes.len() {

@@ -61,3 +61,23 @@ async fn what_is_written_over_them_arrives_whole() {
     assert_eq!(read_all(&one, ino).await, bytes);
     assert!(cluster.reader().lookup(ROOT_INO, b"next").unwrap().is_some());
 }
+
+#[tokio::test]
+async fn pieces_of_one_chunk_are_read_together() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let one = leased_vfs(&cluster, &leader, PosixLimits::for_write_behind());
+    let ino = file(&one, "f").await;
+    let bytes: Vec<u8> = (0..=255).collect();
+    // The file's bytes come from two payloads in turn.
+    for first in 0..2 {
+        for offset in (first..bytes.len()).step_by(2) {
+            write(&one, ino, offset as u64, &bytes[offset..=offset]).await;
+        }
+        one.sync(ino, None).await.unwrap();
+    }
+    assert_eq!(extents(&cluster, ino), bytes.len());
+    let before = cluster.chunk_reads();
+    assert_eq!(read_all(&one, ino).await, bytes);
+    assert_eq!(cluster.chunk_reads() - before, 2);
+}
