@@ -301,7 +301,8 @@ impl KeptMount {
         std::mem::take(&mut self.answers)
     }
 
-    /// The shortest log that describes this state. `unanswered` are the requests that the kernel may repeat.
+    /// The shortest log that describes this state, without its open files. `unanswered` are the requests that the
+    /// kernel may repeat.
     pub(super) fn records(self, unanswered: &dyn Fn(u64) -> bool) -> impl Iterator<Item = Record> {
         let needed = self.needed_changes();
         let kept = self
@@ -334,11 +335,6 @@ impl KeptMount {
         connection
             .chain(ended.map(Record::SessionOver))
             .chain(self.session.map(Record::Session))
-            .chain(
-                self.open
-                    .into_iter()
-                    .map(|((ino, handle), open)| Record::Opened(ino, handle, open)),
-            )
             .chain(
                 self.lock_owners
                     .into_iter()

@@ -146,19 +146,30 @@ impl MemoryFile {
         Ok(())
     }
 
-    /// Returns the length of the log.
-    pub(super) fn read_records(&self, mut take: impl FnMut(Record)) -> usize {
-        let start = STARTS.get(self.place).copied().unwrap_or_default();
-        let mut rest = self.map.get(start..start + LOG_BYTES_MAX).unwrap_or_default();
+    /// The bytes of a place from `offset` on.
+    fn log_from(&self, place: usize, offset: usize) -> &[u8] {
+        let start = STARTS.get(place).copied().unwrap_or_default();
+        self.map
+            .get(start + offset..start + LOG_BYTES_MAX)
+            .unwrap_or_default()
+    }
+
+    /// Passes each record with its offset to `take`. Returns the length of the log.
+    pub(super) fn read_records(&self, mut take: impl FnMut(usize, Record)) -> usize {
+        let mut rest = self.log_from(self.place, 0);
         while let Some((record, next)) = record::next_record(rest) {
-            take(record);
+            take(LOG_BYTES_MAX - rest.len(), record);
             rest = next;
         }
         LOG_BYTES_MAX - rest.len()
     }
 
-    /// Replaces this log by `records`, in the other place.
-    pub(super) fn replace(&mut self, records: impl Iterator<Item = Record>) -> io::Result<()> {
+    /// Replaces this log, in the other place. The new one has the records at the offsets `copied`, then `records`.
+    pub(super) fn replace(
+        &mut self,
+        copied: impl Iterator<Item = usize>,
+        records: impl Iterator<Item = Record>,
+    ) -> io::Result<()> {
         let old_len = self.len;
         if !self.is_counting {
             // The other place has the log that counts.
@@ -166,6 +177,11 @@ impl MemoryFile {
         }
         (self.place, self.len) = (1 - self.place, 0);
         self.terminate()?;
+        for offset in copied {
+            let old = self.log_from(1 - self.place, offset);
+            let (record, _) = record::next_record(old).ok_or(io::ErrorKind::InvalidData)?;
+            self.append(&record::frame(&record).map_err(io::Error::other)?)?;
+        }
         for record in records {
             self.append(&record::frame(&record).map_err(io::Error::other)?)?;
         }

@@ -88,7 +88,7 @@ impl EarlierLog {
         let mut file = MemoryFile::open(file)?;
         let runs = file.count_run()?;
         let mut mount = KeptMount::default();
-        let len = file.read_records(|record| mount.apply(record, &|_| true));
+        let len = file.read_records(|_, record| mount.apply(record, &|_| true));
         let (batch_proposal, batch_items) = mount.undecided_batch().unzip();
         let appender = Arc::new(MountLog::with(LogWriter {
             // A shorter log would overwrite the new one.
@@ -420,9 +420,19 @@ impl LogWriter {
     fn shorten(&mut self) -> io::Result<()> {
         let mut mount = KeptMount::default();
         let unanswered = |request| self.unanswered.contains(&request);
-        self.file.read_records(|record| mount.apply(record, &unanswered));
+        // Open files are copied from the old log: a map of them would take four times the memory of these lists.
+        // A daemon uses each handle once.
+        let (mut opened, mut closed) = (Vec::new(), Vec::new());
+        self.file.read_records(|offset, record| match record {
+            Record::Opened(_, handle, _) => opened.push((handle, offset)),
+            Record::Closed(_, handle) => closed.push(handle),
+            other => mount.apply(other, &unanswered),
+        });
+        closed.sort_unstable();
+        opened.retain(|(handle, _)| closed.binary_search(handle).is_err());
+        let open = opened.into_iter().map(|(_, offset)| offset);
         // A record is written before the next one is made. All at once would need several MB.
-        self.file.replace(mount.records(&unanswered))?;
+        self.file.replace(open, mount.records(&unanswered))?;
         self.replace_at = (2 * self.file.len()).max(self.file.len() + GROWTH_BYTES_MAX);
         Ok(())
     }

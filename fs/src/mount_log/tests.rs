@@ -400,3 +400,23 @@ fn attributes_follow_the_writes_that_are_repeated() {
     log.file_committed(5, 3);
     assert!(ops(&reopen(&file)).is_empty());
 }
+
+#[test]
+fn open_files_outlast_the_shortening_of_the_log() {
+    let (log, file) = MountLog::create().unwrap();
+    let mut open = BTreeMap::new();
+    // Each record has more than 10 bytes, so the log is shortened at least twice.
+    for handle in 0..GROWTH_BYTES_MAX as u64 / 7 {
+        let kept = KeptHandle {
+            writes: handle % 3 == 0,
+            opened_after: SessionId(handle % 5),
+        };
+        log.opened(handle % 1000, handle, kept);
+        open.insert((handle % 1000, handle), kept);
+        if handle % 2 == 0 {
+            log.closed(handle / 2 % 1000, handle / 2);
+            open.remove(&(handle / 2 % 1000, handle / 2));
+        }
+    }
+    assert!(reopen(&file).mount.open == open);
+}

@@ -272,10 +272,8 @@ impl LockTable {
 
     /// An fsync through `handle` has reported all losses up to `upto`.
     pub(super) fn set_reported(&self, ino: Ino, handle: Option<u64>, upto: LossMark) {
-        if let Some(handle) = handle
-            && let Some(open) = self.lock().open.get_mut(ino, handle)
-        {
-            open.reported = upto;
+        if let Some(handle) = handle {
+            self.lock().open.set_reported(ino, handle, upto);
         }
     }
 

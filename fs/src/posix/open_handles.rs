@@ -1,13 +1,14 @@
 //! Open files and directories of this node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use raftstore::meta::{Ino, SessionId};
 
 use crate::backend::LossMark;
 
 /// An open file or directory.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenHandle {
     pub(super) writes: bool,
     /// The newest session of this node that had ended when it was opened.
@@ -16,30 +17,45 @@ pub(super) struct OpenHandle {
     pub(super) reported: LossMark,
 }
 
-/// By inode and handle.
 #[derive(Debug, Default)]
-pub(super) struct OpenHandles(BTreeMap<(Ino, u64), OpenHandle>);
+pub(super) struct OpenHandles {
+    /// By inode and handle. Handles differ only after a session has ended, so they share their values to save memory.
+    handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
+    last_reader: Option<Arc<OpenHandle>>,
+    last_writer: Option<Arc<OpenHandle>>,
+}
 
 impl OpenHandles {
     pub(super) fn insert(&mut self, ino: Ino, handle: u64, open: OpenHandle) {
-        self.0.insert((ino, handle), open);
+        let last = if open.writes {
+            &mut self.last_writer
+        } else {
+            &mut self.last_reader
+        };
+        last.take_if(|last| **last != open);
+        let shared = last.get_or_insert_with(|| Arc::new(open));
+        self.handles.insert((ino, handle), shared.clone());
     }
 
     /// Returns false if it was not open.
     pub(super) fn remove(&mut self, ino: Ino, handle: u64) -> bool {
-        self.0.remove(&(ino, handle)).is_some()
+        self.handles.remove(&(ino, handle)).is_some()
     }
 
     pub(super) fn get(&self, ino: Ino, handle: u64) -> Option<&OpenHandle> {
-        self.0.get(&(ino, handle))
+        self.handles.get(&(ino, handle)).map(Arc::as_ref)
     }
 
-    pub(super) fn get_mut(&mut self, ino: Ino, handle: u64) -> Option<&mut OpenHandle> {
-        self.0.get_mut(&(ino, handle))
+    pub(super) fn set_reported(&mut self, ino: Ino, handle: u64, reported: LossMark) {
+        if let Some(open) = self.get(ino, handle).copied() {
+            self.insert(ino, handle, OpenHandle { reported, ..open });
+        }
     }
 
     /// The handles of one inode.
     pub(super) fn of_inode(&self, ino: Ino) -> impl Iterator<Item = &OpenHandle> {
-        self.0.range((ino, 0)..=(ino, u64::MAX)).map(|(_, open)| open)
+        self.handles
+            .range((ino, 0)..=(ino, u64::MAX))
+            .map(|(_, open)| &**open)
     }
 }
