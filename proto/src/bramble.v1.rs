@@ -114,6 +114,9 @@ pub struct OpenInodesRequest {
     pub log_index: u64,
     #[prost(uint64, repeated, tag = "2")]
     pub inodes: ::prost::alloc::vec::Vec<u64>,
+    /// Leaves out inodes that a call in progress may be about to open.
+    #[prost(bool, tag = "3")]
+    pub surely_open: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenInodesResponse {

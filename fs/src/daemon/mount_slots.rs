@@ -70,4 +70,11 @@ impl OpenFiles for OpenFilesSlot {
         let files = self.0.lock().clone();
         files.map(|files| files.open_of(inodes)).unwrap_or_default()
     }
+
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        let files = self.0.lock().clone();
+        files
+            .map(|files| files.surely_open_of(inodes))
+            .unwrap_or_default()
+    }
 }

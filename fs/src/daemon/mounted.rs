@@ -40,6 +40,10 @@ impl OpenFiles for LocalOpenFiles {
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         self.0.open_among(inodes)
     }
+
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.0.surely_open_among(inodes)
+    }
 }
 
 /// The mount, and the components that serve it.

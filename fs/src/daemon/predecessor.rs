@@ -112,6 +112,10 @@ impl OpenFiles for EarlierOpenFiles {
             .filter(|ino| self.0.contains(ino))
             .collect()
     }
+
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.open_of(inodes)
+    }
 }
 
 /// The socket on which the last daemon listened, if it has the address `wanted`.

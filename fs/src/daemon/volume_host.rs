@@ -34,7 +34,7 @@ pub struct VolumeHost {
 impl VolumeHost {
     async fn open_of(&self, node: NodeId, inodes: &[Ino]) -> Vec<Ino> {
         if node == self.id {
-            return self.open_files.open_of(inodes);
+            return self.open_files.surely_open_of(inodes);
         }
         let Some(listen) = self.directory.listen(node) else {
             return Vec::new();
@@ -45,6 +45,7 @@ impl VolumeHost {
         let request = OpenInodesRequest {
             log_index: 0,
             inodes: inodes.to_vec(),
+            surely_open: true,
         };
         let mut client = MetaClient::new(channel);
         match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {

@@ -48,6 +48,14 @@ impl OpenInodes {
         inodes.iter().copied().filter(is_open).collect()
     }
 
+    /// As [`OpenInodes::open_among`], without opens and creations in progress.
+    #[must_use]
+    pub fn surely_open_among(&self, inodes: &[Ino]) -> Vec<Ino> {
+        let inner = self.lock();
+        let is_open = |ino: &Ino| inner.inodes.get(ino).is_some_and(|count| count.open > 0);
+        inodes.iter().copied().filter(is_open).collect()
+    }
+
     #[cfg(test)]
     pub fn count(&self) -> usize {
         self.lock().inodes.len()
@@ -192,6 +200,7 @@ mod tests {
         let creating = table.begin_create();
         table.record_ino(12);
         assert_eq!(table.open_among(&[9, 10, 11, 13]), [11, 13]);
+        assert!(table.surely_open_among(&[11, 13]).is_empty());
         drop(creating);
         assert!(table.open_among(&[11, 13]).is_empty());
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,6 +23,9 @@ use crate::posix::{FsError, Vfs};
 
 /// How many directory entries or inodes are checked at a time.
 const PAGE: usize = 1024;
+/// The kernel reports a closed file in the background. So a file counts as open only after this many more checks.
+const OPEN_RECHECKS_MAX: u32 = 5;
+const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a call has failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -393,12 +397,17 @@ impl Volumes {
     /// can open a file right after the check.
     async fn check_not_open(&self, reader: &Reader, volume: &Volume) -> Result<(), VolumesError> {
         let inodes = self.inodes_of(volume.root).await?;
+        let mut rechecks = 0;
         for some in inodes.chunks(PAGE) {
-            if let Some(node) = self.parts.open.open_on(some).await {
-                return Err(VolumesError::Open {
-                    volume: volume.name.clone(),
-                    node: node_name(reader, node)?,
-                });
+            while let Some(node) = self.parts.open.open_on(some).await {
+                if rechecks == OPEN_RECHECKS_MAX {
+                    return Err(VolumesError::Open {
+                        volume: volume.name.clone(),
+                        node: node_name(reader, node)?,
+                    });
+                }
+                rechecks += 1;
+                tokio::time::sleep(OPEN_CHECK_INTERVAL).await;
             }
         }
         Ok(())

@@ -319,3 +319,18 @@ async fn a_path_below_the_mount_point_means_that_directory() {
         .unwrap();
     assert_eq!(Some(project.root), bench.ino("data/photos").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_close_that_the_kernel_reports_late_does_not_keep_a_volume() {
+    let bench = Bench::new();
+    bench.create("v", &[]).await.unwrap();
+    let file = bench.write("volumes/v", "file", 10).await;
+    bench.nodes.open.lock().push(file);
+    let close = async {
+        tokio::time::sleep(std::time::Duration::from_millis(120)).await;
+        bench.nodes.open.lock().clear();
+    };
+    tokio::join!(bench.volumes.remove("v", None, false), close)
+        .0
+        .unwrap();
+}

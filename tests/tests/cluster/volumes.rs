@@ -354,3 +354,34 @@ fn commands_say_what_is_wrong() {
     volume(&cluster, 1, &["rm", "cmd", "--keep"]);
     sh(&cluster.node(0).path(""), "rm -r volumes/cmd");
 }
+
+#[test]
+fn volumes_are_removed_while_another_node_creates_files_elsewhere() {
+    let cluster = Cluster::own("volumes_removed", bramble_tests::Options::default());
+    let (node, busy) = (cluster.node(0), cluster.node(1));
+    // So the busy node has reserved lower inode numbers than the volumes get.
+    sh(&busy.mount, "mkdir elsewhere");
+    let names: Vec<String> = (0..bramble_tests::brief_or_full(30, 100))
+        .map(|number| format!("v{number}"))
+        .collect();
+    for name in &names {
+        let _ = node.cli_ok(&["volume", "create", name]);
+        fs::write(node.path(format!("volumes/{name}/file")), name).unwrap();
+    }
+    let failures: Vec<String> = std::thread::scope(|scope| {
+        let removals = scope.spawn(|| {
+            let outputs = names.iter().map(|name| node.cli(&["volume", "rm", name]));
+            outputs
+                .filter(|output| !output.status.success())
+                .map(|output| describe(&output))
+                .collect()
+        });
+        // Two nodes take turns in the directory, so each creation waits for a lease.
+        for number in (0..).take_while(|_| !removals.is_finished()) {
+            fs::File::create(cluster.node(1 + number % 2).path(format!("elsewhere/{number}"))).unwrap();
+        }
+        removals.join().unwrap()
+    });
+    assert!(failures.is_empty(), "{} failed: {failures:?}", failures.len());
+    assert_eq!(sh(&busy.mount, "ls volumes"), "");
+}

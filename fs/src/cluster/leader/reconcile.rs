@@ -411,6 +411,7 @@ impl Reconciler {
         let request = OpenInodesRequest {
             log_index,
             inodes: inodes.to_vec(),
+            surely_open: false,
         };
         match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().open),

@@ -29,8 +29,11 @@ pub const OPEN_INODES_MAX: usize = 4096;
 
 /// Knows which inodes are open on this node.
 pub trait OpenFiles: Send + Sync + 'static {
-    /// Returns those of `inodes` that are open.
+    /// Returns those of `inodes` that are open, or that a call in progress may be about to open.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
+
+    /// Returns those of `inodes` that are open.
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 }
 
 pub struct MetaService {
@@ -179,7 +182,11 @@ impl Meta for MetaService {
             }
         }
         Ok(Response::new(OpenInodesResponse {
-            open: self.open_files.open_of(&request.inodes),
+            open: if request.surely_open {
+                self.open_files.surely_open_of(&request.inodes)
+            } else {
+                self.open_files.open_of(&request.inodes)
+            },
         }))
     }
 }
