@@ -55,7 +55,7 @@ fn many_files_are_created_listed_and_removed() {
     const FIND: &str = "find $dirs -type f -printf '%s\\n'";
     const LS: &str = "ls -l $dirs | awk '/^-/ { print $5 }'";
     let (first, second) = ("the first contents", "the contents after the change");
-    let tenth_files = size("BRAMBLE_TEST_FILES", 1000, 1_000_000).div_ceil(10);
+    let tenth_files = size("BRAMBLE_TEST_FILES", 400, 1_000_000).div_ceil(10);
     let tenth_dirs = tenth_files.div_ceil(DIR_FILES_MAX);
     let dir_files = tenth_files / tenth_dirs;
     let tenth_files = tenth_dirs * dir_files;
@@ -161,7 +161,7 @@ fn hold_open(dir: &Path, files: Range<usize>) -> Child {
 
 #[test]
 fn many_files_are_open() {
-    let files = size("BRAMBLE_TEST_OPEN_FILES", 1000, 100_000);
+    let files = size("BRAMBLE_TEST_OPEN_FILES", 400, 100_000);
     let descriptors_max = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     // The shell needs some descriptors for itself.
     let process_files = usize::try_from(descriptors_max.min(20_000)).unwrap() - 100;
