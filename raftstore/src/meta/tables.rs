@@ -138,6 +138,11 @@ fn extent(pair: Pair) -> Result<Extent, KvError> {
     }
 }
 
+pub(crate) fn extent_ending_at(kv: &dyn Read, ino: Ino, end: u64) -> Result<Option<Extent>, KvError> {
+    let key = keys::extent(ino, end);
+    kv.get(&key)?.map(|coded| extent((key.into(), coded))).transpose()
+}
+
 /// Up to `extents_max` extents that intersect `offset..end`, in order. One scan reads them, so they belong to
 /// the same moment.
 pub(crate) fn extents(
@@ -160,6 +165,10 @@ pub(crate) fn extents(
             break;
         }
         found.push(extent);
+        if extent.end() >= end {
+            // The way to the next row may lead over many deleted ones.
+            break;
+        }
     }
     Ok(found)
 }
@@ -198,6 +207,18 @@ pub(crate) fn locks_with(kv: &dyn Read, prefix: &[u8]) -> Result<Vec<Lock>, KvEr
     prefixed(kv, prefix)
         .map(|pair| value::decode("a lock", &pair?.1))
         .collect()
+}
+
+/// Whether any inode from the lowest to the highest of `inodes` has a lock.
+pub(crate) fn has_locks_between(kv: &dyn Read, inodes: &[Ino]) -> Result<bool, KvError> {
+    let Some((first, last)) = inodes.iter().min().zip(inodes.iter().max()) else {
+        return Ok(false);
+    };
+    let range = (
+        Bound::Included(keys::locks(*first)),
+        prefix_range(&keys::locks(*last)).1,
+    );
+    Ok(kv.scan(range, false).next().transpose()?.is_some())
 }
 
 /// Up to `inodes_max` inodes on which a session has locks.

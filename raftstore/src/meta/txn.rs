@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::Ino;
 use super::lock_index::{self, FileLocks, LockIndex, LockSource};
-use crate::kv::{Batch, KeyRange, KvError, Pair, Read, Scan, is_empty_range};
+use crate::kv::{Batch, KeyRange, KvError, Pair, Read, Scan, is_empty_range, prefix_range};
 
 /// A transaction on an engine. Its reads see its own changes. The engine gets them as one [`Batch`] at the
 /// end.
@@ -84,6 +84,20 @@ impl<'a> Txn<'a> {
             Some(change) => Ok(change.clone()),
             None => self.base.get(key),
         }
+    }
+
+    /// Whether any key starts with `prefix`. Reads the engine only if the transaction has put no such key.
+    pub(crate) fn has_prefix(&self, prefix: &[u8]) -> Result<bool, KvError> {
+        let own = self
+            .changes
+            .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        let mut own = own.take_while(|(key, _)| key.starts_with(prefix));
+        Ok(own.any(|(_, value)| value.is_some())
+            || self
+                .scan(prefix_range(prefix), false)
+                .next()
+                .transpose()?
+                .is_some())
     }
 
     /// Sets the value of a key.

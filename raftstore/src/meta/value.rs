@@ -13,7 +13,12 @@ const VERSION: u8 = 1;
 const INODE_VERSION: u8 = 2;
 
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Result<Bytes, KvError> {
-    let coded = postcard::to_extend(value, vec![version]);
+    // A vector of the exact size takes one allocation, and becomes `Bytes` without another.
+    let coded = postcard::experimental::serialized_size(value).and_then(|bytes| {
+        let mut coded = Vec::with_capacity(1 + bytes);
+        coded.push(version);
+        postcard::to_io(value, coded)
+    });
     coded
         .map(Bytes::from)
         .map_err(|e| KvError::Io(format!("a value cannot be coded: {e}")))

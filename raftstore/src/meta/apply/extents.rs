@@ -98,6 +98,9 @@ impl Step<'_, '_> {
 
     /// Frees a file's extents until the budget is used up. Returns whether all are freed.
     pub(super) fn free_extents(&mut self, ino: Ino) -> Result<bool, Fail> {
+        if self.is_empty(ino)? {
+            return Ok(true);
+        }
         let mut start = 0;
         while self.budget > 0 {
             let page = PAGE_EXTENTS.min(self.budget);
@@ -115,12 +118,22 @@ impl Step<'_, '_> {
     }
 
     /// Inserts an extent into a hole. Joins it with its neighbours if their bytes continue in the same chunk.
-    pub(super) fn insert(&mut self, ino: Ino, mut extent: Extent) -> Result<(), Fail> {
+    pub(super) fn insert(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
         if extent.len == 0 {
             return Ok(());
         }
         let (start, end) = (extent.offset, extent.end());
         let around = tables::extents(self.txn, ino, start.saturating_sub(1), end.saturating_add(1), 2)?;
+        self.join(ino, extent, around)
+    }
+
+    /// As [`Step::insert`], with the extents that touch the hole.
+    fn join(
+        &mut self,
+        ino: Ino,
+        mut extent: Extent,
+        around: impl IntoIterator<Item = Extent>,
+    ) -> Result<(), Fail> {
         for neighbour in around {
             if neighbour.continues_in(&extent) {
                 self.remove_extent(ino, neighbour)?;
@@ -147,9 +160,58 @@ impl Step<'_, '_> {
             inode.allocated_bytes = more.min(size).max(inode.allocated_bytes);
             return Ok(extent.end());
         }
+        let (start, end) = (extent.offset, extent.end());
+        let page = PAGE_EXTENTS.min(self.budget);
+        let affected = self.affected_by(ino, extent, page)?;
+        if extent.len == 0 || affected.len() >= page {
+            return self.overwrite_in_pages(ino, extent);
+        }
+        // Rows, budget and cost must be those of `overwrite_in_pages`, which older nodes use for every write.
+        for old in affected
+            .iter()
+            .filter(|old| old.offset < end && old.end() > start)
+        {
+            self.cut_one(ino, *old, start, end)?;
+            self.spend(1);
+        }
+        let rests = affected
+            .iter()
+            .flat_map(|old| [old.clip(0, start), old.clip(end, u64::MAX)]);
+        self.join(ino, extent, rests.filter(|rest| rest.len > 0))?;
+        Ok(end)
+    }
+
+    /// As [`Step::overwrite`], for a range with any number of extents.
+    pub(super) fn overwrite_in_pages(&mut self, ino: Ino, extent: Extent) -> Result<u64, Fail> {
         let reached = self.cut(ino, extent.offset, extent.end())?;
         self.insert(ino, extent.clip(extent.offset, reached))?;
         Ok(reached)
+    }
+
+    /// Up to `extents_max` extents that `new` replaces, cuts or may join. This avoids a scan if it can, because a scan
+    /// visits every level of the engine.
+    fn affected_by(&mut self, ino: Ino, new: Extent, extents_max: usize) -> Result<Vec<Extent>, Fail> {
+        if self.is_empty(ino)? {
+            return Ok(Vec::new());
+        }
+        let id = ChunkId::payload(self.context.log_index);
+        // No neighbour can continue an extent that has the whole payload.
+        if new.source == (Source::Chunk { id, offset: 0 })
+            && new.len == self.context.payload_len
+            && let Some(old) = tables::extent_ending_at(self.txn, ino, new.end())?
+            && old.len >= new.len
+        {
+            return Ok(vec![old]);
+        }
+        let (start, end) = (new.offset.saturating_sub(1), new.end().saturating_add(1));
+        Ok(tables::extents(self.txn, ino, start, end, extents_max)?)
+    }
+
+    /// Whether the inode's record shows that it has no extents.
+    fn is_empty(&mut self, ino: Ino) -> Result<bool, Fail> {
+        Ok(self
+            .find(ino)?
+            .is_some_and(|inode| inode.size == 0 && inode.allocated_bytes == 0))
     }
 
     /// Allocates zeros in the holes of `start..end` until the budget is used up. Returns the offset before

@@ -13,12 +13,16 @@ const XATTR_BYTES_PER_EXTENT: usize = 256;
 /// Frees inodes until the budget is used up. The others stay orphans, and the next log entry can free them.
 pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fail> {
     step.budget = step.budget.min(step.context.budget());
+    // Removed files rarely have locks, and one scan for all costs less than one for each.
+    let may_have_locks = tables::has_locks_between(step.txn, inodes)?;
     for ino in inodes {
         if !step.has_budget() {
             break;
         }
         if tables::is_orphan(step.txn, *ino)? && step.free_extents(*ino)? && step.free_xattrs(*ino)? {
-            step.drop_locks(*ino, None)?;
+            if may_have_locks {
+                step.drop_locks(*ino, None)?;
+            }
             step.txn.delete(keys::orphan(*ino).into());
             step.remove_inode(*ino)?;
         }
@@ -30,6 +34,9 @@ impl Step<'_, '_> {
     /// Deletes an inode's attributes until the budget is used up. Returns whether all are deleted.
     fn free_xattrs(&mut self, ino: Ino) -> Result<bool, Fail> {
         let inode = self.inode(ino)?;
+        if !inode.has_xattrs {
+            return Ok(true);
+        }
         let (mut found, mut cost, mut all) = (Vec::new(), 0, true);
         let mut bytes = 0;
         for pair in self.txn.scan(prefix_range(&keys::xattr(ino, b"")), false) {

@@ -24,17 +24,18 @@ impl RefChanges {
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
             let mut changed = Vec::new();
-            let mut rows_change = false;
+            let (mut rows_change, mut had_reference) = (false, false);
             for (ino, delta) in files {
                 let old = tables::chunk_ref(txn, id, ino)?;
                 let new = add("a chunk's count of live bytes", old, delta)?;
                 rows_change |= (old == 0) != (new == 0);
+                had_reference |= old > 0;
                 if old != new {
                     changed.push((ino, new));
                 }
             }
             let liveness_may_change = rows_change && id.payload_index().is_none();
-            let was_live = liveness_may_change && tables::chunk_is_live(txn, id)?;
+            let was_live = liveness_may_change && (had_reference || txn.has_prefix(&keys::chunk(id))?);
             for (ino, live_bytes) in changed {
                 let key = keys::chunk_ref(id, ino).into();
                 match live_bytes {
@@ -43,7 +44,7 @@ impl RefChanges {
                 }
             }
             if liveness_may_change {
-                match (was_live, tables::chunk_is_live(txn, id)?) {
+                match (was_live, txn.has_prefix(&keys::chunk(id))?) {
                     (false, true) => events.push(Event::ChunkAdded { id }),
                     (true, false) => events.push(Event::ChunkDead { id }),
                     _ => {}

@@ -13,6 +13,7 @@ mod joins;
 mod locks;
 mod model;
 mod namespace;
+mod overwrites;
 mod random;
 mod records;
 mod rename;

@@ -1,0 +1,45 @@
+//! The short ways of an overwrite have the same effect as the general one, which older nodes always use.
+
+use proptest::prelude::*;
+
+use super::super::step::{Context, Step};
+use super::support::{Bench, config};
+use crate::meta::*;
+
+proptest! {
+    #![proptest_config(config())]
+
+    #[test]
+    fn rows_budget_and_cost_are_the_same(
+        writes in prop::collection::vec((0..24_u64, 0..7_u64, 0..3_u8, 0..8_usize), 1..60),
+    ) {
+        let bench = Bench::new();
+        let (ino, reader) = (bench.mkfile(ROOT_INO, "file"), bench.reader());
+        let run = |is_general| {
+            let (mut txn, mut outcomes) = (Txn::new(reader.kv()), Vec::new());
+            for (log_index, &(offset, len, kind, budget)) in (100..).zip(&writes) {
+                let source = match kind {
+                    0 => Source::Zero,
+                    1 => Source::Chunk { id: ChunkId { session: 1, seq: 1 }, offset: offset as u32 },
+                    _ => Source::Chunk { id: ChunkId::payload(log_index), offset: 0 },
+                };
+                let context = Context {
+                    log_index,
+                    session: SessionId::SYSTEM,
+                    time: Default::default(),
+                    payload_len: len,
+                    speculative: false,
+                    enforced: false,
+                    level: FEATURE_LEVEL,
+                };
+                let mut step = Step::new(&mut txn, context).unwrap();
+                step.budget = budget;
+                let overwrite = if is_general { Step::overwrite_in_pages } else { Step::overwrite };
+                let reached = overwrite(&mut step, ino, Extent { offset, len, source }).unwrap();
+                outcomes.push((reached, step.budget, step.finish().unwrap(), txn.cost()));
+            }
+            (outcomes, txn.into_batch().changes)
+        };
+        prop_assert_eq!(run(false), run(true));
+    }
+}
