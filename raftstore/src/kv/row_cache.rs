@@ -3,7 +3,6 @@
 //! An engine looks a row up in several tables, and each step waits for memory. One page of a website reads hundreds of
 //! rows, with other programs running in between.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -79,22 +78,25 @@ impl Read for RowCache {
 
 impl Engine for RowCache {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
-        let mut changed = HashMap::new();
+        let mut changed = Vec::new();
         {
             let mut writes = self.writes.write();
             *writes += 1;
-            for (key, value) in &batch.changes {
-                if self.rows.remove(key).is_some() || changed.contains_key(key) {
-                    changed.insert(key.clone(), value.clone());
-                }
+            // From the end, because the last change of a key counts.
+            for (key, value) in batch.changes.iter().rev() {
+                changed.extend(
+                    self.rows
+                        .remove(key)
+                        .map(|(key, _)| (key, value.as_deref().map(Bytes::copy_from_slice))),
+                );
             }
         }
         let written = self.engine.write(batch);
         let mut writes = self.writes.write();
         *writes += 1;
         if written.is_ok() {
-            for (key, value) in &changed {
-                self.store(key, value.as_ref());
+            for (key, value) in changed {
+                self.rows.insert(key, value);
             }
         }
         written

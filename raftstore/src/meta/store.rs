@@ -388,7 +388,7 @@ impl SharedGeneration {
         let generation = self.generation();
         Ok(Arc::new(Pinned {
             read: generation.engine()?.snapshot()?,
-            _generation: generation,
+            generation,
         }))
     }
 }
@@ -415,7 +415,7 @@ impl Read for SharedGeneration {
 /// generation is removed.
 struct Pinned {
     read: Arc<dyn Read>,
-    _generation: Arc<Generation>,
+    generation: Arc<Generation>,
 }
 
 impl Read for Pinned {
@@ -429,6 +429,8 @@ impl Read for Pinned {
 
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
         let scan = self.read.clone().scan_owned(range, reverse);
-        Box::new(scan.inspect(move |_| _ = &self))
+        // Not `self`: an open snapshot may cost the engine more memory than a scan.
+        let generation = Arc::clone(&self.generation);
+        Box::new(scan.inspect(move |_| _ = &generation))
     }
 }

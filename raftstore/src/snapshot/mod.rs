@@ -65,7 +65,8 @@ pub enum SnapshotError {
     Transfer(String),
 }
 
-/// A consistent view of the state, ready to be sent. It keeps the engine's files until it is dropped.
+/// A consistent view of the state, ready to be sent. It keeps the engine's files and all later write buffers
+/// until it is dropped. Its frames need only the files, so drop it before a long transfer.
 #[derive(Clone)]
 pub struct LiveSnapshot {
     meta: SnapshotMeta,
@@ -91,7 +92,7 @@ impl LiveSnapshot {
 
     /// Returns the snapshot's frames in order, as a stream. A blocking thread reads them a few frames in
     /// advance. It ends when the stream is dropped. Needs a tokio runtime.
-    pub fn frames(&self) -> impl Stream<Item = Result<Bytes, SnapshotError>> + Send + Unpin + 'static {
+    pub fn frames(&self) -> impl Stream<Item = Result<Bytes, SnapshotError>> + Send + Unpin + use<> {
         const AHEAD_FRAMES_MAX: usize = 2;
         let (frames, queue) = mpsc::channel(AHEAD_FRAMES_MAX);
         let sender = self.sender();
@@ -111,9 +112,10 @@ impl LiveSnapshot {
 impl LiveSnapshot {
     /// Computes a checksum of the state, with a pause after each frame. Nodes with the same state get the
     /// same checksum, because one version cuts the state into the same frames everywhere.
-    pub(crate) async fn checksum(&self, pause: Duration) -> Result<u64, SnapshotError> {
+    pub(crate) async fn checksum(self, pause: Duration) -> Result<u64, SnapshotError> {
         // Skip the header, which describes Raft's log and not the state.
         let mut frames = self.frames().skip(1);
+        drop(self);
         let mut sum = 0_u64;
         while let Some(frame) = frames.next().await {
             let frame = frame?;

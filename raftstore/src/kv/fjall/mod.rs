@@ -13,7 +13,7 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use lsm_tree::config::{
     BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy,
     PinningPolicy, RestartIntervalPolicy,
@@ -82,6 +82,7 @@ impl FjallEngine {
 
     fn write_batch(&self, batch: Batch) -> Result<(), KvError> {
         self.workers.wait_for_room()?;
+        let batch = in_one_allocation(batch);
         let mut stats = self.memtable_stats();
         stats.changes += batch.changes.len();
         {
@@ -125,6 +126,23 @@ impl FjallEngine {
     }
 }
 
+/// Copies all keys and values into one buffer. Three small allocations for each row of a memtable would take more memory
+/// than the row, and would fragment the heap.
+fn in_one_allocation(mut batch: Batch) -> Batch {
+    let sizes = batch
+        .changes
+        .iter()
+        .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+    let mut buffer = BytesMut::with_capacity(sizes.sum());
+    for (key, value) in &mut batch.changes {
+        for part in std::iter::once(key).chain(value) {
+            buffer.extend_from_slice(part);
+            *part = buffer.split().freeze();
+        }
+    }
+    batch
+}
+
 /// fjall's configuration with two differences. All levels are compressed. And from the second level on,
 /// filters and indexes are partitioned: an unpartitioned filter is read as a whole for each access to a file,
 /// and takes much of the cache.
@@ -150,11 +168,11 @@ impl Read for FjallEngine {
     }
 
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
-        Arc::new(self.view()).scan_owned(range, reverse)
+        pairs(&self.tree, &self.read_points.newest(), range, reverse)
     }
 
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
-        Arc::new(self.view()).scan_owned(range, reverse)
+        pairs(&self.tree, &self.read_points.newest(), range, reverse)
     }
 }
 
@@ -210,9 +228,7 @@ impl Read for FjallSnapshot {
     }
 
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
-        let pairs = pairs(&self.tree, &self.read_point, range, reverse);
-        // The scan keeps the snapshot, and with it the state.
-        Box::new(pairs.inspect(move |_| _ = &self))
+        pairs(&self.tree, &self.read_point, range, reverse)
     }
 }
 
@@ -222,7 +238,9 @@ fn pairs(tree: &AnyTree, read_point: &ReadPoint, range: KeyRange, reverse: bool)
     }
     let start = || tree.range(range, read_point.seqno, None);
     let pairs = read_point.points.table_writes.pass(start);
-    let pair = |guard: lsm_tree::IterGuardImpl| {
+    let running = read_point.scan.clone();
+    let pair = move |guard: lsm_tree::IterGuardImpl| {
+        let _running = &running;
         let (key, value) = guard.into_inner().map_err(to_kv)?;
         Ok((key.into(), value.into()))
     };
@@ -339,5 +357,32 @@ mod tests {
         let value = runtime.block_on(reading).unwrap().unwrap();
         assert_eq!(value.as_deref(), Some(&b"1"[..]));
         writer.join().unwrap().expect("no other task ran");
+    }
+
+    #[test]
+    fn a_long_scan_keeps_its_state_but_no_later_memtables() {
+        let dir = crate::kv::test_dir();
+        let engine = FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap();
+        put(&engine, "in a table", 0);
+        engine.flush().unwrap();
+        put(&engine, "in memory", 0);
+        let scan = engine
+            .snapshot()
+            .unwrap()
+            .scan_owned(crate::kv::prefix_range(b""), false);
+        let mut memtables = Vec::new();
+        for round in 1..=20 {
+            put(&engine, "in a table", round);
+            put(&engine, "in memory", round);
+            memtables.push(Arc::downgrade(&engine.tree.active_memtable()));
+            engine.flush().unwrap();
+        }
+        let kept = memtables
+            .iter()
+            .filter(|memtable| memtable.strong_count() > 0)
+            .count();
+        assert!(kept < 10, "{kept} of 20 flushed memtables are in memory");
+        let values: Vec<_> = scan.map(|pair| pair.unwrap().1).collect();
+        assert_eq!(values, ["0", "0"]);
     }
 }

@@ -21,7 +21,14 @@ struct ReadStates {
     newest: SeqNo,
     /// Number of readers of each state.
     readers: BTreeMap<SeqNo, usize>,
+    /// Each read point and each running scan of the newest state has a clone.
+    scans: RunningScan,
 }
+
+/// Keeps batches from changing the state that a scan reads. A scan has its own references to memtables and tables. A
+/// [`ReadPoint`] would also keep all later memtables in memory, and a scan of the whole state takes minutes.
+#[derive(Clone, Default)]
+pub(super) struct RunningScan(Arc<()>);
 
 impl ReadPoints {
     /// `next` must be higher than all sequence numbers in the tree.
@@ -32,6 +39,7 @@ impl ReadPoints {
             states: Mutex::new(ReadStates {
                 newest: next,
                 readers: BTreeMap::new(),
+                scans: RunningScan::default(),
             }),
             table_writes: TableWrites::default(),
         };
@@ -60,7 +68,7 @@ impl ReadPoints {
     /// of that file's locks slower.
     pub(super) fn begin_batch(&self) -> BatchInProgress<'_> {
         let states = self.lock();
-        let newest_is_read = states.readers.contains_key(&states.newest);
+        let newest_is_read = Arc::strong_count(&states.scans.0) > 1;
         if !newest_is_read && self.seqnos.get() == states.newest {
             BatchInProgress {
                 seqno: states.newest.saturating_sub(1),
@@ -85,6 +93,7 @@ impl ReadPoints {
         ReadPoint {
             seqno,
             points: Arc::clone(self),
+            scan: states.scans.clone(),
         }
     }
 
@@ -110,7 +119,8 @@ pub(super) struct BatchInProgress<'a> {
 impl Drop for BatchInProgress<'_> {
     fn drop(&mut self) {
         if self.blocked_readers.is_none() {
-            self.points.lock().newest = self.seqno + 1;
+            let mut states = self.points.lock();
+            (states.newest, states.scans) = (self.seqno + 1, RunningScan::default());
         }
     }
 }
@@ -119,6 +129,7 @@ impl Drop for BatchInProgress<'_> {
 pub(super) struct ReadPoint {
     pub(super) seqno: SeqNo,
     pub(super) points: Arc<ReadPoints>,
+    pub(super) scan: RunningScan,
 }
 
 impl Drop for ReadPoint {
