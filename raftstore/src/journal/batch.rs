@@ -73,6 +73,11 @@ impl FrameBuilder {
         }
     }
 
+    /// Allocates memory for records of about this size, so that the frame is not copied while it grows.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes + 2 * BLOCK_BYTES as usize);
+    }
+
     /// Adds a record, and returns its offset in the frame.
     pub(super) fn push(&mut self, kind: RecordKind, index: u64, body: &[u8], payload: &[u8]) -> usize {
         let offset = self.bytes.len();

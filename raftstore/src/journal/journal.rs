@@ -180,6 +180,7 @@ impl Journal {
             match core.failure.clone() {
                 None => {
                     core.queue.push_back(Queued::Done(done));
+                    drop(core);
                     self.shared.work.notify_one();
                     return;
                 }

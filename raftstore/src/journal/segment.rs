@@ -16,6 +16,9 @@ use crate::disk::{Disk, DiskFile, Open, is_unreadable};
 /// A new file is filled with zeros in pieces of this size, so that a concurrent append waits for one piece at
 /// most.
 const ZEROS_BYTES: usize = 1 << 20;
+/// Size of each write within a piece. The kernel may cache a file in folios as large as the writes that have filled it, and
+/// each append then walks through all blocks of its folio.
+const FOLIO_BYTES_MAX: usize = 64 << 10;
 
 /// One generation of a segment file: from the writing of its header until the file is reused. Readers keep an
 /// `Arc` of it, and the journal does not reuse the file before they drop it.
@@ -148,13 +151,19 @@ impl SegmentFiles {
     fn fill(&self, path: &Path, capacity_bytes: u64, pause: &dyn Fn()) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk.open(path, Open::Any)?;
         file.set_len(0)?;
-        let zeros = vec![0; ZEROS_BYTES];
+        let zeros = vec![0; FOLIO_BYTES_MAX];
         let mut offset = 0;
         while offset < capacity_bytes {
             let take = usize::try_from(capacity_bytes - offset)
                 .unwrap_or(ZEROS_BYTES)
                 .min(ZEROS_BYTES);
-            self.meter.write(&*file, &zeros[..take], offset)?;
+            for start in (0..take).step_by(FOLIO_BYTES_MAX) {
+                self.meter.write(
+                    &*file,
+                    &zeros[..FOLIO_BYTES_MAX.min(take - start)],
+                    offset + start as u64,
+                )?;
+            }
             // A sync after each piece would make the filesystem commit its own journal each time.
             file.write_back(offset, take as u64)?;
             offset += take as u64;

@@ -175,6 +175,7 @@ impl Writer {
             self.tail.offset
         };
         let mut frame = FrameBuilder::new(segment.seed);
+        frame.reserve(drained.pending_bytes);
         if drained.next.is_some() {
             let head = postcard::to_stdvec(&self.tail.state).map_err(|error| format!("encode: {error}"))?;
             frame.push(RecordKind::State, 0, &head, &[]);
