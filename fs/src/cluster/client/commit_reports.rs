@@ -1,10 +1,10 @@
-//! Delays append requests that only report a commit.
+//! Reports commits to a follower in groups.
 //!
-//! The next request with entries reports the commit as well, so a node under load needs half as many messages. A node
-//! that has asked the leader for something recently gets each report at once, because its programs may wait until it
-//! has applied the commit.
+//! The follower then applies many entries at once, and needs half as many messages. A node that has asked the leader for
+//! something recently gets each report at once, because its programs may wait until it has applied the commit.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use raftstore::TypeConfig;
 use raftstore::meta::NodeId;
+use raftstore::raft::LogId;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
-/// A report waits for new entries no longer than this.
+/// A follower learns of a commit this much later at most.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// A node counts as waiting for commits until this long after its last request to the leader.
 const WAITING_TIME: Duration = Duration::from_secs(1);
@@ -57,32 +58,85 @@ impl CommitWaiters {
     }
 }
 
-/// Returns the requests for `target` without those that only report a commit, if another request follows soon.
+type AppendRequest = AppendEntriesRequest<TypeConfig>;
+
+/// Returns the requests for `target` with delayed reports. Entries are never delayed.
 pub(super) fn merge_reports(
     target: NodeId,
     waiters: Arc<CommitWaiters>,
-    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin {
-    let merged = stream::unfold(
-        (requests.fuse(), waiters),
-        move |(mut requests, waiters)| async move {
-            let mut request = requests.next().await?;
-            let deadline = Instant::now() + REPORT_DELAY_MAX;
-            while request.entries.is_empty() {
-                tokio::select! {
-                    biased;
-                    next = requests.next() => match next {
-                        Some(next) => request = next,
-                        None => break,
-                    },
-                    () = waiters.until_waiting(target) => break,
-                    () = tokio::time::sleep_until(deadline) => break,
-                }
+    requests: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
+) -> impl Stream<Item = AppendRequest> + Send + Unpin {
+    let reports = DelayedReports {
+        target,
+        waiters,
+        requests: requests.fuse(),
+        reported: None,
+        delayed: None,
+        deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
+    };
+    Box::pin(stream::unfold(reports, |mut reports| async move {
+        Some((reports.next().await?, reports))
+    }))
+}
+
+struct DelayedReports<S> {
+    target: NodeId,
+    waiters: Arc<CommitWaiters>,
+    requests: S,
+    /// The last commit that was reported, and when.
+    reported: Option<(Option<LogId>, Instant)>,
+    /// The newest report, if it was not sent.
+    delayed: Option<AppendRequest>,
+    /// When `delayed` must be sent.
+    deadline: Pin<Box<Sleep>>,
+}
+
+impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
+    async fn next(&mut self) -> Option<AppendRequest> {
+        loop {
+            let request = tokio::select! {
+                biased;
+                request = self.requests.next() => request,
+                () = self.waiters.until_waiting(self.target), if self.delayed.is_some() => None,
+                () = &mut self.deadline, if self.delayed.is_some() => None,
+            };
+            let Some(mut request) = request else {
+                let delayed = self.delayed.take()?;
+                return Some(self.report(delayed));
+            };
+            let Some(last) = request.entries.last() else {
+                self.delay(request);
+                continue;
+            };
+            let recent = self.reported.filter(|(_, at)| at.elapsed() < REPORT_DELAY_MAX);
+            let Some((reported, _)) = recent.filter(|_| !self.waiters.may_wait(self.target)) else {
+                return Some(self.report(request));
+            };
+            if request.leader_commit == reported {
+                self.delayed = None;
+            } else {
+                self.delay(AppendRequest {
+                    vote: request.vote,
+                    prev_log_id: Some(last.log_id),
+                    entries: Vec::new(),
+                    leader_commit: std::mem::replace(&mut request.leader_commit, reported),
+                });
             }
-            Some((request, (requests, waiters)))
-        },
-    );
-    Box::pin(merged)
+            return Some(request);
+        }
+    }
+
+    fn delay(&mut self, report: AppendRequest) {
+        if self.delayed.replace(report).is_none() {
+            self.deadline.as_mut().reset(Instant::now() + REPORT_DELAY_MAX);
+        }
+    }
+
+    fn report(&mut self, request: AppendRequest) -> AppendRequest {
+        self.reported = Some((request.leader_commit, Instant::now()));
+        self.delayed = None;
+        request
+    }
 }
 
 #[cfg(test)]
@@ -150,5 +204,37 @@ mod tests {
         assert!(sent.next().await.unwrap().entries.is_empty());
         assert!(sent.next().await.is_none());
         assert_eq!(begun.elapsed(), REPORT_DELAY_MAX / 2 + WAITING_TIME);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_leave_at_once_and_report_commits_in_groups() {
+        let waiters = Arc::<CommitWaiters>::default();
+        let (sender, requests) = mpsc::unbounded_channel();
+        let mut sent = merge_reports(2, Arc::clone(&waiters), UnboundedReceiverStream::new(requests));
+        let send = |committed: u64| {
+            let mut next = request(committed + 2);
+            next.leader_commit = Some(next.entries[committed as usize].log_id);
+            sender.send(next).unwrap();
+        };
+        let mut reported = Vec::new();
+        let begun = Instant::now();
+        for committed in 0..7 {
+            send(committed);
+            reported.push(sent.next().await.unwrap().leader_commit.unwrap().index);
+            tokio::time::advance(REPORT_DELAY_MAX / 4).await;
+        }
+        assert_eq!(reported, [0, 0, 0, 0, 4, 4, 4]);
+        assert_eq!(begun.elapsed(), REPORT_DELAY_MAX / 4 * 7);
+
+        // No more entries follow. The report of commit 5 has waited longest.
+        let report = sent.next().await.unwrap();
+        assert_eq!(begun.elapsed(), REPORT_DELAY_MAX / 4 * 5 + REPORT_DELAY_MAX);
+        assert!(report.entries.is_empty());
+        assert_eq!(report.leader_commit.unwrap().index, 6);
+        assert_eq!(report.prev_log_id.unwrap().index, 7);
+
+        waiters.note(2);
+        send(7);
+        assert_eq!(sent.next().await.unwrap().leader_commit.unwrap().index, 7);
     }
 }
