@@ -198,6 +198,11 @@ impl Reader {
         tables::orphans(self.kv.as_ref(), after, inodes_max)
     }
 
+    /// Whether the inode is unlinked and not freed yet.
+    pub fn is_orphan(&self, ino: Ino) -> Result<bool, KvError> {
+        tables::is_orphan(self.kv.as_ref(), ino)
+    }
+
     /// A project, including its use.
     pub fn project(&self, id: ProjectId) -> Result<Option<Project>, KvError> {
         volume_tables::project(self.kv.as_ref(), id)

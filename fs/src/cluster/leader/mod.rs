@@ -8,6 +8,7 @@ pub mod lease_manager;
 pub mod lease_server;
 pub mod liveness;
 pub mod membership;
+mod orphan_list;
 pub mod placement;
 pub mod reconcile;
 pub mod session_timer;

@@ -19,6 +19,7 @@ use super::join_timers::JoinTimers;
 use super::leadership::Leadership;
 use super::liveness::Liveness;
 use super::membership::{self, MembershipChange, MembershipView};
+use super::orphan_list::{OrphanList, PAGE_ORPHANS};
 use super::placement::{self, StorageNode};
 use super::sessions::SessionWatch;
 use super::temporary;
@@ -39,8 +40,8 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 pub const FOLLOWS_WITHIN: Duration = Duration::from_secs(2);
 /// Placement groups that change in one round.
 const PLACEMENTS_PER_ROUND: usize = 16;
-/// Unlinked inodes that are checked in one round.
-const ORPHANS_PER_ROUND: usize = 1024;
+/// A round begins no further page of unlinked inodes after this time.
+const REAP_TIME: Duration = Duration::from_millis(200);
 /// A node that does not report its open inodes within this time is asked again in the next round.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such
@@ -68,8 +69,7 @@ pub struct Reconciler {
     join_timers: JoinTimers,
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Duration>,
-    /// The last orphan that was checked. The next round continues after it.
-    orphans_after: Ino,
+    orphans: Arc<OrphanList>,
     /// State in which the placement table was last found correct: the applied index, and the nodes that get
     /// chunks.
     placed: Option<(u64, Vec<StorageNode>)>,
@@ -78,6 +78,8 @@ pub struct Reconciler {
 impl Reconciler {
     #[must_use]
     pub fn new(parts: ClusterParts, open_files: Arc<dyn OpenFiles>) -> Self {
+        let orphans = Arc::<OrphanList>::default();
+        parts.meta.observe(orphans.clone());
         Self {
             sessions: SessionWatch::new(parts.clone()),
             id: parts.id,
@@ -90,7 +92,7 @@ impl Reconciler {
             open_files,
             join_timers: JoinTimers::default(),
             temporary_since: BTreeMap::new(),
-            orphans_after: 0,
+            orphans,
             placed: None,
         }
     }
@@ -151,6 +153,7 @@ impl Reconciler {
     async fn become_leader(&mut self, term: u64) -> Result<(), RoundError> {
         self.leadership.liveness().become_leader();
         self.temporary_since.clear();
+        self.orphans.reset();
         self.leadership.catch_up().await?;
         self.directory.update(&self.meta.reader())?;
         self.sessions.inherit(term).await?;
@@ -365,22 +368,26 @@ impl Reconciler {
         Ok(())
     }
 
+    async fn reap(&self) -> Result<(), RoundError> {
+        let end = self.clock.monotonic() + REAP_TIME;
+        while !self.orphans.is_empty()
+            && self.reap_page().await? >= PAGE_ORPHANS / 2
+            && self.clock.monotonic() < end
+        {}
+        Ok(())
+    }
+
     /// Frees unlinked inodes that no node has open. The nodes are asked after the inodes were unlinked. No
     /// node can open them any more, so the answers stay true. A node without a session is asked too: it still
     /// has its files open, and may be about to open another session. A silent node whose session has ended is
-    /// not asked.
-    async fn reap(&mut self) -> Result<(), RoundError> {
+    /// not asked. Returns the number of inodes in the proposal.
+    async fn reap_page(&self) -> Result<usize, RoundError> {
         let reader = self.meta.reader();
-        let orphans = reader.orphans(self.orphans_after, ORPHANS_PER_ROUND)?;
-        self.orphans_after = if orphans.len() < ORPHANS_PER_ROUND {
-            0
-        } else {
-            orphans.last().copied().unwrap_or(0)
-        };
+        let orphans = self.orphans.next_page(&reader)?;
         if orphans.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
-        let index = *self.meta.applied().borrow();
+        let index = self.meta.applied_state().index();
         let mut open = BTreeSet::new();
         let mut nodes: BTreeSet<NodeId> = reader
             .sessions()?
@@ -392,11 +399,15 @@ impl Reconciler {
         for node in nodes {
             open.extend(self.open_on(node, index, &orphans).await?);
         }
-        let free: Vec<Ino> = orphans.into_iter().filter(|ino| !open.contains(ino)).collect();
-        if !free.is_empty() {
-            self.leadership.propose_system(Op::Reap { inodes: free }).await?;
+        let mut free: Vec<Ino> = orphans.into_iter().filter(|ino| !open.contains(ino)).collect();
+        let count = free.len();
+        if count > 0 {
+            self.leadership
+                .propose_system(Op::Reap { inodes: free.clone() })
+                .await?;
+            self.orphans.forget_freed(&reader, &mut free)?;
         }
-        Ok(())
+        Ok(count)
     }
 
     async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {

@@ -1,0 +1,174 @@
+//! Tells the leader which inodes it may be able to free.
+//!
+//! The list comes from the events of `apply`. A scan of the orphans' table passes the deleted rows of all files that
+//! were freed lately, so only a new leader scans, or one whose list has overflowed.
+
+use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
+use raftstore::blocking;
+use raftstore::kv::KvError;
+use raftstore::meta::{Event, Ino, Observer, Reader};
+
+const LISTED_MAX: usize = 16_384;
+/// Orphans that a page takes from the list, and from a scan. One log entry frees a page.
+pub(super) const PAGE_ORPHANS: usize = 512;
+
+#[derive(Default)]
+pub struct OrphanList(Mutex<ListedOrphans>);
+
+#[derive(Default)]
+struct ListedOrphans {
+    /// Some of them may be freed already.
+    listed: BTreeSet<Ino>,
+    /// The next page begins here, so that open orphans do not hide the others.
+    next_listed: Ino,
+    /// The lowest orphan that the list may lack.
+    missed: Option<Ino>,
+    /// Where the running scan continues.
+    next_scanned: Option<Ino>,
+}
+
+impl ListedOrphans {
+    fn add(&mut self, ino: Ino) {
+        if self.listed.len() < LISTED_MAX {
+            self.listed.insert(ino);
+        } else {
+            self.missed = Some(self.missed.map_or(ino, |missed| missed.min(ino)));
+        }
+    }
+}
+
+impl OrphanList {
+    /// Begins with a scan of all orphans.
+    pub(super) fn reset(&self) {
+        *self.0.lock() = ListedOrphans {
+            missed: Some(0),
+            ..ListedOrphans::default()
+        };
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        let state = self.0.lock();
+        state.listed.is_empty() && state.missed.is_none() && state.next_scanned.is_none()
+    }
+
+    /// The next orphans, in order. Each orphan returns in later pages until it is freed.
+    pub(super) fn next_page(&self, reader: &Reader) -> Result<Vec<Ino>, KvError> {
+        let (mut page, scan_from) = {
+            let mut state = self.0.lock();
+            let page: Vec<Ino> = state
+                .listed
+                .range(state.next_listed..)
+                .take(PAGE_ORPHANS)
+                .copied()
+                .collect();
+            state.next_listed = next_after(&page).unwrap_or(0);
+            state.next_scanned = state.next_scanned.or_else(|| state.missed.take());
+            (page, state.next_scanned)
+        };
+        self.forget_freed(reader, &mut page)?;
+        if let Some(from) = scan_from {
+            let scanned = blocking::in_place(|| reader.orphans(from.saturating_sub(1), PAGE_ORPHANS))?;
+            let mut state = self.0.lock();
+            state.next_scanned = next_after(&scanned);
+            scanned.iter().for_each(|ino| state.add(*ino));
+            page.extend(scanned);
+            page.sort_unstable();
+            page.dedup();
+        }
+        Ok(page)
+    }
+
+    /// Removes the freed ones of `inodes` from there, and from the list.
+    pub(super) fn forget_freed(&self, reader: &Reader, inodes: &mut Vec<Ino>) -> Result<(), KvError> {
+        for ino in std::mem::take(inodes) {
+            if reader.is_orphan(ino)? {
+                inodes.push(ino);
+            } else {
+                self.0.lock().listed.remove(&ino);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` after the last page.
+fn next_after(page: &[Ino]) -> Option<Ino> {
+    page.get(PAGE_ORPHANS - 1).map(|last| last + 1)
+}
+
+impl Observer for OrphanList {
+    fn applied(&self, _index: u64, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::Orphaned { ino } => self.0.lock().add(*ino),
+                Event::Reset => self.reset(),
+                _ => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use raftstore::meta::testing::LocalMeta;
+    use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO};
+
+    use super::*;
+
+    fn make_orphans(local: &LocalMeta, count: usize) {
+        for _ in 0..count {
+            let (parent, name) = (ROOT_INO, Bytes::from("file"));
+            let new = NewInode {
+                kind: FileKind::Regular,
+                mode: 0o644,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+                target: Bytes::new(),
+            };
+            let create = Op::Create {
+                parent,
+                name: name.clone(),
+                new,
+                exclusive: true,
+                ino: None,
+            };
+            for op in [create, Op::Unlink { parent, name }] {
+                local.system(op).unwrap().1.unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn all_orphans_are_found_behind_more_open_ones_than_the_list_holds() {
+        let (local, list) = (LocalMeta::new().unwrap(), Arc::<OrphanList>::default());
+        let reader = local.reader();
+        // These are older than the list.
+        make_orphans(&local, 700);
+        local.store().observe(list.clone());
+        list.reset();
+        make_orphans(&local, LISTED_MAX + 700);
+        let all = || reader.orphans(0, usize::MAX).unwrap();
+        let free_all_but = |open: &[Ino]| {
+            for _ in 0..4 * LISTED_MAX / PAGE_ORPHANS {
+                let mut inodes = list.next_page(&reader).unwrap();
+                inodes.retain(|ino| open.binary_search(ino).is_err());
+                local.system(Op::Reap { inodes }).unwrap().1.unwrap();
+            }
+            assert_eq!(all(), open);
+        };
+        free_all_but(&all()[600..LISTED_MAX + 800]);
+        free_all_but(&[]);
+        assert!(list.is_empty());
+
+        make_orphans(&local, 1);
+        assert_eq!(list.0.lock().missed, None, "a new orphan needs no scan");
+        assert_eq!(list.next_page(&reader).unwrap(), all());
+    }
+}
