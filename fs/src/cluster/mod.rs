@@ -6,6 +6,7 @@ pub mod client;
 pub mod coalesce;
 pub mod early_keep_alive;
 pub mod former_members;
+pub mod frames;
 pub mod journal_check;
 pub mod leader;
 pub mod lease_client;

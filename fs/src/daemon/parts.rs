@@ -224,7 +224,7 @@ pub(crate) async fn start_raft(
     directory
         .update(&storage.meta.reader())
         .map_err(StorageError::from)?;
-    let peers = Peers::new(credentials.client_config());
+    let peers = Peers::new(credentials.client_config()).with_frames(credentials.frame_client_config()?);
     let peers = Arc::new(peers.with_chunk_runtime(environment.chunk_runtime.clone()));
     let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
     let config = raft::config(&store.identity.cluster_id).map_err(|error| failed(&error))?;

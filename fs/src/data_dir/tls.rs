@@ -192,6 +192,37 @@ impl Credentials {
             .identity(TlsIdentity::from_pem(self.chain(), &self.key_pem))
     }
 
+    /// As [`Credentials::client_config`], for connections without gRPC.
+    pub fn frame_client_config(&self) -> Result<rustls::ClientConfig, TlsError> {
+        let (chain, key) = self.chain_and_key()?;
+        let mut config =
+            rustls::ClientConfig::builder_with_provider(Arc::new(cipher::provider(cipher::has_aes())))
+                .with_safe_default_protocol_versions()
+                .map_err(unusable)?
+                .with_root_certificates(self.roots()?)
+                .with_client_auth_cert(chain, key)
+                .map_err(unusable)?;
+        // An older node refuses a caller with which it has no protocol in common.
+        config.alpn_protocols.push(b"h2".to_vec());
+        // All nodes have the same name, so a saved TLS session would mostly be that of another node.
+        config.resumption = rustls::client::Resumption::disabled();
+        Ok(config)
+    }
+
+    fn roots(&self) -> Result<rustls::RootCertStore, TlsError> {
+        let mut roots = rustls::RootCertStore::empty();
+        roots
+            .add(der_of(&self.authority.certificate_pem)?)
+            .map_err(unusable)?;
+        Ok(roots)
+    }
+
+    fn chain_and_key(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.chain().as_bytes()).collect();
+        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes());
+        Ok((chain.map_err(unusable)?, key.map_err(unusable)?))
+    }
+
     /// For connections from other nodes. A certificate is optional here, since a joiner has none yet. Each
     /// call other than `Join` and `SilentNodes` requires one.
     pub fn server_config(&self) -> Result<Arc<rustls::ServerConfig>, TlsError> {
@@ -199,26 +230,19 @@ impl Credentials {
     }
 
     fn server_config_for(&self, has_aes: bool) -> Result<Arc<rustls::ServerConfig>, TlsError> {
-        let unusable = |error: &dyn std::fmt::Display| TlsError::Certificate(error.to_string());
         let provider = Arc::new(cipher::provider(has_aes));
-        let mut roots = rustls::RootCertStore::empty();
-        let authority = der_of(&self.authority.certificate_pem)?;
-        roots.add(authority).map_err(|error| unusable(&error))?;
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| unusable(&error))?;
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.chain().as_bytes()).collect();
-        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes());
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), Arc::clone(&provider))
+                .allow_unauthenticated()
+                .build()
+                .map_err(unusable)?;
+        let (chain, key) = self.chain_and_key()?;
         let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable(&error))?
+            .map_err(unusable)?
             .with_client_cert_verifier(clients)
-            .with_single_cert(
-                chain.map_err(|error| unusable(&error))?,
-                key.map_err(|error| unusable(&error))?,
-            )
-            .map_err(|error| unusable(&error))?;
+            .with_single_cert(chain, key)
+            .map_err(unusable)?;
         config.alpn_protocols.push(b"h2".to_vec());
         // The slower of the two processors decides: a client without AES also has ChaCha20 first.
         config.ignore_client_order = !has_aes;
@@ -251,8 +275,12 @@ fn node_named(name: &str) -> Option<NodeId> {
     id.strip_suffix('.')?.parse().ok()
 }
 
+fn unusable(error: impl std::fmt::Display) -> TlsError {
+    TlsError::Certificate(error.to_string())
+}
+
 fn der_of(pem: &str) -> Result<CertificateDer<'static>, TlsError> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| TlsError::Certificate(error.to_string()))
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(unusable)
 }
 
 fn fingerprint(der: &CertificateDer<'_>) -> [u8; 32] {
@@ -293,11 +321,11 @@ pub async fn fetch_authority(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|error| TlsError::Certificate(error.to_string()))?
+        .map_err(unusable)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate { provider }))
         .with_no_client_auth();
-    let name = ServerName::try_from(SERVER_NAME).map_err(|error| TlsError::Certificate(error.to_string()))?;
+    let name = ServerName::try_from(SERVER_NAME).map_err(unusable)?;
     let handshake = async {
         let stream = tokio::net::TcpStream::connect(peer).await?;
         tokio_rustls::TlsConnector::from(Arc::new(config))

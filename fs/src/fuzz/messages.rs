@@ -10,6 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use super::{postcard, run};
 use crate::cluster::client::lease_wire::{FromHolder, ToHolder};
 use crate::cluster::client::wire::WireError;
+use crate::cluster::leader::leadership::Decided;
 use crate::cluster::server::swarm::parse_report;
 use crate::data_dir::tls::{self, Authority, KeyRequest};
 
@@ -58,6 +59,7 @@ fn raft_and_errors() {
     postcard::<raft::TransferLeaderResponse<TypeConfig>>(&[]);
     postcard::<raft::SnapshotResponse<TypeConfig>>(&[]);
     postcard::<WireError>(&[]);
+    postcard::<Result<Decided, WireError>>(&[]);
 }
 
 #[test]

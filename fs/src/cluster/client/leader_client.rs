@@ -11,11 +11,12 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use raftstore::meta::{NodeId, Proposal};
+use raftstore::meta::{NodeId, Op, Proposal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
+use super::batch_connection::BatchConnection;
 use super::directory::Directory;
 use super::lease_wire::{FromHolder, ToHolder};
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
@@ -50,6 +51,7 @@ pub struct LeaderClient {
     /// The leader's address, as another node has reported it.
     hint: Mutex<Option<String>>,
     turn: AtomicUsize,
+    batches: BatchConnection,
 }
 
 impl LeaderClient {
@@ -69,6 +71,7 @@ impl LeaderClient {
             directory,
             hint: Mutex::default(),
             turn: AtomicUsize::new(0),
+            batches: BatchConnection::default(),
         }
     }
 
@@ -127,6 +130,24 @@ impl LeaderClient {
     }
 
     async fn propose_at(&self, listen: &str, proposal: &Proposal) -> Result<Decided, WireError> {
+        let call = async {
+            if matches!(proposal.op, Op::Batch { .. })
+                && let Some(decided) = self.batches.propose(&self.peers, listen, proposal).await?
+            {
+                return Ok(decided);
+            }
+            // In a box, because few proposals need this large future.
+            Box::pin(self.propose_over_grpc(listen, proposal)).await
+        };
+        match tokio::time::timeout(PROPOSE_TIMEOUT, call).await {
+            // Another node has stopped, not this one. The next leader knows the outcome.
+            Ok(Err(WireError::Stopped(why))) => Err(WireError::Unknown(why)),
+            Ok(outcome) => outcome,
+            Err(_) => Err(WireError::Unknown("no answer in time".into())),
+        }
+    }
+
+    async fn propose_over_grpc(&self, listen: &str, proposal: &Proposal) -> Result<Decided, WireError> {
         let payload = proposal.payload.clone();
         let head = Proposal {
             payload: Bytes::new(),
@@ -136,12 +157,7 @@ impl LeaderClient {
             proposal: encode(&head)?,
             payload,
         };
-        let response = timed(PROPOSE_TIMEOUT, self.client(listen)?.propose(request)).await;
-        // Another node has stopped, not this one. The next leader knows the outcome.
-        let response = response.map_err(|error| match error {
-            WireError::Stopped(why) => WireError::Unknown(why),
-            error => error,
-        })?;
+        let response = self.client(listen)?.propose(request).await?.into_inner();
         // The proposal is committed, even if the answer cannot be decoded.
         let answer = decode(&response.reply).map_err(|error| WireError::Unknown(error.to_string()))?;
         Ok((response.log_index, answer))
@@ -193,6 +209,7 @@ impl LeaderClient {
 
     /// Makes the next request to the leader use a new connection.
     pub fn renew_connection(&self) {
+        self.batches.close();
         if let Ok(Leader::At(listen)) = self.locate() {
             self.peers.renew(&listen, Lane::Urgent);
         }

@@ -1,6 +1,8 @@
 //! Sends requests to the other nodes.
 
 pub mod answers;
+mod append_stream;
+mod batch_connection;
 pub mod chunk_transport;
 pub mod commit_reports;
 pub mod directory;

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt as _};
+use futures::{FutureExt, StreamExt as _, TryFutureExt as _};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tower::ServiceExt as _;
+use tower::{BoxError, ServiceExt as _};
 
 use crate::cluster::silent_peers;
 use crate::data_dir::address::{NameError, Resolver, addresses_of};
@@ -90,6 +92,16 @@ impl HostNames {
     /// Creates a channel to an endpoint with an IP address or a host name.
     pub fn connect(self: &Arc<Self>, endpoint: &Endpoint, timeout: Duration) -> Channel {
         let names = Arc::clone(self);
+        endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| names.open(uri, timeout)))
+    }
+
+    /// Opens a TCP connection to the host and port of `uri`.
+    pub fn open(
+        self: &Arc<Self>,
+        uri: Uri,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<TokioIo<TcpStream>, BoxError>> {
+        let names = Arc::clone(self);
         let resolver = tower::service_fn(move |name: Name| {
             let names = Arc::clone(&names);
             async move {
@@ -102,10 +114,7 @@ impl HostNames {
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(timeout));
         silent_peers::close_opened(&mut connector);
-        endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-            let connector = connector.clone();
-            first_of_attempts(move || connector.clone().oneshot(uri.clone()))
-        }))
+        first_of_attempts(move || connector.clone().oneshot(uri.clone()).err_into()).boxed()
     }
 }
 

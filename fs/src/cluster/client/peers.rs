@@ -8,11 +8,16 @@ use futures::future::BoxFuture;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 use raftstore::meta::NodeId;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tower::BoxError;
 
 use super::names::HostNames;
-use super::wire::WireError;
+use super::wire::{WireError, innermost};
+use crate::cluster::frames::FrameProtocol;
 use crate::data_dir::address::{Resolver, SystemResolver};
 use crate::data_dir::tls;
 
@@ -32,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 pub enum Lane {
     /// Heartbeats, votes, proposals, reads: small and urgent.
     Urgent,
-    /// Log entries and snapshots.
+    /// Snapshots, and log entries for older nodes.
     Bulk,
     /// Chunks of this node. The runtime for chunks serves both ends of the connection.
     Chunks(NodeId),
@@ -47,9 +52,13 @@ impl Executor<BoxFuture<'static, ()>> for RuntimeExecutor {
     }
 }
 
+pub type FrameConnection = TlsStream<TcpStream>;
+
 /// All connections of this node.
 pub struct Peers {
     tls: ClientTlsConfig,
+    /// Without it, all calls use gRPC.
+    frame_tls: Option<rustls::ClientConfig>,
     names: Arc<HostNames>,
     /// Runtime for [`Lane::Chunks`]. Without it, the caller's runtime is used.
     chunk_runtime: Option<Handle>,
@@ -69,6 +78,7 @@ impl Peers {
         Self {
             tls,
             names: Arc::new(HostNames::new(resolver)),
+            frame_tls: None,
             chunk_runtime: None,
             channels: Mutex::default(),
         }
@@ -79,6 +89,36 @@ impl Peers {
     pub fn with_chunk_runtime(mut self, runtime: Handle) -> Self {
         self.chunk_runtime = Some(runtime);
         self
+    }
+
+    /// Allows connections with frames.
+    #[must_use]
+    pub fn with_frames(mut self, tls: rustls::ClientConfig) -> Self {
+        self.frame_tls = Some(tls);
+        self
+    }
+
+    /// Opens a connection for one caller. `None` if the node on `listen` is too old for `protocol`.
+    pub async fn open_frames(
+        &self,
+        listen: &str,
+        protocol: FrameProtocol,
+    ) -> Result<Option<FrameConnection>, WireError> {
+        let Some(mut config) = self.frame_tls.clone() else {
+            return Ok(None);
+        };
+        config.alpn_protocols.insert(0, protocol.name().to_vec());
+        let open = async {
+            let (uri, name) = (format!("https://{listen}").parse()?, tls::SERVER_NAME.try_into()?);
+            let socket = self.names.open(uri, CONNECT_TIMEOUT).await?.into_inner();
+            Ok::<_, BoxError>(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
+        };
+        let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, open)
+            .await
+            .map_err(|_| WireError::Unreachable("no answer in time".into()))?
+            .map_err(|error| WireError::Unreachable(innermost(&*error)))?;
+        let is_agreed = connection.get_ref().1.alpn_protocol() == Some(protocol.name());
+        Ok(is_agreed.then_some(connection))
     }
 
     /// Returns the connection to the node that listens on `listen` (IP:PORT or NAME:PORT).

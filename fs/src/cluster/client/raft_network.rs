@@ -1,4 +1,4 @@
-//! Implements openraft's network over gRPC.
+//! Implements openraft's network.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,12 +27,14 @@ use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
 use super::answers::{AnswerStream, TransferProgress};
+use super::append_stream::{self, AppendAnswers, AppendInput};
 use super::commit_reports::{CommitWaiters, merge_reports};
 use super::directory::Directory;
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use super::snapshot_frames;
 use super::transfers::Transfers;
 use super::wire::{WireError, decode, encode};
+use crate::cluster::frames::FrameProtocol;
 
 /// A vote has to wait for the voter's device.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -106,14 +108,22 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    fn channel(&self, lane: Lane) -> Result<Channel, WireError> {
+    fn listen(&self) -> String {
         // The replicated state has a changed address before Raft's membership does.
-        let listen = self
-            .network
-            .directory
-            .listen(self.target)
-            .unwrap_or_else(|| self.node.listen.clone());
-        self.network.peers.channel(&listen, lane)
+        let listen = self.network.directory.listen(self.target);
+        listen.unwrap_or_else(|| self.node.listen.clone())
+    }
+
+    fn channel(&self, lane: Lane) -> Result<Channel, WireError> {
+        self.network.peers.channel(&self.listen(), lane)
+    }
+
+    async fn open_appends(&self, requests: AppendInput) -> Result<AppendAnswers, WireError> {
+        let (peers, listen) = (&self.network.peers, self.listen());
+        match peers.open_frames(&listen, FrameProtocol::Append).await? {
+            Some(connection) => Ok(append_stream::as_frames(connection, self.target, requests)),
+            None => append_stream::over_grpc(self.connect(Lane::Bulk)?, self.target, requests).await,
+        }
     }
 
     fn connect(&self, lane: Lane) -> Result<RaftClient<Channel>, WireError> {
@@ -161,16 +171,6 @@ impl PeerClient {
     }
 }
 
-fn encode_append(target: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> Option<RaftRequest> {
-    match encode(request) {
-        Ok(data) => Some(RaftRequest { target, data }),
-        Err(error) => {
-            tracing::error!(%error, "cannot encode an append request");
-            None
-        }
-    }
-}
-
 /// If only the outcome is unknown, Raft tries again at once. After any other error it waits first.
 fn rpc_error(error: WireError) -> RPCError<TypeConfig> {
     match error {
@@ -213,8 +213,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         let mut input = merge_reports(self.target, Arc::clone(&self.network.waiters), input);
         Box::pin(async move {
-            let mut client = self.connect(Lane::Bulk).map_err(rpc_error)?;
-            let target = self.target;
             // openraft delays the input during its backoff. So this waits for the first request before it
             // connects.
             let Some(first) = input.next().await else {
@@ -223,28 +221,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let requests = stream::once(future::ready(first)).chain(input);
             let sent = Arc::<AtomicU64>::default();
             let counted = Arc::clone(&sent);
-            let requests = requests.filter_map(move |request| {
-                let request = encode_append(target, &request);
-                counted.fetch_add(u64::from(request.is_some()), Ordering::Relaxed);
-                future::ready(request)
-            });
-            let opened = tokio::time::timeout(OPEN_TIMEOUT, client.append_stream(requests)).await;
-            let answers = match opened {
-                Ok(Ok(response)) => AnswerStream::new(response.into_inner(), sent, APPEND_TIMEOUT),
-                Ok(Err(status)) => return Err(rpc_error(status.into())),
+            let requests = requests
+                .inspect(move |_| _ = counted.fetch_add(1, Ordering::Relaxed))
+                .boxed();
+            let answers = match tokio::time::timeout(OPEN_TIMEOUT, self.open_appends(requests)).await {
+                Ok(answers) => AnswerStream::new(answers.map_err(rpc_error)?, sent, APPEND_TIMEOUT),
                 Err(_) => return Err(rpc_error(WireError::Unreachable("no answer in time".into()))),
             };
             // Ends at the first answer that is not a success: the requests after it are void.
             let results = stream::unfold(Some(answers), |answers| async move {
                 let mut answers = answers?;
-                match answers.next().await? {
-                    Ok(blob) => {
-                        let result: Result<StreamAppendResult<TypeConfig>, _> = decode(&blob.data);
-                        let go_on = matches!(result, Ok(Ok(_)));
-                        Some((result.map_err(rpc_error), go_on.then_some(answers)))
-                    }
-                    Err(error) => Some((Err(rpc_error(error)), None)),
-                }
+                let result = answers.next().await?;
+                let go_on = matches!(result, Ok(Ok(_)));
+                Some((result.map_err(rpc_error), go_on.then_some(answers)))
             });
             Ok(results.boxed() as BoxStream<'s, _>)
         })
@@ -309,7 +298,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let last_index = snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index);
         let sending = self.network.transfers.begin(last_index);
         let mut client = self.connect(Lane::Bulk).map_err(failed)?;
-        let (frames, failure) = snapshot_frames::outgoing(self.target, &vote, &snapshot).map_err(failed)?;
+        let (frames, failure) = snapshot_frames::outgoing(self.target, &vote, snapshot).map_err(failed)?;
         let progress = TransferProgress::begin();
         let taken = progress.clone();
         let frames = frames.inspect(move |_| taken.note());

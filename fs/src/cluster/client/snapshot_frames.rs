@@ -58,7 +58,7 @@ fn checked(frame: SnapshotFrame) -> Result<Bytes, WireError> {
 pub fn outgoing(
     target: NodeId,
     vote: &Vote,
-    snapshot: &RaftSnapshot,
+    snapshot: RaftSnapshot,
 ) -> Result<
     (
         impl Stream<Item = SnapshotFrame> + Send + 'static,
@@ -66,7 +66,7 @@ pub fn outgoing(
     ),
     WireError,
 > {
-    let SnapshotData::Live(live) = &snapshot.snapshot else {
+    let SnapshotData::Live(live) = snapshot.snapshot else {
         return Err(WireError::Malformed(
             "a snapshot that was received is not passed on".into(),
         ));

@@ -111,7 +111,7 @@ impl From<Status> for WireError {
 }
 
 /// Returns the text of the deepest cause, which helps most.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
         deepest = source;

@@ -25,7 +25,9 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpIncoming};
 
+use super::buffered_socket::BufferedSocket;
 use super::caller_places::CallerPlaces;
+use crate::cluster::frames::FrameProtocol;
 use crate::cluster::silent_peers;
 use crate::data_dir::tls;
 
@@ -46,17 +48,17 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection of a caller that has shown a certificate of this cluster.
-pub type MemberConnection = TlsStream<TcpStream>;
+pub type MemberConnection = TlsStream<BufferedSocket>;
 
 /// A connection of a caller without a certificate. It closes itself after [`JOIN_TIMEOUT`], or when it is
 /// evicted.
 pub struct JoinerConnection {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<BufferedSocket>,
     end: Fuse<BoxFuture<'static, ()>>,
 }
 
 impl JoinerConnection {
-    fn new(stream: TlsStream<TcpStream>, evicted: oneshot::Receiver<()>) -> Self {
+    fn new(stream: TlsStream<BufferedSocket>, evicted: oneshot::Receiver<()>) -> Self {
         let end = async move {
             let _ = tokio::time::timeout(JOIN_TIMEOUT, evicted).await;
         };
@@ -106,7 +108,7 @@ impl AsyncWrite for JoinerConnection {
 }
 
 impl Connected for JoinerConnection {
-    type ConnectInfo = <TlsStream<TcpStream> as Connected>::ConnectInfo;
+    type ConnectInfo = <TlsStream<BufferedSocket> as Connected>::ConnectInfo;
 
     fn connect_info(&self) -> Self::ConnectInfo {
         self.stream.connect_info()
@@ -118,7 +120,8 @@ impl Connected for JoinerConnection {
 struct ConnectionSenders {
     members: mpsc::Sender<io::Result<MemberConnection>>,
     chunk_callers: mpsc::Sender<io::Result<MemberConnection>>,
-    joiners: mpsc::Sender<TlsStream<TcpStream>>,
+    frame_callers: mpsc::Sender<(FrameProtocol, MemberConnection)>,
+    joiners: mpsc::Sender<TlsStream<BufferedSocket>>,
 }
 
 /// Streams of accepted connections, and the future that accepts them.
@@ -127,6 +130,8 @@ pub struct Accepted<F> {
     pub members: ReceiverStream<io::Result<MemberConnection>>,
     /// The same, for chunks. The runtime for chunks polls their sockets.
     pub chunk_callers: ReceiverStream<io::Result<MemberConnection>>,
+    /// The same, for frames.
+    pub frame_callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>,
     /// Callers without one.
     pub joiners: ReceiverStream<io::Result<JoinerConnection>>,
     /// Accepts for as long as it is polled.
@@ -136,9 +141,13 @@ pub struct Accepted<F> {
 /// Accepts connections from `listener`. `chunk_runtime` serves the connections for chunks.
 pub fn accept(
     listener: TcpListener,
-    tls: Arc<ServerConfig>,
+    mut tls: Arc<ServerConfig>,
     chunk_runtime: Handle,
 ) -> Accepted<impl Future<Output = ()> + Send> {
+    // Before HTTP/2, because the server's order decides.
+    let names = FrameProtocol::ALL.map(|protocol| protocol.name().to_vec());
+    Arc::make_mut(&mut tls).alpn_protocols.splice(..0, names);
+    let (frame_callers, accepted_frame_callers) = mpsc::channel(QUEUED_MAX);
     let (members, accepted_members) = mpsc::channel(QUEUED_MAX);
     let (chunk_callers, accepted_chunk_callers) = mpsc::channel(QUEUED_MAX);
     let (joiners, found_joiners) = mpsc::channel(QUEUED_MAX);
@@ -146,6 +155,7 @@ pub fn accept(
     let senders = ConnectionSenders {
         members,
         chunk_callers,
+        frame_callers,
         joiners,
     };
     let handshakes = Handshakes { tls, chunk_runtime };
@@ -158,6 +168,7 @@ pub fn accept(
     Accepted {
         members: ReceiverStream::new(accepted_members),
         chunk_callers: ReceiverStream::new(accepted_chunk_callers),
+        frame_callers: accepted_frame_callers,
         joiners: ReceiverStream::new(accepted_joiners),
         accept,
     }
@@ -174,13 +185,15 @@ impl Handshakes {
     /// Returns the connection, and whether it is for chunks: then the caller has asked for this node by its own name.
     /// Older nodes never do.
     async fn accept(&self, stream: TcpStream) -> io::Result<(MemberConnection, bool)> {
-        let mut begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let is_for_chunks = begun.client_hello().server_name().is_some_and(tls::is_node_name);
+        let mut socket = begun.io;
         if is_for_chunks {
-            let socket = begun.io.into_std()?;
+            let unregistered = socket.into_std()?;
             let _context = self.chunk_runtime.enter();
-            begun = StartHandshake::from_parts(begun.accepted, TcpStream::from_std(socket)?);
+            socket = TcpStream::from_std(unregistered)?;
         }
+        let begun = StartHandshake::from_parts(begun.accepted, BufferedSocket::new(socket));
         Ok((begun.into_stream(Arc::clone(&self.tls)).await?, is_for_chunks))
     }
 }
@@ -217,6 +230,8 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
             // This waits while the channel is full, and fails only if the server has stopped.
             if stream.get_ref().1.peer_certificates().is_none() {
                 let _ = senders.joiners.send(stream).await;
+            } else if let Some(protocol) = stream.get_ref().1.alpn_protocol().and_then(FrameProtocol::named) {
+                let _ = senders.frame_callers.send((protocol, stream)).await;
             } else if is_for_chunks {
                 let _ = senders.chunk_callers.send(Ok(stream)).await;
             } else {
@@ -230,7 +245,7 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
 }
 
 async fn admit_joiners(
-    mut found: mpsc::Receiver<TlsStream<TcpStream>>,
+    mut found: mpsc::Receiver<TlsStream<BufferedSocket>>,
     admitted: mpsc::Sender<io::Result<JoinerConnection>>,
 ) {
     let mut open = CallerPlaces::new(JOINERS_MAX, JOINERS_PER_ADDRESS_MAX);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raftstore::meta::NodeId;
+use rustls::pki_types::CertificateDer;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
@@ -43,7 +44,11 @@ impl MemberAuth {
     /// [`WireError::NotMember`] without a node's certificate, [`WireError::Removed`] for a node that was
     /// removed.
     pub fn caller<T>(&self, request: &Request<T>) -> Result<NodeId, WireError> {
-        let certificates = request.peer_certs().ok_or(WireError::NotMember)?;
+        self.holder(&request.peer_certs().ok_or(WireError::NotMember)?)
+    }
+
+    /// As [`MemberAuth::caller`], for the certificates of a connection.
+    pub(super) fn holder(&self, certificates: &[CertificateDer<'_>]) -> Result<NodeId, WireError> {
         let certificate = certificates.first().ok_or(WireError::NotMember)?;
         let node = self.node_of(certificate.as_ref()).ok_or(WireError::NotMember)?;
         if self.directory.was_removed(node) {

@@ -19,6 +19,7 @@ use super::accept::accept;
 use super::auth::MemberAuth;
 use super::chunk::ChunkService;
 use super::cluster::ClusterService;
+use super::frame_callers::FrameServer;
 use super::meta::MetaService;
 use super::raft::RaftService;
 use crate::cluster::client::peers::MESSAGE_BYTES_MAX;
@@ -26,6 +27,9 @@ use crate::data_dir::tls::{Credentials, TlsError};
 
 /// Concurrent requests on one connection.
 const STREAMS_MAX: u32 = 1024;
+
+/// Largest HTTP/2 frame with data of a chunk. The sender needs a system call for each one, and the default is 16 KiB.
+const CHUNK_FRAME_BYTES_MAX: u32 = 256 << 10;
 
 pub struct Services {
     pub raft: RaftService,
@@ -69,6 +73,11 @@ pub async fn serve_peers(
     let stop = stop.shared();
     let cluster = Arc::new(services.cluster);
     let chunk = Arc::new(services.chunk);
+    let frames = FrameServer {
+        auth: auth.clone(),
+        raft: Arc::new(services.raft),
+        meta: Arc::new(services.meta),
+    };
     macro_rules! sized {
         ($server:expr) => {
             $server
@@ -83,6 +92,7 @@ pub async fn serve_peers(
             .initial_connection_window_size(Some(8 << 20))
     };
     let chunk_callers = server()
+        .max_frame_size(Some(CHUNK_FRAME_BYTES_MAX))
         .add_service(InterceptedService::new(
             sized!(ChunkServer::from_arc(Arc::clone(&chunk))),
             auth.clone(),
@@ -92,11 +102,11 @@ pub async fn serve_peers(
     let chunk_callers = async { chunk_callers.await?.map_err(ServeError::from) };
     let members = server()
         .add_service(InterceptedService::new(
-            sized!(RaftServer::new(services.raft)),
+            sized!(RaftServer::from_arc(Arc::clone(&frames.raft))),
             auth.clone(),
         ))
         .add_service(InterceptedService::new(
-            sized!(MetaServer::new(services.meta)),
+            sized!(MetaServer::from_arc(Arc::clone(&frames.meta))),
             auth.clone(),
         ))
         .add_service(InterceptedService::new(
@@ -122,5 +132,6 @@ pub async fn serve_peers(
     tokio::select! {
         served = async { tokio::try_join!(members, joiners, chunk_callers) } => served.map(drop),
         () = accepted.accept => Ok(()),
+        () = frames.run(accepted.frame_callers) => Ok(()),
     }
 }

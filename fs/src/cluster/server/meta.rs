@@ -59,7 +59,11 @@ impl MetaService {
         }
     }
 
-    async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
+    pub(super) async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
+        self.waiters.note(caller);
+        if is_reserved(&proposal.op) {
+            return Err(WireError::Malformed("only the leader may propose this op".into()));
+        }
         if ownership::refusal(&self.meta, caller, &proposal)?.is_some() {
             // This node may not lead, or may not have applied the caller's session yet.
             let index = self.leadership.catch_up().await?;
@@ -119,13 +123,9 @@ impl Meta for MetaService {
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        self.note_waiter(&request);
         let caller = caller_of(&request).ok_or(WireError::NotMember)?;
         let request = request.into_inner();
         let head: Proposal = decode(&request.proposal)?;
-        if is_reserved(&head.op) {
-            return Err(WireError::Malformed("only the leader may propose this op".into()).into());
-        }
         let (log_index, answer) = self
             .propose_for(
                 caller,

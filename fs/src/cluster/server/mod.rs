@@ -1,10 +1,12 @@
-//! The gRPC services of a node.
+//! Answers the other nodes.
 
 pub mod accept;
 pub mod auth;
+mod buffered_socket;
 mod caller_places;
 pub mod chunk;
 pub mod cluster;
+mod frame_callers;
 mod join_room;
 pub mod listen;
 pub mod meta;

@@ -10,8 +10,8 @@ use bramble_proto::{
     Blob, FetchSnapshotRequest, LastContactRequest, LastContactResponse, RaftRequest, SnapshotFrame,
 };
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
-use openraft::raft::AppendEntriesRequest;
+use futures::{StreamExt, TryStreamExt as _, stream};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use parking_lot::Mutex;
 use raftstore::TypeConfig;
 use raftstore::meta::{MetaStore, NodeId};
@@ -64,6 +64,32 @@ impl RaftService {
         }
     }
 
+    /// Passes append requests to Raft. The answers end after the first one that is not a success.
+    pub(super) fn append_all(
+        &self,
+        requests: BoxStream<'static, Result<RaftRequest, WireError>>,
+    ) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, WireError>> {
+        let permits = RequestPermits::default();
+        let input = AppendRequests {
+            id: self.id,
+            requests,
+            budget: Arc::clone(&self.append_bytes),
+            permits: permits.clone(),
+            contacts: Arc::clone(&self.contacts),
+            mistaken: Arc::clone(&self.mistaken),
+        };
+        let requests = stream::unfold(input, |mut input| async move {
+            let request = input.next().await?;
+            Some((request, input))
+        });
+        let answers = self.raft.stream_append(requests).map(move |result| {
+            // Answers come in the order of the requests.
+            permits.release();
+            result.map_err(|error| WireError::Stopped(error.to_string()))
+        });
+        answers.boxed()
+    }
+
     fn decode_request<T: DeserializeOwned>(&self, request: Request<RaftRequest>) -> Result<T, WireError> {
         let request = request.into_inner();
         check_target(self.id, request.target)?;
@@ -102,25 +128,10 @@ impl RaftRpc for RaftService {
         &self,
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        let permits = RequestPermits::default();
-        let input = AppendRequests {
-            id: self.id,
-            requests: request.into_inner(),
-            budget: Arc::clone(&self.append_bytes),
-            permits: permits.clone(),
-            contacts: Arc::clone(&self.contacts),
-            mistaken: Arc::clone(&self.mistaken),
-        };
-        let requests = stream::unfold(input, |mut input| async move {
-            let request = input.next().await?;
-            Some((request, input))
-        });
-        let answers = self.raft.stream_append(requests).map(move |result| {
-            // Answers come in the order of the requests.
-            permits.release();
-            let result = result.map_err(|error| WireError::Stopped(error.to_string()))?;
+        let answers = self.append_all(request.into_inner().err_into().boxed());
+        let answers = answers.map(|answer| {
             Ok(Blob {
-                data: encode(&result)?,
+                data: encode(&answer?)?,
             })
         });
         Ok(Response::new(answers.boxed()))
@@ -198,7 +209,7 @@ impl RequestPermits {
 /// Reads append requests from a stream as fast as the memory limit allows.
 struct AppendRequests {
     id: NodeId,
-    requests: Streaming<RaftRequest>,
+    requests: BoxStream<'static, Result<RaftRequest, WireError>>,
     budget: Arc<Semaphore>,
     permits: RequestPermits,
     contacts: Arc<LeaderContacts>,
@@ -207,8 +218,8 @@ struct AppendRequests {
 
 impl AppendRequests {
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
-        let request = match self.requests.message().await {
-            Ok(request) => request?,
+        let request = match self.requests.next().await? {
+            Ok(request) => request,
             Err(error) => {
                 tracing::debug!(%error, "an append stream failed");
                 return None;

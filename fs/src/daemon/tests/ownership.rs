@@ -3,6 +3,7 @@
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{AddTemporaryNodeRequest, ProposeRequest, RejoinRequest, RemoveTemporaryNodeRequest};
+use futures::StreamExt as _;
 use raftstore::clock::SystemClock;
 use raftstore::meta::{MetaError, NodeInfo, Op, Proposal, Reply, SessionId};
 
@@ -10,14 +11,17 @@ use super::{Lab, create};
 use crate::backend::Backend as _;
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::{WireError, decode, encode};
-use crate::cluster::leader::leadership::system_proposal;
+use crate::cluster::frames::{self, FrameProtocol};
+use crate::cluster::leader::leadership::{Decided, system_proposal};
 use crate::data_dir::tls::Credentials;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_cannot_act_for_another() {
     let mut lab = Lab::new();
     let [first, caller, other] = lab.start_three().await;
-    let peers = Peers::new(Credentials::load(&caller.store().layout).unwrap().client_config());
+    let credentials = Credentials::load(&caller.store().layout).unwrap();
+    let peers =
+        Peers::new(credentials.client_config()).with_frames(credentials.frame_client_config().unwrap());
     let nodes = first.meta().reader().nodes().unwrap();
     let (session, record) = (other.backend().session(), nodes[2].clone());
     let propose = async |session, op| -> Result<Reply, MetaError> {
@@ -35,6 +39,24 @@ async fn a_member_cannot_act_for_another() {
     };
     let foreign = propose(session, Op::ReserveInodes { count: 1 }).await;
     assert_eq!(foreign, Err(MetaError::SessionExpired(session)));
+    for node in &nodes {
+        let connection = peers.open_frames(&node.listen, FrameProtocol::Propose).await;
+        let (input, mut output) = tokio::io::split(connection.unwrap().unwrap());
+        let mut answers = frames::receive(input).map(frames::answer::<Decided>);
+        for op in [Op::ExpireSession { session }, Op::RemoveNode { node: record.id }] {
+            frames::send(&mut output, &system_proposal(op, &SystemClock))
+                .await
+                .unwrap();
+            let answer = answers.next().await.unwrap();
+            assert!(
+                matches!(
+                    answer,
+                    Ok((_, Err(_))) | Err(WireError::NotLeader(_) | WireError::Malformed(_))
+                ),
+                "{answer:?}"
+            );
+        }
+    }
     for op in [
         Op::OpenSession { node: record.id },
         Op::ExpireSession { session },

@@ -7,6 +7,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream as ClientStream;
 
 use super::*;
+use crate::cluster::client::peers::Peers;
 use crate::data_dir::tls::{Authority, Credentials, SERVER_NAME};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -16,6 +17,16 @@ struct TestCaller {
     address: std::net::SocketAddr,
     /// The last byte of the caller's own loopback address.
     machine: u8,
+}
+
+fn trusting(authority: &Authority) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
+    let mut roots = RootCertStore::empty();
+    let authority = CertificateDer::from_pem_slice(authority.certificate_pem.as_bytes()).unwrap();
+    roots.add(authority).unwrap();
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
 }
 
 impl TestCaller {
@@ -28,14 +39,7 @@ impl TestCaller {
         name: &str,
         credentials: Option<&Credentials>,
     ) -> io::Result<ClientStream<TcpStream>> {
-        let mut roots = RootCertStore::empty();
-        let authority = CertificateDer::from_pem_slice(self.authority.certificate_pem.as_bytes()).unwrap();
-        roots.add(authority).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots);
+        let config = trusting(&self.authority);
         let config = match credentials {
             None => config.with_no_client_auth(),
             Some(credentials) => {
@@ -142,4 +146,40 @@ async fn another_runtime_polls_connections_for_chunks() {
     assert!(read.unwrap().is_err());
     let open = tokio::time::timeout(Duration::from_millis(100), member.read_u8()).await;
     assert!(open.is_err());
+}
+
+#[tokio::test]
+async fn only_members_get_frames_and_only_from_nodes_that_know_them() {
+    let authority = Authority::create("test").unwrap();
+    let credentials = Credentials::issue(&authority, "pi-1", 1).unwrap();
+    let (client, server) = (
+        credentials.frame_client_config().unwrap(),
+        credentials.server_config().unwrap(),
+    );
+    let peers = |tls| Peers::new(credentials.client_config()).with_frames(tls);
+    let member = peers(client);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listen = listener.local_addr().unwrap().to_string();
+
+    let older_node = async {
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&server));
+        acceptor.accept(listener.accept().await.unwrap().0).await
+    };
+    let (opened, _) = tokio::join!(member.open_frames(&listen, FrameProtocol::Append), older_node);
+    assert!(opened.unwrap().is_none());
+
+    let mut accepted = accept(listener, server, Handle::current());
+    tokio::spawn(accepted.accept);
+    for protocol in FrameProtocol::ALL {
+        let _call = member.open_frames(&listen, protocol).await.unwrap().unwrap();
+        assert_eq!(accepted.frame_callers.recv().await.unwrap().0, protocol);
+        let stranger = peers(trusting(&authority).with_no_client_auth());
+        let _call = stranger.open_frames(&listen, protocol).await.unwrap();
+        assert!(
+            tokio::time::timeout(PATIENCE, accepted.joiners.next())
+                .await
+                .is_ok()
+        );
+        assert!(accepted.frame_callers.is_empty());
+    }
 }
