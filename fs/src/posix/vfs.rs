@@ -237,7 +237,12 @@ impl Vfs {
     ) -> Result<Option<FoundName>, FsError> {
         check_name_length(name)?;
         for attempt in 0..LOOKUP_TRIES {
-            let known = self.lookup_local(parent, name).ok().flatten();
+            let was_fresh = self.backend.is_fresh(ReadSet::whole(&[parent]));
+            let known = match self.lookup_local(parent, name) {
+                // The kernel asks this before each create.
+                Ok(None) if was_fresh => return Ok(None),
+                known => known.ok().flatten(),
+            };
             // Refresh the directory and the inode that the name probably refers to with one request.
             self.refresh(ReadSet::named(&[parent], known.as_slice())).await?;
             let Some(ino) = self.lookup_local(parent, name)? else {

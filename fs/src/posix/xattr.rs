@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode, NAME_BYTES_MAX, Op, Refusal, XATTR_BYTES_MAX, XattrMode};
 
-use super::vfs::{ENTRY_BYTES, present};
+use super::vfs::ENTRY_BYTES;
 use super::{Caller, FsError, Vfs};
-use crate::backend::ReadSet;
 
 /// File capabilities. They are removed when the file's contents or owner change.
 const CAPABILITY: &[u8] = b"security.capability";
@@ -14,31 +13,34 @@ impl Vfs {
     /// Returns the value of an attribute. ENODATA if there is none.
     pub async fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Bytes, FsError> {
         check_namespace(name)?;
-        self.refresh(ReadSet::whole(&[ino])).await?;
-        let reader = self.backend.reader();
-        if !present(&reader, ino)?.has_xattrs {
+        if !self.has_xattrs(ino).await? {
             return Err(Refusal::NoAttribute.into());
         }
-        reader
+        self.backend
+            .reader()
             .xattr(ino, name)?
             .ok_or_else(|| Refusal::NoAttribute.into())
     }
 
     /// Returns all names, each followed by NUL. Only root sees `trusted.*`.
     pub async fn list_xattrs(&self, ino: Ino, caller: Caller) -> Result<Vec<u8>, FsError> {
-        self.refresh(ReadSet::whole(&[ino])).await?;
-        let reader = self.backend.reader();
         let mut list = Vec::new();
-        if !present(&reader, ino)?.has_xattrs {
+        if !self.has_xattrs(ino).await? {
             return Ok(list);
         }
-        for name in reader.xattr_names(ino)? {
+        for name in self.backend.reader().xattr_names(ino)? {
             if caller.is_root() || !name.starts_with(b"trusted.") {
                 list.extend_from_slice(&name);
                 list.push(0);
             }
         }
         Ok(list)
+    }
+
+    /// Also makes the attributes readable. The lease of a range is enough for that: a node that changes them needs the
+    /// inode's exclusive lease, which recalls the range.
+    async fn has_xattrs(&self, ino: Ino) -> Result<bool, FsError> {
+        Ok(self.getattr(ino).await?.has_xattrs)
     }
 
     pub async fn set_xattr(

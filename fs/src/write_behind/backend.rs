@@ -305,7 +305,7 @@ impl WriteBehindShared {
                 if let Some(kernel_cache) = self.kernel_cache() {
                     kernel_cache.changed_here(&events);
                 }
-                if self.state().is_urgent(self.now()) {
+                if self.state().is_urgent() {
                     self.wake_flusher.notify_one();
                 }
                 Ok(reply)

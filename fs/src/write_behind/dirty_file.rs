@@ -117,6 +117,8 @@ pub(super) struct Sizes {
     pub(super) flushing_bytes: usize,
     /// Estimated memory for parts that a rename or link needs.
     pub(super) named_bytes: usize,
+    /// Files with bytes that were written after their last part.
+    pub(super) active_files: usize,
 }
 
 impl Sizes {
@@ -128,6 +130,7 @@ impl Sizes {
             cost_bytes: change(self.cost_bytes, before.cost_bytes, after.cost_bytes),
             flushing_bytes: change(self.flushing_bytes, before.flushing_bytes, after.flushing_bytes),
             named_bytes: change(self.named_bytes, before.named_bytes, after.named_bytes),
+            active_files: change(self.active_files, before.active_files, after.active_files),
         }
     }
 }
@@ -226,6 +229,7 @@ impl DirtyFile {
         let active = Sizes {
             written_bytes: self.active.bytes(),
             cost_bytes: self.active.cost_bytes(),
+            active_files: usize::from(self.is_active()),
             ..Sizes::default()
         };
         self.parts.iter().fold(active, |sizes, part| {
@@ -236,6 +240,7 @@ impl DirtyFile {
                 cost_bytes: sizes.cost_bytes + cost_bytes,
                 flushing_bytes: sizes.flushing_bytes + counted(!part.is_waiting()),
                 named_bytes: sizes.named_bytes + counted(part.name_change.is_some() && !part.is_committing()),
+                ..sizes
             }
         })
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, FuturesUnordered, StreamExt};
 use raftstore::meta::{
     BatchItem, ChunkId, FLUSH_PIECES_MAX, Ino, MetaError, Op, Piece, PieceData, Refusal, Reply, SessionId,
 };
@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_millis(500);
 #[derive(Default)]
 struct FlushTasks {
     committing: Option<FlushTask>,
-    storing_files: Option<FlushTask>,
+    storing_files: FuturesUnordered<FlushTask>,
     storing_names: Option<FlushTask>,
 }
 
@@ -33,20 +33,20 @@ impl FlushTasks {
     fn running(&self) -> RunningTasks {
         RunningTasks {
             committing: self.committing.is_some(),
-            storing_files: self.storing_files.is_some(),
+            storing_files: self.storing_files.len(),
             storing_names: self.storing_names.is_some(),
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.committing.is_none() && self.storing_files.is_none() && self.storing_names.is_none()
+        self.committing.is_none() && self.storing_files.is_empty() && self.storing_names.is_none()
     }
 
     /// Waits until one of the tasks has ended. Without any task, it waits forever.
     async fn next_finished(&mut self) -> Result<(), BackendError> {
         let ended = tokio::select! {
             ended = join_task(&mut self.committing) => ended,
-            ended = join_task(&mut self.storing_files) => ended,
+            Some(ended) = self.storing_files.next() => ended,
             ended = join_task(&mut self.storing_names) => ended,
         };
         ended.map_err(BackendError::stopped)?
@@ -132,7 +132,7 @@ impl WriteBehindShared {
             let this = Arc::clone(self);
             match plan {
                 FlushPlan::StoreFiles(session, job) => {
-                    tasks.storing_files = Some(task::spawn(this.store(session, job)));
+                    tasks.storing_files.push(task::spawn(this.store(session, job)));
                 }
                 FlushPlan::StoreNames(session, job) => {
                     tasks.storing_names = Some(task::spawn(this.store(session, job)));
@@ -148,6 +148,8 @@ impl WriteBehindShared {
                     tokio::select! {
                         ended = tasks.next_finished() => ended?,
                         () = self.wake_flusher.notified() => {}
+                        // Other changes become old while a device takes long to store chunks.
+                        () = task::next_round(TICK), if tasks.committing.is_none() => {}
                     }
                 }
             }
@@ -205,6 +207,8 @@ impl WriteBehindShared {
             payload,
             chunks,
         } = assemble(batch.entries);
+        // A batch with chunks shares the devices with the next ones, so its duration says little about the queue.
+        let measured_changes = if chunks.is_empty() { items.len() } else { 0 };
         let logged = LoggedBatch {
             items: changes,
             upto: batch.upto,
@@ -225,6 +229,9 @@ impl WriteBehindShared {
                     // New files come with leases that nobody has requested, so there may be too many now.
                     self.evict(&mut state);
                 }
+                state
+                    .queue_limit
+                    .note_batch(measured_changes, now.saturating_sub(began));
                 let completed = state.complete_flushes();
                 if completed > 0 {
                     state

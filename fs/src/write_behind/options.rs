@@ -22,6 +22,9 @@ const INLINE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// when it would be moved from the log to a chunk.
 const OVERWRITTEN_PARTS: u32 = 2;
 
+/// With a fast device, the network carries the next bytes of a file while the devices sync the last ones.
+const OVERLAPPING_STORES: usize = 3;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteBehindOptions {
     /// Written bytes that may always be pending.
@@ -35,7 +38,7 @@ pub struct WriteBehindOptions {
     pub large_bytes_max: usize,
     /// From this number of pending bytes on, the flusher commits them although nobody waits.
     pub background_bytes: usize,
-    /// Changes that may wait in the queue.
+    /// Changes that may wait in the queue, if the cluster commits them quickly.
     pub queued_max: usize,
     /// Memory that the queue and the overlay's rows may always take.
     pub queue_bytes_min: usize,
@@ -50,6 +53,8 @@ pub struct WriteBehindOptions {
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.
     pub chunk_writes_max: usize,
+    /// Store operations that run at a time, without those for renames and links.
+    pub file_stores_max: usize,
     /// Leases that this node holds at most.
     pub leases_max: usize,
     /// The kernel may cache an answer for at most this time, if it can be made to forget it earlier.
@@ -74,6 +79,7 @@ impl Default for WriteBehindOptions {
             inline_bytes_max: 256 << 10,
             chunk_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 3,
+            file_stores_max: 1,
             leases_max: 6_144,
             cache_ttl_max: Duration::from_secs(4),
             unrecorded_ttl_max: Duration::from_millis(250),
@@ -92,6 +98,12 @@ impl WriteBehindOptions {
             // Data in the log is written a second time if it survives. Data in a chunk costs one more sync.
             inline_bytes_max: bytes_in(device.sync_latency * OVERWRITTEN_PARTS)
                 .clamp(*INLINE_BYTES.start(), *INLINE_BYTES.end()),
+            // A slow device is busy without that, and other programs' syncs would wait behind more chunks.
+            file_stores_max: if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
+                OVERLAPPING_STORES
+            } else {
+                1
+            },
             ..options
         }
     }

@@ -128,6 +128,11 @@ impl Pending {
         self.sizes.cost_bytes.saturating_sub(self.sizes.flushing_bytes)
     }
 
+    /// Number of files for which [`Pending::is_active`] is true.
+    pub(super) fn active_files(&self) -> usize {
+        self.sizes.active_files
+    }
+
     /// Estimated memory for written bytes that renames and links need.
     pub(super) fn named_bytes(&self) -> usize {
         self.sizes.named_bytes

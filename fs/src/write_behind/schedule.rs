@@ -25,8 +25,8 @@ const BACKGROUND_INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct RunningTasks {
     /// A batch is being committed.
     pub(super) committing: bool,
-    /// Bytes that no rename or link needs are being stored.
-    pub(super) storing_files: bool,
+    /// Store operations for bytes that no rename or link needs.
+    pub(super) storing_files: usize,
     /// Bytes that a rename or link needs are being stored.
     pub(super) storing_names: bool,
 }
@@ -78,11 +78,16 @@ impl WriteBehindState {
             }
         }
         let has_stored = self.pending.has_stored();
-        let selection = self.select_files(running.storing_files || running.storing_names || has_stored);
-        if !running.storing_files && !has_stored {
-            let job = self
-                .pending
-                .store_files(selection.large.into_iter(), large_bytes)?;
+        let selection = self.select_files(running.storing_files > 0 || running.storing_names || has_stored);
+        if running.storing_files < self.options.file_stores_max && !has_stored {
+            let mut files = selection.large;
+            // Other files come first, or one long write would keep them waiting.
+            if files.is_empty() && running.storing_files > 0 {
+                files = self
+                    .pending
+                    .streamed_files(self.options.background_bytes.min(large_bytes / 2));
+            }
+            let job = self.pending.store_files(files.into_iter(), large_bytes)?;
             if let Some(job) = job {
                 self.note_storing(job.files.iter().map(|(ino, _)| *ino));
                 return Ok(FlushPlan::StoreFiles(session, job));

@@ -15,6 +15,8 @@ use super::WriteBehindOptions;
 use super::flush_requests::FlushRequests;
 use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
+use super::queue_limit::QueueLimit;
+use super::removal_runs::RemovalRun;
 use super::required_leases::{self, Route};
 use crate::backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
 use crate::lease::cache::{LeaseCache, Pinned};
@@ -26,7 +28,13 @@ use crate::mount_log::{EarlierLog, MountLog};
 const CONTENDED_LOCKS_MAX: usize = 1024;
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
+/// Pause after a search that left too many leases. A search through fewer leases is cheap enough without it.
+const EVICTION_PAUSE: Duration = Duration::from_millis(50);
+const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
 
+/// From this number of files with waiting bytes on, the flusher commits them, however small they are. Each batch visits
+/// all dirty files, so thousands of them would slow down every fsync.
+const BACKGROUND_FILES: usize = 1000;
 /// Files that are remembered because programs sync them.
 const SYNCED_MAX: usize = 64;
 
@@ -77,6 +85,10 @@ pub(super) struct WriteBehindState {
     log: Arc<MountLog>,
     pub(super) options: WriteBehindOptions,
     pub(super) budget: MemoryBudget,
+    pub(super) queue_limit: QueueLimit,
+    removal_run: RemovalRun,
+    /// When this node last searched for unused leases, and how many leases were left.
+    last_eviction: (Duration, usize),
     pub(super) session: Option<SessionId>,
     link: Option<LeaseLink>,
     /// Leases may be used until this moment of the monotonic clock.
@@ -111,6 +123,9 @@ impl WriteBehindState {
         let pending = Pending::new(base, Arc::clone(&log));
         Self {
             budget: MemoryBudget::minimum(&options),
+            queue_limit: QueueLimit::new(options.queued_max),
+            removal_run: RemovalRun::default(),
+            last_eviction: (Duration::ZERO, 0),
             options,
             session: None,
             link: None,
@@ -182,7 +197,11 @@ impl WriteBehindState {
     /// writes of other nodes late.
     pub(super) fn evict(&mut self, now: Duration, is_mapped: impl Fn(Ino) -> bool) {
         let leases_max = self.options.leases_max;
-        if self.leases.len() <= leases_max {
+        let (searched_at, left) = self.last_eviction;
+        // If many leases were in use a moment ago, another search through all of them would find few.
+        let is_futile =
+            left > leases_max.max(EVICTION_PAUSE_LEASES_MIN) && now < searched_at + EVICTION_PAUSE;
+        if self.leases.len() <= leases_max || is_futile {
             return;
         }
         let pending = &self.pending;
@@ -191,6 +210,7 @@ impl WriteBehindState {
         if let Some(release) = self.leases.evict(keep, now, is_needed) {
             self.send_to_leader(release);
         }
+        self.last_eviction = (now, self.leases.len());
     }
 
     /// How long the kernel may cache `answer`, and the leases on which this relies. They are pinned until
@@ -404,7 +424,10 @@ impl WriteBehindState {
             None if requested.writes_back && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, inodes));
             }
-            None => return Ok(Attempt::Acquire(required.leases)),
+            None => {
+                self.request_ahead(requested.op)?;
+                return Ok(Attempt::Acquire(required.leases));
+            }
             Some(since) if since > requested.applied => return Ok(Attempt::CatchUp(since)),
             Some(_) => {}
         }
@@ -422,6 +445,20 @@ impl WriteBehindState {
             return Ok(attempt);
         }
         Ok(self.change(session, requested, &inodes)?)
+    }
+
+    /// Requests the leases that the calls after `op` will probably need. No call waits for this request.
+    fn request_ahead(&mut self, op: &Op) -> Result<(), KvError> {
+        if let Op::Unlink { parent, name } = op {
+            let leases =
+                self.removal_run
+                    .leases_ahead(&self.reader, (*parent, name), self.options.leases_max / 4)?;
+            if !leases.is_empty() {
+                let (message, _) = self.leases.request(leases);
+                self.send_to_leader(message);
+            }
+        }
+        Ok(())
     }
 
     fn is_lock_contended(&self, op: &Op) -> bool {
@@ -500,7 +537,7 @@ impl WriteBehindState {
         };
         file_fits
             && fits(self.pending.dirty_bytes(), self.budget.dirty_bytes)
-            && self.pending.queued() < self.options.queued_max
+            && self.pending.queued() < self.queue_limit.changes()
             && self.pending.queue_bytes() < self.budget.queue_bytes
     }
 
@@ -643,21 +680,25 @@ impl WriteBehindState {
 
     /// Whether the flusher must commit pending changes although nobody waits for them.
     pub(super) fn is_due(&self, now: Duration) -> bool {
-        let options = &self.options;
-        self.is_writer_waiting
-            || self.pending.active_bytes() >= options.background_bytes
-            || self.pending.unbatched() >= options.queued_max / 2
-            || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
-            || self
-                .pending
-                .waiting_since()
-                .is_some_and(|since| now.saturating_sub(since) >= options.age_max)
+        let is_old = |since| now.saturating_sub(since) >= self.options.age_max;
+        self.is_filling_up() || self.pending.waiting_since().is_some_and(is_old)
     }
 
-    /// Whether the flusher has work after a change. Either changes are due, or the newest rename or link
+    fn is_filling_up(&self) -> bool {
+        self.is_writer_waiting
+            || self.pending.active_bytes() >= self.options.background_bytes
+            || self.pending.active_files() >= BACKGROUND_FILES
+            || self.pending.unbatched() >= self.queue_limit.changes() / 2
+            || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
+    }
+
+    /// Whether a change must wake the flusher. Either many changes are pending, or the newest rename or link
     /// needs more bytes than a batch can carry, and all later changes of names wait for it.
-    pub(super) fn is_urgent(&self, now: Duration) -> bool {
-        self.is_due(now) || self.pending.newest_name_bytes() > self.options.inline_bytes_max
+    pub(super) fn is_urgent(&self) -> bool {
+        // Each plan of the flusher visits all dirty files. It makes the next one anyway when its running task ends.
+        let is_working_on_it = !self.due.is_empty() || self.pending.has_queued(self.queue_due);
+        (self.is_filling_up() && !is_working_on_it)
+            || self.pending.newest_name_bytes() > self.options.inline_bytes_max
     }
 
     /// What `bramble status` shows of leases and pending changes.

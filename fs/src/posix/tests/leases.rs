@@ -124,11 +124,12 @@ fn small_batches() -> WriteBehindOptions {
         chunk_bytes_max: 4096,
         background_bytes: 16 << 10,
         leases_max: 64,
+        file_stores_max: 3,
         ..WriteBehindOptions::default()
     }
 }
 
-fn leased_node(
+pub(super) fn leased_node(
     cluster: &Arc<LocalCluster>,
     leader: &Arc<LocalLeader>,
     limits: PosixLimits,

@@ -1,6 +1,7 @@
 //! The POSIX layer without a kernel: one or more nodes on an in-process cluster.
 
 mod answers;
+mod backlogs;
 mod copies;
 mod extents;
 mod files;

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftstore::meta::XattrMode;
 
 use super::leases::{LocalLeader, leased_pair, leased_vfs, opened};
 use super::*;
@@ -93,4 +94,41 @@ async fn the_lease_of_a_mapped_file_stays_however_many_others_come() {
     one.release(mapped, handle).await.unwrap();
     one.invalidations().detach();
     kernel.join().unwrap();
+}
+
+#[tokio::test]
+async fn a_range_covers_extended_attributes_until_another_node_sets_one() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let [one, other] = [(); 2].map(|()| leased_vfs(&cluster, &leader, small_limits()));
+    let files = many_files(&one).await;
+    let before = leader.requests.load(Ordering::Relaxed);
+    for ino in &files {
+        one.get_xattr(*ino, b"user.a").await.unwrap_err();
+    }
+    let asked = leader.requests.load(Ordering::Relaxed) - before;
+    assert!(asked < FILES / 10, "{asked} requests for {FILES} files");
+    let set = other.set_xattr(files[100], b"user.a", "new".into(), XattrMode::Create, false);
+    set.await.unwrap();
+    assert_eq!(one.get_xattr(files[100], b"user.a").await.unwrap(), "new");
+}
+
+#[tokio::test]
+async fn only_a_program_that_empties_a_directory_gets_leases_ahead() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let [one, other] = [(); 2].map(|()| leased_vfs(&cluster, &leader, small_limits()));
+    many_files(&other).await;
+    let requests_to_remove = async |indexes: Vec<usize>| {
+        let before = leader.requests.load(Ordering::Relaxed);
+        for index in indexes {
+            one.unlink(ROOT_INO, format!("f{index}").as_bytes())
+                .await
+                .unwrap();
+        }
+        leader.requests.load(Ordering::Relaxed) - before
+    };
+    assert_eq!(requests_to_remove((0..20).step_by(2).collect()).await, 10);
+    let asked = requests_to_remove((20..300).collect()).await;
+    assert!(asked < 70, "{asked} requests for 280 files");
 }

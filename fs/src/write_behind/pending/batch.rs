@@ -224,6 +224,16 @@ impl Pending {
         Ok(inode.map(|inode| FileState::from(&inode)))
     }
 
+    /// The files that are being stored, and have got at least `bytes_min` more meanwhile.
+    pub(in crate::write_behind) fn streamed_files(&self, bytes_min: usize) -> Vec<Ino> {
+        let is_streamed = |file: &DirtyFile| file.active_cost_bytes() >= bytes_min && file.is_storing();
+        self.dirty
+            .iter()
+            .filter(|(_, file)| is_streamed(file))
+            .map(|(ino, _)| *ino)
+            .collect()
+    }
+
     /// Takes bytes of `files` that must be stored and that no rename or link needs. Takes at most
     /// `bytes_max`, unless a single file has more. `None` if there are none.
     ///
@@ -240,8 +250,7 @@ impl Pending {
             if runs.len() >= FILES_MAX || (bytes > bytes_max && !runs.is_empty()) {
                 break;
             }
-            let is_storing = self.dirty.get(&ino).is_none_or(DirtyFile::is_storing);
-            if is_storing {
+            if !self.is_active(ino) {
                 continue;
             }
             let Some(now) = self.state_of(ino)? else {

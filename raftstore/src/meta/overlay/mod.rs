@@ -26,6 +26,8 @@ pub struct Overlay {
     /// The changed keys by the number of their change. A key that was changed under several numbers is listed
     /// under each.
     touched: BTreeMap<u64, Vec<Bytes>>,
+    /// Inodes whose rows [`Overlay::committed`] had to keep, with the number of their last change at that time.
+    kept: BTreeMap<Ino, u64>,
 }
 
 impl Overlay {
@@ -35,6 +37,7 @@ impl Overlay {
         Self {
             layers: Arc::new(Layers::new(base.clone())),
             touched: BTreeMap::new(),
+            kept: BTreeMap::new(),
         }
     }
 
@@ -76,33 +79,33 @@ impl Overlay {
         let done = std::mem::replace(&mut self.touched, later);
         let mut forgotten = Vec::new();
         for (number, touched) in done {
-            // This is the only thread that changes rows, so it can check them before it takes the write lock.
-            // `keep` runs without a lock.
-            let (kept, gone) = self
-                .unchanged_since(number, touched)
-                .into_iter()
-                .partition::<Vec<Bytes>, _>(|key| inode_of(key).is_some_and(&keep));
-            forgotten.extend(gone);
-            if !kept.is_empty() {
-                self.touched.insert(number, kept);
+            for key in touched {
+                match inode_of(&key) {
+                    Some(ino) => _ = self.kept.insert(ino, number),
+                    None => forgotten.push((key, number)),
+                }
             }
         }
+        // `keep` runs without a lock.
+        self.kept.retain(|ino, changed| {
+            let is_kept = *changed > number || keep(*ino);
+            if !is_kept {
+                forgotten.push((keys::inode(*ino).into(), *changed));
+            }
+            is_kept
+        });
         let mut changes = self.layers.write();
-        for key in &forgotten {
-            changes.remove(key);
+        for (key, number) in forgotten {
+            if changes.rows.get(&key).is_some_and(|row| row.number == number) {
+                changes.remove(&key);
+            }
         }
-    }
-
-    /// The keys in `touched` whose last change has this number.
-    fn unchanged_since(&self, number: u64, mut touched: Vec<Bytes>) -> Vec<Bytes> {
-        let changes = self.layers.read();
-        touched.retain(|key| changes.rows.get(key).is_some_and(|row| row.number == number));
-        touched
     }
 
     /// Drops all changes.
     pub fn clear(&mut self) {
         self.touched.clear();
+        self.kept.clear();
         *self.layers.write() = Changes::default();
     }
 
