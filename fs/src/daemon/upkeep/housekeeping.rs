@@ -50,10 +50,10 @@ impl Housekeeping {
     pub async fn run(self) {
         let changes = Arc::new(ChangeCounter::default());
         self.meta.observe(changes.clone());
-        let mut absences = Absences::default();
+        let (mut absences, mut floor) = (Absences::default(), 0);
         loop {
             task::next_round(self.interval).await;
-            if let Err(error) = self.check().await {
+            if let Err(error) = self.check(&mut floor).await {
                 tracing::warn!(%error, "journal housekeeping failed; it will be retried");
             }
             self.purge_for_absent(&mut absences, changes.get()).await;
@@ -101,9 +101,9 @@ impl Housekeeping {
         }
     }
 
-    async fn check(&self) -> Result<(), KvError> {
-        let floor = payload_floor(&self.meta)?;
-        self.journal.set_payload_floor(floor);
+    async fn check(&self, floor: &mut u64) -> Result<(), KvError> {
+        *floor = payload_floor(&self.meta, *floor)?;
+        self.journal.set_payload_floor(*floor);
         let stats = self.journal.stats();
         let Some(wanted) = purge_target(&stats, &self.limits) else {
             return Ok(());
@@ -146,13 +146,14 @@ impl Housekeeping {
     }
 }
 
-/// The log index below which no file uses payload.
-pub fn payload_floor(meta: &MetaStore) -> Result<u64, KvError> {
+/// The log index below which no file uses payload. It never falls, so the search begins at the `last` result. Below that,
+/// the engine may have a deleted row for each synced write.
+fn payload_floor(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
     // Read before the payloads: one that is applied in between has a higher index.
     let applied = *meta.applied().borrow();
     let oldest = meta
         .reader()
-        .live_payloads(0, 1)?
+        .live_payloads(last, 1)?
         .first()
         .map(|payload| payload.log_index);
     Ok(oldest.unwrap_or(applied + 1))
