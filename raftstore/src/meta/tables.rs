@@ -294,6 +294,16 @@ pub(crate) fn chunk_is_live(kv: &dyn Read, id: ChunkId) -> Result<bool, KvError>
     any(kv, &keys::chunk(id))
 }
 
+/// As [`chunk_is_live`], after `ino` has lost its reference. A thousand small files can share a chunk, and programs
+/// change them in order. So the search begins at `ino`, behind the rows that were just deleted.
+pub(crate) fn chunk_is_live_near(kv: &dyn Read, id: ChunkId, ino: Ino) -> Result<bool, KvError> {
+    let later = (
+        Bound::Excluded(keys::chunk_ref(id, ino)),
+        Bound::Included(keys::chunk_ref(id, Ino::MAX)),
+    );
+    Ok(kv.scan(later, false).next().transpose()?.is_some() || chunk_is_live(kv, id)?)
+}
+
 /// Bytes of a chunk that all files show. Counting stops at `bytes_max`, since thousands of snapshots may
 /// refer to a chunk.
 pub(crate) fn chunk_live_bytes(kv: &dyn Read, id: ChunkId, bytes_max: u64) -> Result<u64, KvError> {

@@ -24,12 +24,14 @@ impl RefChanges {
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
             let mut changed = Vec::new();
-            let (mut rows_change, mut had_reference) = (false, false);
+            let (mut rows_change, mut had_reference, mut has_reference) = (false, false, false);
+            let last_ino = files.keys().next_back().copied().unwrap_or_default();
             for (ino, delta) in files {
                 let old = tables::chunk_ref(txn, id, ino)?;
                 let new = add("a chunk's count of live bytes", old, delta)?;
                 rows_change |= (old == 0) != (new == 0);
                 had_reference |= old > 0;
+                has_reference |= new > 0;
                 if old != new {
                     changed.push((ino, new));
                 }
@@ -44,7 +46,10 @@ impl RefChanges {
                 }
             }
             if liveness_may_change {
-                match (was_live, txn.has_prefix(&keys::chunk(id))?) {
+                match (
+                    was_live,
+                    has_reference || tables::chunk_is_live_near(txn, id, last_ino)?,
+                ) {
                     (false, true) => events.push(Event::ChunkAdded { id }),
                     (true, false) => events.push(Event::ChunkDead { id }),
                     _ => {}
