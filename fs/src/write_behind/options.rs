@@ -91,19 +91,19 @@ impl WriteBehindOptions {
     /// Options with batches that suit `device`.
     #[must_use]
     pub fn for_device(device: &DeviceSpeed) -> Self {
-        let options = Self::default();
+        let mut options = Self::default();
         let bytes_in = |time| usize::try_from(device.bytes_in(time)).unwrap_or(usize::MAX);
+        // A slow device is busy with one store operation, and other programs' syncs would wait behind more chunks.
+        if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
+            options.file_stores_max = OVERLAPPING_STORES;
+            // The chunks in flight need the memory, and a fast device takes a burst as quickly as it comes.
+            options.dirty_bytes_max = OVERLAPPING_STORES * (BATCH_BYTES_MAX + BATCH_OVERHEAD_BYTES);
+        }
         Self {
             background_bytes: bytes_in(BATCH_TIME).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
             // Data in the log is written a second time if it survives. Data in a chunk costs one more sync.
             inline_bytes_max: bytes_in(device.sync_latency * OVERWRITTEN_PARTS)
                 .clamp(*INLINE_BYTES.start(), *INLINE_BYTES.end()),
-            // A slow device is busy without that, and other programs' syncs would wait behind more chunks.
-            file_stores_max: if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
-                OVERLAPPING_STORES
-            } else {
-                1
-            },
             ..options
         }
     }

@@ -35,6 +35,8 @@ const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
 /// From this number of files with waiting bytes on, the flusher commits them, however small they are. Each batch visits
 /// all dirty files, so thousands of them would slow down every fsync.
 const BACKGROUND_FILES: usize = 1000;
+/// With this number of such files, further changes wait.
+const ACTIVE_FILES_MAX: usize = 3 * BACKGROUND_FILES;
 /// Files that are remembered because programs sync them.
 const SYNCED_MAX: usize = 64;
 
@@ -537,6 +539,7 @@ impl WriteBehindState {
         };
         file_fits
             && fits(self.pending.dirty_bytes(), self.budget.dirty_bytes)
+            && self.pending.active_files() < ACTIVE_FILES_MAX
             && self.pending.queued() < self.queue_limit.changes()
             && self.pending.queue_bytes() < self.budget.queue_bytes
     }

@@ -29,7 +29,7 @@ use crate::data_dir::tls::{Credentials, TlsError};
 const STREAMS_MAX: u32 = 1024;
 
 /// Largest HTTP/2 frame with data of a chunk. The sender needs a system call for each one, and the default is 16 KiB.
-const CHUNK_FRAME_BYTES_MAX: u32 = 256 << 10;
+const CHUNK_FRAME_BYTES_MAX: u32 = 64 << 10;
 
 pub struct Services {
     pub raft: RaftService,
