@@ -11,8 +11,10 @@ use crate::backend::BackendError;
 /// last one can join it.
 const DELAY_SHARE: u32 = 4;
 const DELAY_MAX: Duration = Duration::from_millis(8);
-/// A shorter delay is left out, because timers are not more precise.
+/// Timers are not more precise. The delay ends earlier if all threads have come back.
 const DELAY_MIN: Duration = Duration::from_millis(1);
+/// With fast devices, only so many threads are worth [`DELAY_MIN`]. Of two, one often syncs only now and then.
+const GROUP_THREADS_MIN: usize = 3;
 
 /// A flush that waits until all changes up to `number` are committed. Written bytes count only for `files`.
 pub(super) struct FlushRequest {
@@ -80,11 +82,11 @@ impl FlushRequests {
     pub(super) fn note_completed(&mut self, count: usize, duration: Duration, now: Duration) {
         let unbatched = self.waiting.iter().filter(|request| !request.is_batched).count();
         self.expected = count + unbatched;
-        let batch_delay = (duration / DELAY_SHARE).min(DELAY_MAX);
-        self.delay_until = if batch_delay < DELAY_MIN {
+        let delay = duration / DELAY_SHARE;
+        self.delay_until = if delay < DELAY_MIN && self.expected < GROUP_THREADS_MIN {
             now
         } else {
-            now + batch_delay
+            now + delay.clamp(DELAY_MIN, DELAY_MAX)
         };
     }
 
@@ -95,5 +97,31 @@ impl FlushRequests {
         let unbatched = self.waiting.iter().filter(|request| !request.is_batched).count();
         let left = self.delay_until.saturating_sub(now);
         (unbatched > 0 && unbatched < self.expected && !left.is_zero()).then_some(left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fast_batch_waits_only_for_a_group_of_threads() {
+        let delay_after = |threads, duration| {
+            let mut requests = FlushRequests::default();
+            requests.note_completed(threads, duration, Duration::ZERO);
+            let _first = requests.add(1, Files::These([1].into()));
+            let delay = requests.batch_delay(Duration::ZERO);
+            let _others: Vec<_> = (1..threads)
+                .map(|_| requests.add(1, Files::These([1].into())))
+                .collect();
+            assert_eq!(requests.batch_delay(Duration::ZERO), None, "all threads are back");
+            delay
+        };
+        assert_eq!(delay_after(2, Duration::from_millis(1)), None);
+        assert_eq!(delay_after(8, Duration::from_millis(1)), Some(DELAY_MIN));
+        assert_eq!(
+            delay_after(2, Duration::from_millis(20)),
+            Some(Duration::from_millis(5))
+        );
     }
 }
