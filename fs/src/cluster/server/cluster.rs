@@ -197,6 +197,10 @@ impl ClusterService {
         // anything about the nodes nor make this node wait.
         let token = hash_secret(&request.token_secret);
         self.check_token(&token)?;
+        if nodes.is_empty() {
+            // The new node would get the id that the first one has already.
+            return Err(WireError::NotNow("its first node is still starting".into()));
+        }
         let level = self.meta.reader().feature_level()?;
         if request.feature_level < level {
             return Err(WireError::Refused(format!(

@@ -93,3 +93,25 @@ async fn the_leader_commits_the_remaining_time_of_a_token() {
     .await;
     node.abort().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_joins_before_the_first_one_has_registered_itself() {
+    let mut lab = Lab::new();
+    lab.init();
+    // The first node stops founding the cluster once it leads.
+    let mut store = Store::open(Arc::new(RealDisk), &lab.store(0)).unwrap();
+    store.identity.founder = false;
+    let listener = store.config.listen.listen().unwrap();
+    let first = RunningNode::start(store, listener, environment()).await.unwrap();
+    let member = raftstore::raft::Member {
+        name: "n0".into(),
+        listen: lab.configs[0].listen.to_string(),
+    };
+    let members = std::collections::BTreeMap::from([(create::FIRST_NODE, member)]);
+    first.commands().cluster.raft.initialize(members).await.unwrap();
+    let token = first.commands().create_token(60).await.unwrap();
+    let why = lab.refused(&lab.config("n1"), &token).await;
+    assert!(why.contains("still starting"), "{why}");
+    assert!(names(&first).is_empty());
+    first.abort().await;
+}
