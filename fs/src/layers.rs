@@ -8,7 +8,7 @@ const TOOLS: [&str; 2] = ["human", "task"];
 
 /// Each folder, with all others that its production code may import. `cli` may import everything.
 const MAY_IMPORT: [(&str, &[&str]); 15] = [
-    ("backend", &[]),
+    ("backend", &["mount_log"]),
     ("chunk", &["backend", "device"]),
     (
         "cluster",

@@ -8,16 +8,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::meta::{Ino, Inode};
+use raftstore::meta::{Ino, Inode, MetaError, Refusal};
 
 use super::{BackendError, SyncWhat};
+use crate::mount_log::{KeptLoss, KeptLosses, LossRecord, LossSubject, MountLog};
 
 /// Inodes whose losses are recorded one by one. Such a full table takes about 3 MiB.
 const INODES_MAX: usize = 65_536;
+/// Subjects of losses that are no inode.
+const COMMON_SUBJECTS: usize = 3;
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LossMark(u64);
+pub struct LossMark(pub u64);
 
 #[derive(Debug, Clone)]
 struct Loss {
@@ -29,16 +32,10 @@ struct Loss {
 
 #[derive(Debug, Default)]
 struct LossTable {
+    /// Gets each change of this table, for the next daemon.
+    log: Arc<MountLog>,
     newest: u64,
-    /// The newest loss of any kind.
-    any: Option<Loss>,
-    /// The newest loss of a name or an attribute, of any inode.
-    names: Option<Loss>,
-    /// The newest loss of each inode.
-    inodes: BTreeMap<Ino, Loss>,
-    /// The newest loss of inodes that did not fit into `inodes`. It counts for every inode that is not listed
-    /// there.
-    others: Option<Loss>,
+    losses: BTreeMap<LossSubject, Loss>,
     /// Files that lost bytes with a session, with the `data_version` of what is left of them. The version is
     /// `None` until this node has applied everything that the session committed.
     incomplete: BTreeMap<Ino, Option<u64>>,
@@ -49,6 +46,31 @@ struct LossTable {
 pub struct Losses(Mutex<LossTable>);
 
 impl Losses {
+    #[must_use]
+    pub fn new(log: Arc<MountLog>) -> Self {
+        Self(Mutex::new(LossTable {
+            log,
+            ..LossTable::default()
+        }))
+    }
+
+    /// Continues with the losses of an earlier daemon. Must be called before this one records any.
+    pub fn take_over(&self, earlier: &KeptLosses) {
+        let mut table = self.lock();
+        for (subject, kept) in &earlier.losses {
+            let loss = Loss {
+                number: kept.number,
+                cause: Arc::new(kept.cause.clone().into()),
+                is_reported: kept.is_reported,
+            };
+            table.newest = table.newest.max(loss.number);
+            table.set(*subject, loss);
+        }
+        for (ino, version) in &earlier.incomplete {
+            table.set_incomplete(*ino, *version);
+        }
+    }
+
     /// Records that changes of these inodes are lost. `names` says whether changes of names or attributes are
     /// among them: then every fsync on this node reports the loss.
     pub fn add(&self, inodes: impl IntoIterator<Item = Ino>, names: bool, cause: BackendError) {
@@ -59,27 +81,29 @@ impl Losses {
             cause: Arc::new(cause),
             is_reported: false,
         };
-        for ino in inodes {
-            if table.inodes.len() >= INODES_MAX && !table.inodes.contains_key(&ino) {
+        table.set(LossSubject::Anything, loss.clone());
+        if names {
+            table.set(LossSubject::Names, loss.clone());
+        }
+        for subject in inodes.into_iter().map(LossSubject::Inode) {
+            if table.losses.len() >= INODES_MAX + COMMON_SUBJECTS && !table.losses.contains_key(&subject) {
                 table.make_room();
             }
-            table.inodes.insert(ino, loss.clone());
+            table.set(subject, loss.clone());
         }
-        if names {
-            table.names = Some(loss.clone());
-        }
-        table.any = Some(loss);
     }
 
     /// Records files that lost bytes with a session. Call [`Losses::settle_incomplete`] once the next session
     /// is open.
     pub fn add_incomplete(&self, files: Vec<Ino>) {
         let mut table = self.lock();
-        table.incomplete.extend(files.into_iter().map(|ino| (ino, None)));
+        files.into_iter().for_each(|ino| table.set_incomplete(ino, None));
         // The files with the lowest inode numbers are the oldest. Most likely they have been removed or
         // written again.
-        while table.incomplete.len() > INODES_MAX {
-            table.incomplete.pop_first();
+        while table.incomplete.len() > INODES_MAX
+            && let Some(oldest) = table.incomplete.keys().next().copied()
+        {
+            table.set_complete(oldest);
         }
     }
 
@@ -97,9 +121,9 @@ impl Losses {
         let unsettled: Vec<Ino> = unsettled.map(|(ino, _)| *ino).collect();
         for ino in unsettled {
             match data_version(ino)? {
-                Some(version) => table.incomplete.insert(ino, Some(version)),
-                None => table.incomplete.remove(&ino),
-            };
+                Some(version) => table.set_incomplete(ino, Some(version)),
+                None => table.set_complete(ino),
+            }
         }
         Ok(())
     }
@@ -117,7 +141,7 @@ impl Losses {
         let left = table.incomplete.get(&inode.ino);
         let is_incomplete = left.is_some_and(|left| left.is_none_or(|version| version == inode.data_version));
         if !is_incomplete {
-            table.incomplete.remove(&inode.ino);
+            table.set_complete(inode.ino);
         }
         is_incomplete
     }
@@ -163,48 +187,85 @@ impl Losses {
 }
 
 impl LossTable {
+    fn set(&mut self, subject: LossSubject, loss: Loss) {
+        let kept = KeptLoss {
+            number: loss.number,
+            cause: match &*loss.cause {
+                BackendError::Meta(error) => error.clone(),
+                BackendError::NoSpace => MetaError::Refused(Refusal::NoSpace),
+                // fsync reports EIO for both.
+                other => MetaError::Malformed(other.to_string()),
+            },
+            is_reported: loss.is_reported,
+        };
+        self.log.loss(LossRecord::Loss(subject, Some(kept)));
+        self.losses.insert(subject, loss);
+    }
+
+    fn set_incomplete(&mut self, ino: Ino, version: Option<u64>) {
+        self.log.loss(LossRecord::Incomplete(ino, version));
+        self.incomplete.insert(ino, version);
+    }
+
+    fn set_complete(&mut self, ino: Ino) {
+        if self.incomplete.remove(&ino).is_some() {
+            self.log.loss(LossRecord::Complete(ino));
+        }
+    }
+
     fn of_inode(&self, ino: Ino) -> Option<&Loss> {
-        self.inodes.get(&ino).or(self.others.as_ref())
+        let own = self.losses.get(&LossSubject::Inode(ino));
+        own.or_else(|| self.losses.get(&LossSubject::Others))
     }
 
     /// The losses that an fsync of `what` must report.
     fn concerning(&self, what: SyncWhat) -> impl Iterator<Item = &Loss> {
         let (first, second) = match what {
-            SyncWhat::Inode(ino) => (self.names.as_ref(), self.of_inode(ino)),
-            SyncWhat::Everything => (self.any.as_ref(), None),
+            SyncWhat::Inode(ino) => (LossSubject::Names, self.of_inode(ino)),
+            SyncWhat::Everything => (LossSubject::Anything, None),
         };
-        first.into_iter().chain(second)
+        self.losses.get(&first).into_iter().chain(second)
     }
 
     fn set_reported(&mut self, what: SyncWhat) {
-        let losses = match what {
-            // Not `others`: the fsync of one inode tells nothing to programs that use another inode.
-            SyncWhat::Inode(ino) => [self.names.as_mut(), self.inodes.get_mut(&ino), None],
-            SyncWhat::Everything => [self.names.as_mut(), self.any.as_mut(), self.others.as_mut()],
+        let subjects: &[LossSubject] = match what {
+            // Not `Others`: the fsync of one inode tells nothing to programs that use another inode.
+            SyncWhat::Inode(ino) => &[LossSubject::Names, LossSubject::Inode(ino)],
+            SyncWhat::Everything => &[LossSubject::Names, LossSubject::Anything, LossSubject::Others],
         };
-        for loss in losses.into_iter().flatten() {
-            loss.is_reported = true;
+        for subject in subjects {
+            if let Some(mut loss) = self.losses.get(subject).filter(|loss| !loss.is_reported).cloned() {
+                loss.is_reported = true;
+                self.set(*subject, loss);
+            }
         }
     }
 
-    /// Merges entries into `others`: the reported ones, or all if less than half are reported. Afterwards an
-    /// fsync may fail without need, but none succeeds that should fail.
+    /// Merges losses of inodes into that of the others: the reported ones, or all if less than half are reported.
+    /// Afterwards an fsync may fail without need, but none succeeds that should fail.
     fn make_room(&mut self) {
-        let reported = self.inodes.values().filter(|loss| loss.is_reported).count();
-        let all = reported < self.inodes.len() / 2;
-        let others = &mut self.others;
-        self.inodes.retain(|_, loss| {
-            let merged = all || loss.is_reported;
-            if merged {
-                let is_reported = others.as_ref().is_none_or(|others| others.is_reported) && loss.is_reported;
-                let older = others.take().filter(|others| others.number > loss.number);
-                *others = Some(Loss {
+        let inodes = self.losses.split_off(&LossSubject::Inode(0));
+        let all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
+        let (merged, kept): (Vec<_>, Vec<_>) =
+            inodes.into_iter().partition(|(_, loss)| all || loss.is_reported);
+        self.losses.extend(kept);
+        let losses = merged
+            .iter()
+            .map(|(_, loss)| loss)
+            .chain(self.losses.get(&LossSubject::Others));
+        let is_reported = losses.clone().all(|loss| loss.is_reported);
+        if let Some(newest) = losses.max_by_key(|loss| loss.number).cloned() {
+            self.set(
+                LossSubject::Others,
+                Loss {
                     is_reported,
-                    ..older.unwrap_or_else(|| loss.clone())
-                });
-            }
-            !merged
-        });
+                    ..newest
+                },
+            );
+        }
+        for (subject, _) in merged {
+            self.log.loss(LossRecord::Loss(subject, None));
+        }
         if all {
             tracing::error!(
                 "too many files have lost changes to record each one: the first fsync of every newly opened \
@@ -277,9 +338,9 @@ mod tests {
         losses.add(1..=inodes_max, false, full());
         let mut mark = losses.mark_for_open(FILE);
         assert!(fails(&losses, FILE, &mut mark));
-        losses.add([inodes_max + 1], false, full());
-        assert!(losses.lock().inodes.len() <= INODES_MAX);
-        for ino in [1, 100, inodes_max, inodes_max + 1] {
+        losses.add(inodes_max + 1..=inodes_max + 3, false, full());
+        assert!(losses.lock().losses.len() <= INODES_MAX);
+        for ino in [1, 100, inodes_max, inodes_max + 1, inodes_max + 3] {
             let what = SyncWhat::Inode(ino);
             let mut mark = losses.mark_for_open(what);
             assert!(fails(&losses, what, &mut mark), "{ino}");

@@ -256,6 +256,7 @@ fn take_over(
     mut predecessor: Predecessor,
 ) -> Result<Predecessor, RunError> {
     let earlier = &mut predecessor.log;
+    backend.take_over_losses(earlier);
     match (earlier.mount.session, node.continued()) {
         (Some(session), Some(outcomes)) => {
             for (number, outcome) in outcomes {

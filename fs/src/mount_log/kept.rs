@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftstore::meta::{AttrChange, Ino, MetaError, Op, Reply, SessionId, SetTime, WriteAt};
 
+use super::losses::KeptLosses;
 use super::record::{
     ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner,
     Record,
@@ -26,6 +27,7 @@ pub struct KeptMount {
     pub lock_owners: BTreeMap<KeptLockOwner, u64>,
     /// Whether each lease is exclusive.
     pub leases: BTreeMap<Ino, bool>,
+    pub losses: KeptLosses,
     pub(super) changes: BTreeMap<u64, Box<LoggedChange>>,
     queue_committed: u64,
     files_committed: BTreeMap<Ino, u64>,
@@ -63,7 +65,11 @@ impl KeptMount {
                 self.end_session();
             }
             Record::Opened(ino, handle, open) => drop(self.open.insert((ino, handle), open)),
-            Record::Closed(ino, handle) => drop(self.open.remove(&(ino, handle))),
+            Record::Closed(ino, handle) => {
+                self.open.remove(&(ino, handle));
+                self.losses.marks.remove(&(ino, handle));
+            }
+            Record::Loss(record) => self.losses.apply(record),
             Record::LockOwner(owner, handle) => drop(self.lock_owners.insert(owner, handle)),
             Record::LockOwnerGone(owner) => drop(self.lock_owners.remove(&owner)),
             Record::Lease(ino, is_exclusive) => drop(self.leases.insert(ino, is_exclusive)),
@@ -346,6 +352,7 @@ impl KeptMount {
                     .map(|(ino, is_exclusive)| Record::Lease(ino, is_exclusive)),
             )
             .chain(answers.map(|(request, answer)| Record::Answer(request, Box::new(answer))))
+            .chain(self.losses.records().map(Record::Loss))
             .chain(changes)
             .chain([Record::QueueCommitted(self.queue_committed)])
             .chain(committed.map(|(ino, below)| Record::FileCommitted(ino, below)))

@@ -9,6 +9,7 @@
 
 mod earlier_leases;
 mod kept;
+mod losses;
 mod memory_file;
 mod origin;
 mod payload_space;
@@ -31,6 +32,7 @@ use raftstore::meta::{Ino, Op, Reply, SessionId};
 
 pub use self::earlier_leases::EarlierLeases;
 pub use self::kept::{EarlierAnswers, KeptMount};
+pub use self::losses::{KeptLoss, KeptLosses, LossRecord, LossSubject};
 use self::memory_file::MemoryFile;
 pub use self::origin::{for_batch, for_request, number_of};
 pub use self::record::{Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner};
@@ -218,6 +220,10 @@ impl MountLog {
 
     pub fn closed(&self, ino: Ino, handle: u64) {
         self.append(Record::Closed(ino, handle));
+    }
+
+    pub fn loss(&self, record: LossRecord) {
+        self.append(Record::Loss(record));
     }
 
     /// The owner may hold locks, which it last requested through `handle`.
@@ -425,7 +431,10 @@ impl LogWriter {
         let (mut opened, mut closed) = (Vec::new(), Vec::new());
         self.file.read_records(|offset, record| match record {
             Record::Opened(_, handle, _) => opened.push((handle, offset)),
-            Record::Closed(_, handle) => closed.push(handle),
+            Record::Closed(_, handle) => {
+                closed.push(handle);
+                mount.apply(record, &unanswered);
+            }
             other => mount.apply(other, &unanswered),
         });
         closed.sort_unstable();

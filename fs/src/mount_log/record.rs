@@ -5,6 +5,8 @@ use raftstore::clock::Timestamp;
 use raftstore::meta::{Ino, LockKind, Op, Reply, SessionId};
 use serde::{Deserialize, Serialize};
 
+use super::losses::LossRecord;
+
 /// An owner of locks on this node, for one inode: inode, kind, and the kernel's token.
 pub type KeptLockOwner = (Ino, LockKind, u64);
 
@@ -100,15 +102,24 @@ pub(super) enum Record {
     Decided(u64, Option<Reply>),
     /// A request has got this answer to one of its operations, and has not been answered itself.
     Answer(u64, Box<(Op, Reply)>),
+    /// Follows [`DISGUISE`] in its frame.
+    Loss(LossRecord),
 }
 
 /// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has. An older daemon
 /// ignores such a number. At a new variant, it would stop reading, and so lose changes after a downgrade.
 pub(super) const ANSWERED: u64 = 1 << 63;
 
+/// An older daemon ignores this record, and the bytes behind it in the same frame. No request has the number 0.
+const DISGUISE: Record = Record::Decided(ANSWERED, None);
+
 /// The bytes of a record in the log: length, checksum, contents.
 pub(super) fn frame(record: &Record) -> Result<Vec<u8>, postcard::Error> {
-    let mut bytes = postcard::to_extend(record, vec![0; HEAD_BYTES])?;
+    let mut bytes = vec![0; HEAD_BYTES];
+    if matches!(record, Record::Loss(_)) {
+        bytes = postcard::to_extend(&DISGUISE, bytes)?;
+    }
+    bytes = postcard::to_extend(record, bytes)?;
     let (head, contents) = bytes.split_at_mut(HEAD_BYTES);
     let len = u32::try_from(contents.len()).map_err(|_| postcard::Error::SerializeBufferFull)?;
     let (len_bytes, sum_bytes) = head.split_at_mut(4);
@@ -128,13 +139,26 @@ pub(super) fn next_record(log: &[u8]) -> Option<(Record, &[u8])> {
     let len = u32::from_le_bytes(len.try_into().ok()?);
     let (contents, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
     let is_whole = len > 0 && crc32fast::hash(contents).to_le_bytes() == sum;
-    let record = postcard::from_bytes(contents).ok().filter(|_| is_whole)?;
-    Some((record, rest))
+    let (record, behind) = postcard::take_from_bytes(contents).ok().filter(|_| is_whole)?;
+    // This daemon in turn ignores what a newer one has disguised.
+    let disguised = (record == DISGUISE).then(|| postcard::from_bytes(behind).ok());
+    Some((disguised.flatten().unwrap_or(record), rest))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_older_daemon_reads_on_behind_a_loss() {
+        let loss = Record::Loss(LossRecord::Complete(7));
+        let bytes = frame(&loss).unwrap();
+        assert_eq!(next_record(&bytes).unwrap().0, loss);
+        assert_eq!(
+            postcard::from_bytes::<Record>(&bytes[HEAD_BYTES..]).unwrap(),
+            DISGUISE
+        );
+    }
 
     #[test]
     fn fuzz_records() {

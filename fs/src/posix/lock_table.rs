@@ -14,7 +14,7 @@ use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
 use super::open_handles::{OpenHandle, OpenHandles};
 use super::{FsError, LockRange};
 use crate::backend::LossMark;
-use crate::mount_log::{KeptHandle, KeptLockOwner, KeptMount, MountLog};
+use crate::mount_log::{KeptHandle, KeptLockOwner, KeptMount, LossRecord, MountLog};
 
 /// How many owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
@@ -233,6 +233,7 @@ impl LockTable {
             writes: open.writes,
             opened_after: open.opened_after,
         };
+        self.log_mark(ino, handle, open.reported);
         self.log.opened(ino, handle, kept);
         self.lock().open.insert(ino, handle, open);
     }
@@ -272,8 +273,26 @@ impl LockTable {
 
     /// An fsync through `handle` has reported all losses up to `upto`.
     pub(super) fn set_reported(&self, ino: Ino, handle: Option<u64>, upto: LossMark) {
-        if let Some(handle) = handle {
-            self.lock().open.set_reported(ino, handle, upto);
+        let mut inner = self.lock();
+        if let Some(handle) = handle
+            && let Some(open) = inner.open.get(ino, handle).copied()
+            && open.reported != upto
+        {
+            inner.open.insert(
+                ino,
+                handle,
+                OpenHandle {
+                    reported: upto,
+                    ..open
+                },
+            );
+            self.log_mark(ino, handle, upto);
+        }
+    }
+
+    fn log_mark(&self, ino: Ino, handle: u64, LossMark(upto): LossMark) {
+        if upto > 0 {
+            self.log.loss(LossRecord::Mark { ino, handle, upto });
         }
     }
 

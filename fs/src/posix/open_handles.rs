@@ -46,12 +46,6 @@ impl OpenHandles {
         self.handles.get(&(ino, handle)).map(Arc::as_ref)
     }
 
-    pub(super) fn set_reported(&mut self, ino: Ino, handle: u64, reported: LossMark) {
-        if let Some(open) = self.get(ino, handle).copied() {
-            self.insert(ino, handle, OpenHandle { reported, ..open });
-        }
-    }
-
     /// The handles of one inode.
     pub(super) fn of_inode(&self, ino: Ino) -> impl Iterator<Item = &OpenHandle> {
         self.handles

@@ -22,7 +22,7 @@ use super::path_walks::PathWalks;
 use super::{FsError, Invalidations, OpenInodes};
 use crate::backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ClusterSpace, KernelCache,
-    KernelEntry, KernelNotifier, ReadSet,
+    KernelEntry, KernelNotifier, LossMark, ReadSet,
 };
 use crate::mount_log::{KeptMount, MountLog};
 
@@ -169,7 +169,7 @@ impl Vfs {
             let open = OpenHandle {
                 writes: open.writes,
                 opened_after: open.opened_after,
-                reported: self.mark_for_open(*ino),
+                reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
             self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);

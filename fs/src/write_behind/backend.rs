@@ -443,6 +443,11 @@ impl LeasedBackend {
         Ok(())
     }
 
+    /// Continues to report what earlier daemons have lost. Must be called before the session is continued.
+    pub fn take_over_losses(&self, earlier: &EarlierLog) {
+        self.shared.losses.take_over(&earlier.mount.losses);
+    }
+
     /// Records what an earlier daemon had acknowledged and not committed when its session ended.
     pub fn note_lost(&self, session: SessionId, earlier: &EarlierLog) {
         self.shared.state().note_lost(session, earlier);

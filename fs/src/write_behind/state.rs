@@ -133,6 +133,7 @@ impl WriteBehindState {
             link: None,
             valid_until: Duration::ZERO,
             leases: LeaseCache::new(Arc::clone(&log)),
+            losses: Arc::new(Losses::new(Arc::clone(&log))),
             log,
             reader: pending.reader(),
             pending,
@@ -140,7 +141,6 @@ impl WriteBehindState {
             reserved_inodes: 0..0,
             contended_locks: HashSet::new(),
             synced: VecDeque::new(),
-            losses: Arc::default(),
             is_stopping: false,
             failed: None,
             flush_requests: FlushRequests::default(),
@@ -179,10 +179,7 @@ impl WriteBehindState {
             self.log.session(session);
             // This must not happen earlier. Now this node has applied the opening of the new session, and so
             // everything that the last session committed.
-            let data_version = |ino| Ok(self.reader.inode(ino)?.map(|inode| inode.data_version));
-            if let Err(error) = self.losses.settle_incomplete::<KvError>(data_version) {
-                tracing::error!(%error, "cannot check which files lost data with the last session");
-            }
+            self.settle_incomplete();
         }
         let (held, requests) = self.leases.reconnected();
         for request in requests {
@@ -190,6 +187,13 @@ impl WriteBehindState {
         }
         self.link = Some(link);
         held
+    }
+
+    fn settle_incomplete(&self) {
+        let data_version = |ino| Ok(self.reader.inode(ino)?.map(|inode| inode.data_version));
+        if let Err(error) = self.losses.settle_incomplete::<KvError>(data_version) {
+            tracing::error!(%error, "cannot check which files lost data with the last session");
+        }
     }
 
     /// Releases unused leases if there are more than `leases_max`. It releases many at once, so that not
@@ -282,9 +286,7 @@ impl WriteBehindState {
 
     /// Drops all uncommitted changes. Flushes that wait for them fail, and later fsyncs report the loss.
     fn lose_session(&mut self, cause: &BackendError) {
-        if let Some(gone) = self.session.take() {
-            self.log.session_over(gone);
-        }
+        let gone = self.session.take();
         self.link = None;
         self.valid_until = Duration::ZERO;
         self.leases.clear();
@@ -300,6 +302,10 @@ impl WriteBehindState {
             );
             self.losses.add(lost, names, cause.clone());
             self.losses.add_incomplete(files);
+        }
+        // After the losses: this record makes the log forget the changes.
+        if let Some(gone) = gone {
+            self.log.session_over(gone);
         }
         self.flush_requests.fail(cause);
     }
@@ -613,6 +619,8 @@ impl WriteBehindState {
     ) -> Result<usize, BackendError> {
         self.session = Some(session);
         self.log.session(session);
+        // The last daemon may have ended right after it opened this session.
+        self.settle_incomplete();
         let leases = earlier.leases.take();
         let leases = leases.iter().map(Lease::logged);
         // The kernel caches no answer beyond the validity of its leases.

@@ -76,6 +76,7 @@ impl Node {
             log.clone(),
         );
         if let Some(earlier) = earlier {
+            backend.take_over_losses(&earlier);
             backend.continue_session(self.inner.session(), &earlier).unwrap();
             vfs.take_over(&earlier.mount);
             log.replace_earlier();
@@ -315,6 +316,55 @@ fn bytes_outlive_a_daemon_that_can_no_longer_store_them() {
 #[test]
 fn changes_outlive_a_daemon_whose_metadata_cannot_be_read() {
     outlive_failure(3, KvError::Io("EIO".into()).into());
+}
+
+#[test]
+fn each_open_file_reports_a_loss_once_whichever_daemon_has_lost_it() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let (ino, early, late) = node.run(async |vfs| {
+        let ino = file(vfs, "file").await;
+        commit_all(vfs).await;
+        let early = vfs.open(ino, READ).await.unwrap().handle;
+        let late = vfs.open(ino, READ).await.unwrap().handle;
+        node.inner.set_failure(Some(BackendError::NoSpace));
+        write(vfs, ino, 0, &[7; 20_000]).await;
+        refused(vfs.sync(ino, Some(early)).await, libc::ENOSPC);
+        (ino, early, late)
+    });
+    node.inner.set_failure(None);
+    let afterwards = node.run(async |vfs| vfs.open(ino, READ).await.unwrap().handle);
+    node.crash();
+    node.crash();
+    node.run(async |vfs| refused(vfs.sync(ino, Some(late)).await, libc::ENOSPC));
+    node.crash();
+    for handle in [early, late, afterwards] {
+        node.run(async |vfs| vfs.sync(ino, Some(handle)).await.unwrap());
+    }
+}
+
+#[test]
+fn a_file_that_lost_bytes_replaces_no_other_under_the_next_daemon() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let made = node.run(async |vfs| {
+        let (_old, made) = (file(vfs, "conf").await, file(vfs, "made").await);
+        commit_all(vfs).await;
+        vfs.backend.losses().unwrap().add_incomplete(vec![made]);
+        made
+    });
+    let replace = async |vfs: &Vfs| {
+        vfs.rename(ROOT_INO, b"made", ROOT_INO, b"conf", RenameMode::Replace)
+            .await
+    };
+    for _ in 0..2 {
+        node.crash();
+        refused(node.run(replace), libc::EIO);
+    }
+    node.run(async |vfs| write(vfs, made, 0, b"new").await);
+    node.run(replace).unwrap();
 }
 
 /// On older kernels, no daemon can continue the mount. Then the failed one must still commit what it can.
