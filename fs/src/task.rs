@@ -15,6 +15,9 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 /// Threads of each runtime for calls that wait for the device. Tasks stand still if all of them wait.
 const BLOCKING_THREADS_MAX: usize = 64;
+/// Idle threads get work in turn. So with tokio's 10 s, a few calls a second keep all threads of a burst alive, and
+/// malloc caches about 200 KiB for each of them.
+const THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 /// Stack of each thread, bytes.
 const STACK_BYTES: usize = 1 << 20;
 
@@ -26,6 +29,7 @@ pub fn one_thread(name: &str) -> io::Result<Runtime> {
         .worker_threads(1)
         .thread_name(name)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(THREAD_IDLE_MAX)
         .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()
@@ -133,6 +137,23 @@ mod tests {
             apart <= Duration::from_millis(2) || apart >= Duration::from_millis(498),
             "{apart:?}"
         );
+    }
+
+    #[test]
+    fn the_threads_of_a_burst_end_although_calls_go_on() {
+        let runtime = one_thread("test").unwrap();
+        let all = Arc::new(std::sync::Barrier::new(40));
+        let burst = std::iter::repeat_n(all, 40).map(|all| runtime.spawn_blocking(move || all.wait()));
+        runtime.block_on(futures::future::join_all(burst));
+        let call = |_| {
+            std::thread::sleep(THREAD_IDLE_MAX / 8);
+            runtime
+                .block_on(runtime.spawn_blocking(|| std::thread::current().id()))
+                .unwrap()
+        };
+        let threads: Vec<_> = (0..60).map(call).collect();
+        let later: std::collections::HashSet<_> = threads[20..].iter().collect();
+        assert!(later.len() <= 20, "{} threads", later.len());
     }
 
     #[tokio::test]
