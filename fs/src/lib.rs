@@ -1,6 +1,6 @@
 //! The `bramble` program. ARCHITECTURE.md draws its layers, and `layers.rs` keeps their imports pointing one way.
 //!
-//! Only [`cli`] is public: the compiler reports everything that neither it nor a test uses.
+//! Only [`cli`] and [`embedded`] are public: the compiler reports everything that neither they nor a test use.
 
 #[cfg(test)]
 mod fuzz;
@@ -25,3 +25,5 @@ mod swarm;
 mod task;
 mod volumes;
 mod write_behind;
+
+pub use daemon::embedded;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
 /// A time of the wall clock, like `struct timespec`: seconds since 1970 and nanoseconds below one second.
@@ -46,20 +47,24 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn wall(&self) -> Timestamp {
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-        Timestamp {
-            sec: now.tv_sec,
-            nsec: u32::try_from(now.tv_nsec).unwrap_or(0),
-        }
+        read_clock(ClockId::CLOCK_REALTIME)
     }
 
     fn monotonic(&self) -> Duration {
         // CLOCK_MONOTONIC stops while the machine is suspended. With it, a node could keep using leases after
         // a suspension although other nodes have got them since.
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        Duration::new(
-            u64::try_from(now.tv_sec).unwrap_or(0),
-            u32::try_from(now.tv_nsec).unwrap_or(0),
-        )
+        let now = read_clock(ClockId::CLOCK_BOOTTIME);
+        Duration::new(u64::try_from(now.sec).unwrap_or(0), now.nsec)
+    }
+}
+
+/// Asks the C library, which the simulation replaces. rustix would bypass it.
+fn read_clock(clock: ClockId) -> Timestamp {
+    #[expect(clippy::expect_used, reason = "each supported kernel has both clocks")]
+    let now = clock.now().expect("the kernel has this clock");
+    #[allow(clippy::useless_conversion, reason = "the type differs between machines")]
+    Timestamp {
+        sec: now.tv_sec().into(),
+        nsec: u32::try_from(now.tv_nsec()).unwrap_or(0),
     }
 }

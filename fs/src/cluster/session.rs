@@ -8,7 +8,7 @@ use bramble_proto::{KeepAliveRequest, NodeStats};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
-use raftstore::meta::{FEATURE_LEVEL, MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
+use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tokio::sync::{Notify, watch};
 
 use super::client::leader_client::LeaderClient;
@@ -59,6 +59,9 @@ pub type Outcomes = Vec<(u64, Option<Result<Reply, MetaError>>)>;
 pub trait StatsSource: Send + Sync + 'static {
     /// May block on the device for a moment.
     fn stats(&self) -> NodeStats;
+
+    /// The highest feature level that this daemon supports.
+    fn feature_level(&self) -> u32;
 
     /// True if the device has not answered for too long. The node then sends no keep-alives, and its session
     /// expires.
@@ -349,7 +352,7 @@ impl SessionKeeper {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             stats: (!is_starting).then(|| self.stats.stats()),
             listen: self.listen.clone(),
-            feature_level: if is_mounted { FEATURE_LEVEL } else { 0 },
+            feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
         };
         let sent = self.clock.monotonic();
         let call = self.leader.unless_replaced(self.leader.keep_alive(&request));

@@ -18,6 +18,8 @@ pub struct Environment {
     pub chunk_runtime: Handle,
     /// How often the journal is checked: [`super::upkeep::housekeeping::INTERVAL`], or more often in tests.
     pub housekeeping_interval: Duration,
+    /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
+    pub feature_level: u32,
     /// Docker on this machine. Other nodes ask this node about Swarm.
     pub docker: Option<Arc<dyn Docker>>,
     /// The log of this daemon's mount.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{ClusterInfo, FEATURE_LEVEL, Op, REPLICAS_DEFAULT, Reply};
+use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply};
 use raftstore::raft::Member;
 
 use super::offline::create::FIRST_NODE;
@@ -19,7 +19,11 @@ const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Founds the cluster, if this is the first node's first start. Each step is harmless if an earlier start has
 /// done it before it crashed.
-pub(crate) async fn found_cluster(store: &mut Store, shared: &NodeParts) -> Result<(), StartError> {
+pub(crate) async fn found_cluster(
+    store: &mut Store,
+    shared: &NodeParts,
+    level: u32,
+) -> Result<(), StartError> {
     if !store.identity.founder {
         return Ok(());
     }
@@ -66,7 +70,6 @@ pub(crate) async fn found_cluster(store: &mut Store, shared: &NodeParts) -> Resu
             other => return Err(failed(&format!("the first node was registered as {other:?}"))),
         }
     }
-    let level = FEATURE_LEVEL;
     shared
         .leadership
         .propose_system(Op::SetFeatureLevel { level })

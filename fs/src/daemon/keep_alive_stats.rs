@@ -1,6 +1,5 @@
 //! Collects the statistics that this node reports to the leader with each keep-alive.
 
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use bramble_proto::NodeStats;
@@ -14,11 +13,12 @@ use crate::chunk::ChunkMaintenance;
 use crate::chunk::store::ChunkStore;
 use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::session::StatsSource;
-use crate::status::process::{WriteRate, device_space, memory_resident_bytes, written_bytes};
+use crate::data_dir::layout::Layout;
+use crate::status::process::{WriteRate, memory_resident_bytes, written_bytes};
 
 pub struct ProcessStats {
-    /// Path of the store. Its device is measured.
-    pub store: PathBuf,
+    pub layout: Layout,
+    pub feature_level: u32,
     pub journal: Arc<Journal>,
     pub chunks: Arc<ChunkStore>,
     /// Chunk maintenance, once it has started.
@@ -37,7 +37,7 @@ impl StatsSource for ProcessStats {
         let Space {
             capacity_bytes,
             available_bytes,
-        } = device_space(&self.store);
+        } = self.layout.device_space();
         let written_bytes = written_bytes(&self.journal, &self.chunks);
         self.rate.sample(self.clock.monotonic(), written_bytes);
         let sum = self.checksums.newest();
@@ -63,6 +63,10 @@ impl StatsSource for ProcessStats {
             state_sum: sum.map_or(0, |sum| sum.sum),
             lacks_space: self.stall.lacks_space(),
         }
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.feature_level
     }
 
     fn is_stalled(&self) -> bool {

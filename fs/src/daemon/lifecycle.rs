@@ -42,16 +42,25 @@ use crate::task;
 /// When changes can no longer be committed, how long to wait for the report of the cause.
 const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
 
+/// What the process gives to its node.
+pub(super) struct ProcessParts {
+    pub(super) plugin: PluginSocket,
+    /// Without it, the signals of this process end the node.
+    pub(super) signals: Option<Signals>,
+    pub(super) feature_level: u32,
+}
+
 /// Returns once the node has shut down. An error means that it has not started.
 pub(super) async fn run(
     store: Store,
     listener: TcpListener,
-    plugin: PluginSocket,
+    process: ProcessParts,
     predecessor: Option<Predecessor>,
     device: &OwnDevice,
     chunk_runtime: &Handle,
 ) -> Result<DaemonEnd, RunError> {
-    let mut signals = Signals::new()?;
+    let mut signals = process.signals.map_or_else(Signals::new, Ok)?;
+    let plugin = process.plugin;
     let has_mount = predecessor.is_some();
     let stage = MountStage::unserved(has_mount);
     let signalled = |request| {
@@ -66,6 +75,7 @@ pub(super) async fn run(
         clock: Arc::new(SystemClock),
         chunk_runtime: chunk_runtime.clone(),
         housekeeping_interval: housekeeping::INTERVAL,
+        feature_level: process.feature_level,
         docker: plugin.docker().map(|docker| Arc::new(docker) as Arc<dyn Docker>),
         mount_log: Arc::clone(&log),
         program: Arc::clone(&program),

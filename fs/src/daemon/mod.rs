@@ -3,6 +3,7 @@
 pub mod background;
 pub mod control;
 mod device_check;
+pub mod embedded;
 pub mod end;
 mod environment;
 pub mod failed_starts;

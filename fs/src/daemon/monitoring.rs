@@ -96,7 +96,7 @@ impl Monitoring {
         let inspector = Arc::new(Inspector::new(InspectorParts {
             id: shared.id,
             cluster_id: store.identity.cluster_id.clone(),
-            store: store.layout.root().to_owned(),
+            layout: store.layout.clone(),
             config: store.config.clone(),
             raft: shared.raft.clone(),
             maintenance: Arc::clone(maintenance),

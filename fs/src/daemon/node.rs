@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftstore::journal::{Journal, SpaceCondition};
-use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId};
+use raftstore::meta::{MetaStore, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -70,7 +70,7 @@ impl RunningNode {
             .reader()
             .feature_level()
             .map_err(StorageError::from)?;
-        if level > FEATURE_LEVEL {
+        if level > environment.feature_level {
             return Err(StartError::TooOld(level));
         }
         let id = store.identity.node_id;
@@ -145,7 +145,7 @@ impl RunningNode {
             known: known_journals,
         };
         failure::watch_journal(&mut tasks, check, &failure);
-        found::found_cluster(&mut store, &shared).await?;
+        found::found_cluster(&mut store, &shared, environment.feature_level).await?;
         found::remove_others(&mut store, &shared).await?;
         let interval = environment.housekeeping_interval;
         background::start(

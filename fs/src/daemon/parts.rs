@@ -157,7 +157,8 @@ pub(crate) fn build(
         Arc::clone(&meta),
         Arc::clone(&clock),
         Arc::new(ProcessStats {
-            store: store.layout.root().to_owned(),
+            layout: store.layout.clone(),
+            feature_level: environment.feature_level,
             journal: Arc::clone(&storage.journal),
             chunks: Arc::clone(&storage.chunks),
             maintenance: Arc::clone(&maintenance),

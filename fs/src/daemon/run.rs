@@ -9,14 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftstore::disk::RealDisk;
+use raftstore::meta::FEATURE_LEVEL;
 
 use super::end::{DaemonEnd, DeviceEnd, EndCause, MountEnd, MountStage, ProcessEnd};
+use super::lifecycle::ProcessParts;
 use super::pid_file::PidFile;
 use super::predecessor::{self, Predecessor};
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
 use super::{failed_starts, fd_store, instance_locks, lifecycle, logging, malloc};
 use crate::data_dir::address::NodeAddress;
+use crate::data_dir::config::Config;
 use crate::data_dir::layout::Store;
 use crate::data_dir::listen::listen_error;
 use crate::data_dir::memory_dir::MemoryDir;
@@ -72,7 +75,7 @@ fn run_node(
     path: &Path,
     device: &OwnDevice,
     plugin: PluginSocket,
-    mut kept: BTreeMap<String, OwnedFd>,
+    kept: BTreeMap<String, OwnedFd>,
     locks: Option<&OwnedFd>,
 ) -> Result<DaemonEnd, RunError> {
     let (store, config) = match device.kept_config()? {
@@ -90,6 +93,22 @@ fn run_node(
             tracing::debug!(%error, "nobody keeps the locks for the next daemon");
         }
     }
+    let process = ProcessParts {
+        plugin,
+        signals: None,
+        feature_level: FEATURE_LEVEL,
+    };
+    run_store(store, &config, device, process, kept)
+}
+
+/// Runs the node until it ends. Without `store`, it is a temporary node.
+pub(super) fn run_store(
+    store: Option<Store>,
+    config: &Config,
+    device: &OwnDevice,
+    process: ProcessParts,
+    mut kept: BTreeMap<String, OwnedFd>,
+) -> Result<DaemonEnd, RunError> {
     let predecessor = Predecessor::find(&mut kept, &config.mount);
     let has_mount = predecessor.is_some();
     if !has_mount {
@@ -114,7 +133,7 @@ fn run_node(
     let end = runtime.block_on(lifecycle::run(
         store,
         listener,
-        plugin,
+        process,
         predecessor,
         device,
         chunk_runtime.handle(),

@@ -8,13 +8,13 @@ use crate::task;
 
 /// What a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StopRequest {
+pub enum StopRequest {
     Stop,
     /// Another daemon follows.
     Restart,
 }
 
-pub(super) struct Signals(mpsc::Receiver<StopRequest>);
+pub(super) struct Signals(pub(super) mpsc::Receiver<StopRequest>);
 
 impl Signals {
     pub(super) fn new() -> std::io::Result<Self> {

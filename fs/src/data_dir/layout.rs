@@ -31,7 +31,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftstore::disk::Disk;
+use raftstore::disk::{Disk, Space};
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,11 @@ impl Layout {
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
+    }
+    /// Space on the store's device; zeros if unknown.
+    #[must_use]
+    pub fn device_space(&self) -> Space {
+        self.disk.space(&self.root).unwrap_or_default()
     }
     #[must_use]
     pub fn config(&self) -> PathBuf {

@@ -114,9 +114,15 @@ pub fn mount(
 /// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this one.
 #[must_use]
 pub fn can_be_continued() -> bool {
-    let release = rustix::system::uname();
-    let version = notifier::kernel_version(&release.release().to_string_lossy());
-    version.is_some_and(|version| version >= (6, 9))
+    notifier::kernel_version(&kernel_release()).is_some_and(|version| version >= (6, 9))
+}
+
+fn kernel_release() -> String {
+    let system = nix::sys::utsname::uname();
+    system.map_or_else(
+        |_| String::new(),
+        |system| system.release().to_string_lossy().into(),
+    )
 }
 
 /// Serves the mount of an earlier daemon. Programs that use it notice a pause at most.
@@ -143,7 +149,8 @@ pub fn continue_mount(
     vfs.invalidations().attach();
     let filesystem = BrambleFilesystem::new(vfs.clone(), runtime, log, direct);
     // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
-    rustix::io::write(&device, &notifier::repeat_requests()).map_err(|error| explain(path, &error.into()))?;
+    nix::unistd::write(&device, &notifier::repeat_requests())
+        .map_err(|error| explain(path, &error.into()))?;
     let session = Session::resume(filesystem, device, negotiated, &config(options));
     serve(vfs, path.to_owned(), session)
 }
@@ -155,15 +162,13 @@ fn serve(
 ) -> Result<MountHandle, MountError> {
     let connection = session.as_fd().try_clone_to_owned();
     let connection = connection.map_err(|error| explain(&path, &error))?;
-    let release = rustix::system::uname();
-    let release = release.release().to_string_lossy();
     let capabilities = session
         .negotiated()
         .map_or(InitFlags::empty(), |agreed| agreed.kernel_capabilities);
     let kernel = Arc::new(FuseNotifier::new(
         session.notifier(),
         session.as_fd(),
-        &release,
+        &kernel_release(),
         capabilities,
     ));
     let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;

@@ -124,7 +124,15 @@ fn receive_answers(mut answers: UnixStream, callers: &Mutex<Callers>) {
 /// If the daemon sends garbage. The end of the daemon is no error.
 pub fn serve() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let device = Arc::new(io::stdout().as_fd().try_clone_to_owned()?);
+    serve_socket(socket, io::stdout().as_fd().try_clone_to_owned()?)
+}
+
+/// Passes the daemon's notifications from `socket` to the FUSE connection `device`.
+///
+/// # Errors
+/// As for [`serve`].
+pub fn serve_socket(socket: UnixStream, device: OwnedFd) -> io::Result<()> {
+    let device = Arc::new(device);
     let answers = Arc::new(Mutex::new(socket.try_clone()?));
     let waiting = Arc::new(AtomicUsize::new(0));
     let mut requests = socket;
@@ -143,7 +151,7 @@ pub fn serve() -> io::Result<()> {
         let (device, answers, waiting) = (Arc::clone(&device), Arc::clone(&answers), Arc::clone(&waiting));
         let is_full = waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX;
         let send = move || {
-            let done = !is_full && is_done(rustix::io::write(&*device, &message));
+            let done = !is_full && is_done(nix::unistd::write(&*device, &message));
             waiting.fetch_sub(1, Ordering::Relaxed);
             let [a, b, c, d, e, f, g, h] = number;
             let answer = [a, b, c, d, e, f, g, h, u8::from(done)];
@@ -154,6 +162,6 @@ pub fn serve() -> io::Result<()> {
 }
 
 /// The kernel does not find what it does not remember.
-fn is_done(written: rustix::io::Result<usize>) -> bool {
-    matches!(written, Ok(_) | Err(rustix::io::Errno::NOENT))
+fn is_done(written: nix::Result<usize>) -> bool {
+    matches!(written, Ok(_) | Err(nix::errno::Errno::ENOENT))
 }

@@ -1,6 +1,5 @@
 //! Collects what `status` and `health` report.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,6 +34,7 @@ use crate::cluster::leader::placement;
 use crate::cluster::raft::Raft;
 use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::config::Config;
+use crate::data_dir::layout::Layout;
 use crate::device::DeviceSpeed;
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::fuse::request_times;
@@ -61,7 +61,7 @@ pub trait DaemonState: Send + Sync + 'static {
 pub struct InspectorParts {
     pub id: NodeId,
     pub cluster_id: String,
-    pub store: PathBuf,
+    pub layout: Layout,
     pub config: Config,
     pub raft: Raft,
     pub meta: Arc<MetaStore>,
@@ -176,7 +176,7 @@ impl Inspector {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
             now_s: parts.clock.monotonic().as_secs(),
-            space: process::device_space(&parts.store),
+            space: parts.layout.device_space(),
             written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
             chunks_repaired: parts.chunks.stats().damage_repairs,
             times: NodeTimes {
@@ -206,7 +206,7 @@ impl Inspector {
         NodeStatus {
             id: self.listed_id(),
             name: self.parts.config.name.clone(),
-            store: self.parts.store.display().to_string(),
+            store: self.parts.layout.root().display().to_string(),
             session,
             mounted: self.parts.daemon.is_mounted(),
             draining: self.parts.daemon.is_draining(),
@@ -351,7 +351,7 @@ impl Inspector {
 
     fn device(&self, held: &HolderStatus) -> DeviceStatus {
         let parts = &self.parts;
-        let space = process::device_space(&parts.store);
+        let space = parts.layout.device_space();
         let leftovers = parts.daemon.leftovers();
         DeviceStatus {
             leftover_bytes: leftovers.iter().map(|leftover| leftover.bytes).sum(),

@@ -2,11 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io::Read as _;
-use std::path::Path;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftstore::disk::Space;
 use raftstore::journal::Journal;
 use raftstore::kv;
 
@@ -80,16 +78,6 @@ pub fn written_bytes(journal: &Journal, chunks: &ChunkStore) -> u64 {
     journal.stats().written_bytes + chunks.stats().written_bytes + kv::written_bytes()
 }
 
-/// Space on the device of `path`; zeros if unknown.
-#[must_use]
-pub fn device_space(path: &Path) -> Space {
-    let device = rustix::fs::statvfs(path).ok();
-    device.map_or_else(Space::default, |device| Space {
-        capacity_bytes: device.f_blocks.saturating_mul(device.f_frsize),
-        available_bytes: device.f_bavail.saturating_mul(device.f_frsize),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,7 +97,5 @@ mod tests {
     #[test]
     fn the_kernel_says() {
         assert!(memory_resident_bytes() > 1 << 20);
-        let device = device_space(Path::new("/"));
-        assert!(device.capacity_bytes >= device.available_bytes && device.capacity_bytes > 0);
     }
 }

@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bramble_proto::admin_server::AdminServer;
+use nix::fcntl::OFlag;
+use nix::sys::stat::Mode;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -19,8 +21,8 @@ pub fn short_socket_path(path: &Path) -> std::io::Result<(PathBuf, OwnedFd)> {
         path.parent().unwrap_or(Path::new(".")),
         path.file_name().unwrap_or_default(),
     );
-    let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::CLOEXEC;
-    let dir = rustix::fs::open(dir, flags, rustix::fs::Mode::empty())?;
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let dir = nix::fcntl::open(dir, flags, Mode::empty())?;
     Ok((
         Path::new("/proc/self/fd")
             .join(dir.as_raw_fd().to_string())

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
-use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO, Reply};
+use raftstore::meta::{FEATURE_LEVEL, FileKind, NewInode, Op, ROOT_INO, Reply};
 
 use super::environment::Environment;
 use super::node::RunningNode;
@@ -142,6 +142,7 @@ fn environment() -> Environment {
         clock: Arc::new(SystemClock),
         chunk_runtime: tokio::runtime::Handle::current(),
         housekeeping_interval: housekeeping::INTERVAL,
+        feature_level: FEATURE_LEVEL,
         docker: None,
         mount_log: Arc::default(),
         program: ThisProgram::new(Arc::default()),
