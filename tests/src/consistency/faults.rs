@@ -8,10 +8,10 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
+use super::consequences::Consequences;
 use super::handovers::{self, StalledStart, TAKEOVER_STEPS, TakeoverWatch};
 use super::history::{Seconds, now_us};
 use super::machine::{LAG_MAX, LagMonitor, SlowDevice, fill, medium, signal};
-use super::model::DaemonRun;
 use crate::run::{describe, run, sh, try_run};
 use crate::{Cluster, wait_for};
 
@@ -176,28 +176,10 @@ impl Fault {
     }
 }
 
-/// A node that may have lost its unsynced changes, at some time between `start_us` and `end_us`.
-#[derive(Debug, Clone)]
-pub struct Loss {
-    /// The run of the daemon that lost them.
-    pub daemon: DaemonRun,
-    /// Earliest time of the loss.
-    pub start_us: u64,
-    /// Latest time of the loss.
-    pub end_us: u64,
-    /// True if the session ended, so that the next fsync must report the loss.
-    pub is_reported: bool,
-}
-
 /// Starts and ends faults, and records what they may have caused.
 pub struct FaultInjector<'a> {
     cluster: &'a Cluster,
-    /// When the daemon of each node was restarted.
-    starts: [Vec<u64>; 3],
-    /// Changes that may have been lost.
-    pub losses: Vec<Loss>,
-    /// Nodes on which calls may fail, and the time from which they may.
-    errors: Vec<(usize, u64)>,
+    pub consequences: Consequences,
     lines: Vec<(u64, String)>,
     lag: LagMonitor,
 }
@@ -218,27 +200,10 @@ impl<'a> FaultInjector<'a> {
     pub fn new(cluster: &'a Cluster) -> Self {
         Self {
             cluster,
-            starts: [const { Vec::new() }; 3],
-            losses: Vec::new(),
-            errors: Vec::new(),
+            consequences: Consequences::default(),
             lines: Vec::new(),
             lag: LagMonitor::start(),
         }
-    }
-
-    /// Returns which run of a node's daemon handled a call that began at `at_us`.
-    #[must_use]
-    pub fn daemon_run(&self, node: usize, at_us: u64) -> DaemonRun {
-        let run = self.starts[node].iter().filter(|start| **start <= at_us).count();
-        DaemonRun { node, run }
-    }
-
-    /// Whether a fault explains that a call on `node` failed at `end_us`.
-    #[must_use]
-    pub fn explain_error(&self, node: usize, end_us: u64) -> bool {
-        self.errors
-            .iter()
-            .any(|(hit, from_us)| *hit == node && *from_us <= end_us)
     }
 
     fn log(&mut self, what: impl Into<String>) {
@@ -374,7 +339,7 @@ impl<'a> FaultInjector<'a> {
                 nodes = (0..3).collect();
             }
             for node in nodes {
-                self.may_have_expired(node, active.begun_us, end_us);
+                self.consequences.may_have_expired(node, active.begun_us, end_us);
             }
         }
         let lag = self.lag.take();
@@ -384,7 +349,7 @@ impl<'a> FaultInjector<'a> {
                 "threads waited {lag:?} for a processor: all sessions may have ended"
             ));
             let start_us = ended.iter().map(|active| active.begun_us).min().unwrap_or(end_us);
-            (0..3).for_each(|node| self.may_have_expired(node, start_us, end_us));
+            (0..3).for_each(|node| self.consequences.may_have_expired(node, start_us, end_us));
         }
     }
 
@@ -399,18 +364,6 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Records that the session of `node` may have ended between these times, and that calls may have failed.
-    fn may_have_expired(&mut self, node: usize, start_us: u64, end_us: u64) {
-        self.errors.push((node, start_us));
-        let daemons = BTreeSet::from([self.daemon_run(node, start_us), self.daemon_run(node, end_us)]);
-        self.losses.extend(daemons.into_iter().map(|daemon| Loss {
-            daemon,
-            start_us,
-            end_us,
-            is_reported: true,
-        }));
-    }
-
     fn kill(&mut self, nodes: &[usize]) {
         let start_us = now_us();
         let pids = nodes
@@ -420,21 +373,14 @@ impl<'a> FaultInjector<'a> {
         assert!(killed.status.success(), "{}", describe(&killed));
         for node in nodes {
             self.cluster.node(*node).kill9();
-            self.errors.push((*node, start_us));
-            self.losses.push(Loss {
-                daemon: self.daemon_run(*node, start_us),
-                start_us,
-                // What the daemon sent before it died may take effect later.
-                end_us: u64::MAX,
-                is_reported: false,
-            });
+            self.consequences.killed(*node, start_us);
         }
     }
 
     fn start(&mut self, node: usize) {
         // For a moment, the kernel may still answer from the cache of the dead daemon's mount.
         std::thread::sleep(Duration::from_millis(400));
-        self.starts[node].push(now_us());
+        self.consequences.started(node, now_us());
         self.cluster.start(node);
     }
 

@@ -1,15 +1,13 @@
 //! Files that programs write to, append to, and replace.
 
-use std::fs::File;
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::io;
 
 use rand::Rng as _;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{OFlags, RenameFlags};
 
 use super::history::{Act, Object, Outcome, now_us};
 use super::names::NAMES;
-use super::program::Program;
+use super::program::{OpenObject, Program};
 
 /// Lengths of the registers, in bytes.
 pub(super) const REGISTERS: [usize; 3] = [16, 4000, 40_000];
@@ -21,28 +19,28 @@ impl Program {
     pub(super) fn use_register(&mut self) -> io::Result<()> {
         let index = usize::from(self.choose(REGISTERS.len() as u8));
         let (object, path) = (Object::Register(index as u8), format!("register-{index}"));
-        let file = self.open(object, &path, OFlags::RDWR)?;
+        let open = self.open(object, &path, OFlags::RDWR)?;
         if self.wants_sync() {
-            return self.sync(object, &file);
+            return self.sync(object, &open);
         }
         match self.rng.random_range(0..20) {
             0..10 => {
                 let id = self.new_id();
                 let bytes = id.to_le_bytes().repeat(REGISTERS[index] / 8);
                 self.call(object, Act::Write(id), || {
-                    complete_write(file.write_at(&bytes, 0)?, &bytes)
+                    complete_write(open.file.write_at(&bytes, 0)?, &bytes)
                 })?;
             }
-            10..19 => self.read_register(index, &file)?,
+            10..19 => self.read_register(index, &open)?,
             _ => drop(self.files.remove(&path)),
         }
         Ok(())
     }
 
-    pub(super) fn read_register(&mut self, index: usize, file: &File) -> io::Result<()> {
+    pub(super) fn read_register(&mut self, index: usize, open: &OpenObject) -> io::Result<()> {
         let mut bytes = vec![0; REGISTERS[index] + 8];
         self.call(Object::Register(index as u8), Act::Read, || {
-            let len = file.read_at(&mut bytes, 0)?;
+            let len = open.file.read_at(&mut bytes, 0)?;
             Ok(single_value(&bytes[..len], |words| {
                 words.len() == REGISTERS[index] / 8 && words[1] == words[0]
             }))
@@ -52,39 +50,39 @@ impl Program {
 
     pub(super) fn read_registers(&mut self) -> io::Result<()> {
         (0..REGISTERS.len()).try_for_each(|index| {
-            let file = self.open(
+            let open = self.open(
                 Object::Register(index as u8),
                 &format!("register-{index}"),
                 OFlags::RDWR,
             )?;
-            self.read_register(index, &file)
+            self.read_register(index, &open)
         })
     }
 
     pub(super) fn use_log(&mut self) -> io::Result<()> {
         let index = self.choose(LOGS);
         let (object, path) = (Object::Log(index), format!("log-{index}"));
-        let file = self.open(object, &path, OFlags::RDWR | OFlags::APPEND)?;
+        let open = self.open(object, &path, OFlags::RDWR | OFlags::APPEND)?;
         if self.wants_sync() {
-            return self.sync(object, &file);
+            return self.sync(object, &open);
         }
         match self.rng.random_range(0..20) {
             0..14 => {
                 let id = self.new_id();
                 self.call(object, Act::Append(id), || {
-                    complete_write((&*file).write(&id.to_le_bytes())?, &[0; 8])
+                    complete_write(open.file.append(&id.to_le_bytes())?, &[0; 8])
                 })?;
             }
-            14..19 => self.read_log(object, &file)?,
+            14..19 => self.read_log(object, &open)?,
             _ => drop(self.files.remove(&path)),
         }
         Ok(())
     }
 
-    pub(super) fn read_log(&mut self, object: Object, file: &File) -> io::Result<()> {
+    pub(super) fn read_log(&mut self, object: Object, open: &OpenObject) -> io::Result<()> {
         let mut bytes = vec![0; 512 << 10];
         self.call(object, Act::Read, || {
-            let len = file.read_at(&mut bytes, 0)?;
+            let len = open.file.read_at(&mut bytes, 0)?;
             if !len.is_multiple_of(8) {
                 return Ok(Outcome::Torn(format!("{len} bytes")));
             }
@@ -95,8 +93,8 @@ impl Program {
 
     pub(super) fn read_logs(&mut self) -> io::Result<()> {
         (0..LOGS).try_for_each(|index| {
-            let file = self.open(Object::Log(index), &format!("log-{index}"), OFlags::RDWR)?;
-            self.read_log(Object::Log(index), &file)
+            let open = self.open(Object::Log(index), &format!("log-{index}"), OFlags::RDWR)?;
+            self.read_log(Object::Log(index), &open)
         })
     }
 
@@ -113,30 +111,28 @@ impl Program {
         }
     }
 
-    pub(super) fn replace(&mut self, object: Object, index: u8, dir: &File) -> io::Result<()> {
+    pub(super) fn replace(&mut self, object: Object, index: u8, dir: &OpenObject) -> io::Result<()> {
         let id = self.new_id();
         let new = format!("new-{}", self.job.node);
         let (start_us, syncs) = (now_us(), self.wants_sync());
         let write = || -> io::Result<()> {
-            let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
-            let mut file = File::from(rustix::fs::openat(dir, &new, flags, Mode::from_raw_mode(0o644))?);
+            let file = dir
+                .file
+                .open(&new, OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY, 0o644)?;
             file.write_all(&contents(id))?;
-            if syncs { file.sync_all() } else { Ok(()) }
+            if syncs { file.sync() } else { Ok(()) }
         };
         write().map_err(|error| self.failed(object, start_us, error))?;
         self.call(object, Act::Write(id), || {
-            rustix::fs::renameat(dir, &new, dir, index.to_string())?;
+            dir.file.rename(&new, &index.to_string(), RenameFlags::empty())?;
             Ok(Outcome::Done)
         })?;
         if syncs { self.sync(object, dir) } else { Ok(()) }
     }
 
-    pub(super) fn read_replaced(&mut self, object: Object, index: u8, dir: &File) -> io::Result<()> {
+    pub(super) fn read_replaced(&mut self, object: Object, index: u8, dir: &OpenObject) -> io::Result<()> {
         self.call(object, Act::Read, || {
-            let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-            let file = rustix::fs::openat(dir, index.to_string(), flags, Mode::empty())?;
-            let mut bytes = Vec::new();
-            File::from(file).read_to_end(&mut bytes)?;
+            let bytes = dir.file.open(&index.to_string(), OFlags::RDONLY, 0)?.read_all()?;
             Ok(single_value(&bytes, |words| {
                 words.len() > 1 && words[1] == words.len() as u64 - 2
             }))
@@ -165,13 +161,13 @@ impl Program {
         let replaced = (Object::Replaced(0), "replaced".to_owned());
         // Open all of them before anything can be lost.
         let files = registers.chain(logs).chain(names).chain([replaced]);
-        let files = files.map(|(object, path)| Ok((object, self.open(object, &path, OFlags::RDONLY)?)));
+        let files = files.map(|(object, path)| self.open(object, &path, OFlags::RDONLY));
         let files: Vec<_> = files.collect::<io::Result<_>>()?;
         if !self.wants_sync() {
             return Ok(());
         }
-        let (object, file) = &files[self.rng.random_range(0..files.len())];
-        match self.sync(*object, file) {
+        let open = &files[self.rng.random_range(0..files.len())];
+        match self.sync(open.object, open) {
             // The files stay open after they have reported a loss.
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(()),
             synced => synced,

@@ -106,8 +106,8 @@ pub struct Call {
 /// The monotonic clock, the same for all processes.
 #[must_use]
 pub fn now_us() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    u64::try_from(now.tv_sec).unwrap() * 1_000_000 + u64::try_from(now.tv_nsec).unwrap() / 1000
+    let now = nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap();
+    u64::try_from(std::time::Duration::from(now).as_micros()).unwrap()
 }
 
 impl Call {

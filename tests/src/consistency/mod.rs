@@ -10,12 +10,15 @@
 //! - A [`round`] combines them.
 
 pub mod checker;
+pub mod consequences;
+pub mod explain;
 pub mod faults;
 mod files;
 pub mod handovers;
 pub mod history;
 mod machine;
 pub mod model;
+pub mod mount;
 mod names;
 mod program;
 pub mod programs;

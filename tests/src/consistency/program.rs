@@ -1,19 +1,17 @@
 //! One program: a thread that makes one call after another and records them.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
+use rustix::fs::OFlags;
 
 use super::history::{Act, Call, Object, Outcome, now_us};
+use super::mount::{OpenFile, ProgramHost};
 use super::programs::Job;
 
 /// Share of the calls that use any object, and not one that mostly this node uses.
@@ -21,29 +19,32 @@ const SHARED_PART: f64 = 0.15;
 /// Share of the calls that are an fsync. In some rounds a dead node loses little, and in others much.
 const SYNCS_PARTS: [f64; 2] = [0.15, 0.02];
 /// Pause between two calls of a program, in milliseconds.
-pub(super) const PAUSE_MS: std::ops::Range<u64> = 5..50;
+const PAUSE_MS: std::ops::Range<u64> = 5..50;
 /// How long cached names and attributes may be outdated (docs/SEMANTICS.md).
 const LENT: Duration = Duration::from_millis(250);
 /// If this thread waited longer than this for a processor, cached answers may be older by that wait.
 const DELAY_MAX: Duration = Duration::from_millis(40);
-/// The type that statfs reports for a FUSE mount.
-const FUSE_MAGIC: i64 = 0x6573_5546;
 
 /// Makes a program's next call, or a few calls.
 pub(super) type ProgramStep = fn(&mut Program) -> io::Result<()>;
+
+/// An open file or directory.
+pub(super) struct OpenObject {
+    pub(super) object: Object,
+    pub(super) file: Box<dyn OpenFile>,
+    pub(super) opened_us: u64,
+}
 
 /// A thread that makes one call after another.
 pub(super) struct Program {
     pub(super) job: Job,
     pub(super) rng: StdRng,
-    notes: File,
+    host: Arc<dyn ProgramHost>,
     /// Number of changes so far.
     made: u64,
     calls: u32,
-    /// Open files by path, each with its object.
-    pub(super) files: BTreeMap<String, (Object, Arc<File>)>,
-    /// When each file was opened, by file descriptor.
-    pub(super) opened_us: BTreeMap<RawFd, u64>,
+    /// Open files by path.
+    pub(super) files: BTreeMap<String, Arc<OpenObject>>,
     /// When the file that is being synced was opened, or 0.
     syncing_us: u64,
     /// Share of this program's calls that are an fsync.
@@ -53,8 +54,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub(super) fn new(job: &Job, index: u64) -> Self {
-        let notes = OpenOptions::new().create(true).append(true).open(&job.notes);
+    pub(super) fn new(job: &Job, host: Arc<dyn ProgramHost>, index: u64) -> Self {
         Self {
             job: job.clone(),
             rng: StdRng::seed_from_u64(
@@ -62,11 +62,10 @@ impl Program {
                     .wrapping_mul(64)
                     .wrapping_add(index * 8 + job.node as u64),
             ),
-            notes: notes.unwrap(),
+            host,
             made: 0,
             calls: 0,
             files: BTreeMap::new(),
-            opened_us: BTreeMap::new(),
             syncing_us: 0,
             syncs_part: SYNCS_PARTS[usize::from((job.seed / 3).is_multiple_of(2))],
             stale: (Duration::ZERO, Instant::now()),
@@ -79,12 +78,17 @@ impl Program {
                 // Open the files again, as a program does that restarts after an error.
                 self.files.clear();
             }
-            std::thread::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS)));
+            self.pause();
         }
-        for (object, file) in std::mem::take(&mut self.files).into_values() {
+        for open in std::mem::take(&mut self.files).into_values() {
             // `sync` records the error.
-            let _ = self.sync(object, &file);
+            let _ = self.sync(open.object, &open);
         }
+    }
+
+    pub(super) fn pause(&mut self) {
+        self.host
+            .pause(Duration::from_millis(self.rng.random_range(PAUSE_MS)));
     }
 
     /// Decides whether the next call is an fsync.
@@ -95,7 +99,7 @@ impl Program {
     /// Returns a number that identifies a change of this round. Never 0.
     pub(super) fn new_id(&mut self) -> u64 {
         self.made += 1;
-        self.made * 3 + self.job.node as u64
+        self.made * self.job.nodes as u64 + self.job.node as u64
     }
 
     /// Chooses one of `count` objects. Mostly chooses one that only this node uses for a while. Otherwise the
@@ -105,7 +109,8 @@ impl Program {
         if self.rng.random_bool(SHARED_PART) {
             return any;
         }
-        let own = any / 3 * 3 + self.job.node as u8;
+        let nodes = self.job.nodes as u8;
+        let own = any / nodes * nodes + self.job.node as u8;
         if own < count {
             own
         } else {
@@ -120,7 +125,7 @@ impl Program {
         act: Act,
         call: impl FnOnce() -> io::Result<Outcome>,
     ) -> io::Result<Outcome> {
-        let delay = run_delay();
+        let delay = self.host.run_delay();
         let begun = Instant::now();
         let start_us = now_us();
         let result = call();
@@ -144,7 +149,7 @@ impl Program {
             outcome,
             opened_us: self.syncing_us,
         });
-        let delay = run_delay().saturating_sub(delay);
+        let delay = self.host.run_delay().saturating_sub(delay);
         if delay > DELAY_MAX {
             self.stale = (delay + LENT, Instant::now() + delay + LENT);
         }
@@ -153,39 +158,23 @@ impl Program {
 
     pub(super) fn note(&mut self, call: &Call) {
         self.calls += 1;
-        let mut line = serde_json::to_vec(call).unwrap();
-        line.push(b'\n');
-        // In a single write, because others append to the same file.
-        assert_eq!(self.notes.write(&line).unwrap(), line.len());
+        self.host.note(call);
     }
 
     /// Opens a file or directory of this round. It stays open until an error.
-    pub(super) fn open(&mut self, object: Object, path: &str, flags: OFlags) -> io::Result<Arc<File>> {
-        if let Some((_, file)) = self.files.get(path) {
-            return Ok(file.clone());
+    pub(super) fn open(&mut self, object: Object, path: &str, flags: OFlags) -> io::Result<Arc<OpenObject>> {
+        if let Some(open) = self.files.get(path) {
+            return Ok(open.clone());
         }
-        let start_us = now_us();
-        let path_on_mount = self.job.dir.join(path);
-        let opened =
-            rustix::fs::open(path_on_mount, flags | OFlags::CLOEXEC, Mode::empty()).and_then(|file| {
-                // While a daemon is down, the path may lead to the directory below the mount.
-                #[allow(clippy::unnecessary_cast, reason = "the type differs between machines")]
-                let kind = rustix::fs::fstatfs(&file)?.f_type as i64;
-                if kind == FUSE_MAGIC {
-                    Ok(file)
-                } else {
-                    Err(Errno::NOENT)
-                }
-            });
-        match opened {
-            Ok(file) => {
-                let file = Arc::new(File::from(file));
-                self.opened_us.insert(file.as_raw_fd(), start_us);
-                self.files.insert(path.to_owned(), (object, file.clone()));
-                Ok(file)
-            }
-            Err(error) => Err(self.failed(object, start_us, error.into())),
-        }
+        let opened_us = now_us();
+        let file = self.host.open(&format!("{}/{path}", self.job.dir()), flags);
+        let open = Arc::new(OpenObject {
+            object,
+            file: file.map_err(|error| self.failed(object, opened_us, error))?,
+            opened_us,
+        });
+        self.files.insert(path.to_owned(), open.clone());
+        Ok(open)
     }
 
     /// Records an error that does not affect the state of an object.
@@ -202,17 +191,10 @@ impl Program {
         error
     }
 
-    pub(super) fn sync(&mut self, object: Object, file: &File) -> io::Result<()> {
-        self.syncing_us = self.opened_us.get(&file.as_raw_fd()).copied().unwrap_or(0);
-        let result = self.call(object, Act::Sync, || file.sync_all().map(|()| Outcome::Done));
+    pub(super) fn sync(&mut self, object: Object, open: &OpenObject) -> io::Result<()> {
+        self.syncing_us = open.opened_us;
+        let result = self.call(object, Act::Sync, || open.file.sync().map(|()| Outcome::Done));
         self.syncing_us = 0;
         result.map(drop)
     }
-}
-
-/// Returns how long this thread has waited for a processor so far.
-fn run_delay() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let delay = text.split(' ').nth(1).and_then(|field| field.parse().ok());
-    Duration::from_nanos(delay.unwrap_or(0))
 }

@@ -1,19 +1,20 @@
-//! The programs of one node, in their own process. A call on a mount can hang for as long as a fault lasts.
-//! The test itself must not have open files there, because it could not start other programs meanwhile.
+//! The programs of one node.
 
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::fs::OpenOptions;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::Mode;
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::files::{LOGS, REGISTERS, REPLACED, contents};
+use super::mount::{OpenFile, ProgramHost, RealHost};
 use super::names::NAMES;
 use super::program::{Program, ProgramStep};
 
-/// The environment variable that holds a [`Job`] as JSON.
+/// The environment variable that holds a [`ProcessJob`] as JSON.
 pub const VARIABLE: &str = "BRAMBLE_TEST_PROGRAMS";
 
 /// Most fsyncs that collect reports of losses. Each open file reports a loss once.
@@ -34,10 +35,8 @@ const KINDS: [(ProgramStep, ProgramStep); 6] = [
 pub struct Job {
     /// The node, counted from 0.
     pub node: usize,
-    /// The directory for the objects, on the node's mount.
-    pub dir: PathBuf,
-    /// The file in which calls are recorded, outside the mount.
-    pub notes: PathBuf,
+    /// Number of nodes.
+    pub nodes: usize,
     /// Seed of the programs' random choices.
     pub seed: u64,
     /// Most calls that each program makes.
@@ -46,74 +45,99 @@ pub struct Job {
     pub part: Part,
 }
 
+/// A job for a process of its own. A call on a mount can hang for as long as a fault lasts. The test itself must not
+/// have open files there, because it could not start other programs meanwhile.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProcessJob {
+    pub mount: PathBuf,
+    /// The file in which calls are recorded, outside the mount.
+    pub notes: PathBuf,
+    pub job: Job,
+}
+
 /// Parts of a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
     /// One node creates the objects.
     Prepare,
-    /// All nodes use the objects until standard input ends.
+    /// All nodes use the objects until the round ends.
     Work,
     /// All nodes read every object once.
     Look,
 }
 
-/// Runs the [`Job`] that [`VARIABLE`] holds.
+/// Runs the [`ProcessJob`] that [`VARIABLE`] holds. The work ends with the standard input.
 ///
 /// # Panics
 /// If the objects cannot be made.
 pub fn run(job: &str) {
-    let job: Job = serde_json::from_str(job).unwrap();
+    let ProcessJob { mount, notes, job } = serde_json::from_str(job).unwrap();
     // The mode of a file identifies its creation, so the umask must not change it.
     rustix::process::umask(Mode::empty());
-    if job.part == Part::Prepare {
-        return prepare(&job.dir).unwrap_or_else(|e| panic!("{}: {e}", job.dir.display()));
-    }
-    let stop = AtomicBool::new(job.part == Part::Look);
-    std::thread::scope(|scope| {
-        for (index, (work, look)) in KINDS.into_iter().enumerate() {
-            let (mut program, stop) = (Program::new(&job, index as u64), &stop);
-            scope.spawn(move || match program.job.part {
-                // The program has recorded the error.
-                Part::Look => drop(look(&mut program)),
-                _ => program.run(work, stop),
-            });
-        }
-        if job.part == Part::Work {
-            let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            stop.store(true, Ordering::Relaxed);
-        }
+    let notes = OpenOptions::new().create(true).append(true).open(notes).unwrap();
+    job.run(Arc::new(RealHost { mount, notes }), || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
     });
-    if job.part == Part::Look {
-        take_reports(job.dir.parent().expect("the mount's root"));
+}
+
+impl Job {
+    /// The directory of the objects, below the mount.
+    #[must_use]
+    pub fn dir(&self) -> String {
+        format!("round-{}", self.seed)
     }
-}
 
-/// Calls fsync until it reports no more losses, so that the next round starts without errors.
-fn take_reports(root: &Path) {
-    let sync = || File::open(root)?.sync_all();
-    let _ = (0..REPORTS_MAX).find(|_| sync().is_ok());
-}
-
-fn prepare(dir: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(dir.parent().expect("the mount's root"))? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with("round-") {
-            std::fs::remove_dir_all(entry.path())?;
+    /// Runs the programs. The work ends when `until_end` returns.
+    ///
+    /// # Panics
+    /// If the objects cannot be made.
+    pub fn run(&self, host: Arc<dyn ProgramHost>, until_end: impl FnOnce()) {
+        let root = || host.open("", OFlags::RDONLY | OFlags::DIRECTORY);
+        if self.part == Part::Prepare {
+            let prepared = root().and_then(|root| prepare(&*root, &self.dir()));
+            return prepared.unwrap_or_else(|error| panic!("{}: {error}", self.dir()));
+        }
+        let stop = AtomicBool::new(self.part == Part::Look);
+        std::thread::scope(|scope| {
+            for (index, (work, look)) in KINDS.into_iter().enumerate() {
+                let (mut program, stop) = (Program::new(self, host.clone(), index as u64), &stop);
+                scope.spawn(move || match program.job.part {
+                    // The program has recorded the error.
+                    Part::Look => drop(look(&mut program)),
+                    _ => program.run(work, stop),
+                });
+            }
+            if self.part == Part::Work {
+                until_end();
+                stop.store(true, Ordering::Relaxed);
+            }
+        });
+        if self.part == Part::Look {
+            // So the next round starts without reports of losses.
+            let _ = (0..REPORTS_MAX).find(|_| root().and_then(|root| root.sync()).is_ok());
         }
     }
-    std::fs::create_dir(dir)?;
-    let create = |name: String, bytes: &[u8]| {
-        let mut file = File::create_new(dir.join(name))?;
+}
+
+fn prepare(root: &(dyn OpenFile + 'static), name: &str) -> io::Result<()> {
+    for earlier in root.list()?.iter().filter(|name| name.starts_with("round-")) {
+        root.remove_tree(earlier)?;
+    }
+    root.make_dir(name)?;
+    let dir = root.open_dir(name)?;
+    let create = |dir: &dyn OpenFile, name: String, bytes: &[u8]| {
+        let file = dir.open(&name, OFlags::CREATE | OFlags::EXCL | OFlags::RDWR, 0o666)?;
         file.write_all(bytes)?;
-        file.sync_all()
+        file.sync()
     };
     for (index, bytes) in REGISTERS.iter().enumerate() {
-        create(format!("register-{index}"), &vec![0; *bytes])?;
+        create(&*dir, format!("register-{index}"), &vec![0; *bytes])?;
     }
-    (0..LOGS).try_for_each(|index| create(format!("log-{index}"), &[]))?;
-    std::fs::create_dir(dir.join("replaced"))?;
-    (0..REPLACED).try_for_each(|index| create(format!("replaced/{index}"), &contents(0)))?;
-    (0..NAMES).try_for_each(|index| std::fs::create_dir(dir.join(format!("names-{index}"))))?;
-    create("lock".into(), &[0; 8])?;
-    File::open(dir)?.sync_all()
+    (0..LOGS).try_for_each(|index| create(&*dir, format!("log-{index}"), &[]))?;
+    dir.make_dir("replaced")?;
+    let replaced = dir.open_dir("replaced")?;
+    (0..REPLACED).try_for_each(|index| create(&*replaced, index.to_string(), &contents(0)))?;
+    (0..NAMES).try_for_each(|index| dir.make_dir(&format!("names-{index}")))?;
+    create(&*dir, "lock".into(), &[0; 8])?;
+    dir.sync()
 }
