@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [style, unit, cluster]
+        part: [style, unit, cluster, simulation]
     steps:
       - uses: actions/checkout@v4
       - run: scripts/test ${{ matrix.part }}

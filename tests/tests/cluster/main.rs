@@ -41,6 +41,7 @@ mod replaced;
 mod same_times;
 mod security;
 mod signals;
+mod simulation;
 mod spare_card;
 mod stacks;
 mod successors;

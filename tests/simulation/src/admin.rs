@@ -1,0 +1,83 @@
+//! The administrator's commands. Each one is a process on a node's host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_proto::admin_client::AdminClient;
+use bramble_proto::{CreateTokenRequest, RemoveNodeRequest, StatusRequest};
+use bramble_tests::status::Status;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::UnixStream;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::node::{Node, STORE_PATH};
+use crate::os;
+
+/// No command may take longer.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub type CommandResult<T> = Result<T, bramble::embedded::SetupError>;
+
+fn run<T: Send + 'static, F: Future<Output = CommandResult<T>>>(
+    node: &Node,
+    command: impl FnOnce() -> F + Send + 'static,
+) -> CommandResult<T> {
+    let result = Arc::new(Mutex::new(None));
+    let reported = result.clone();
+    let process = os::spawn_process(node.host, move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let outcome = runtime.block_on(command());
+        *reported.lock() = Some(outcome);
+    });
+    if !os::wait_for_exit(process, Some(os::now() + COMMAND_TIMEOUT)) {
+        os::kill(process);
+    }
+    result.lock().take().unwrap_or_else(|| Err("no answer".into()))
+}
+
+async fn client() -> CommandResult<AdminClient<Channel>> {
+    let connect = tower::service_fn(|_| async { UnixStream::connect(STORE_PATH).await.map(TokioIo::new) });
+    Ok(AdminClient::new(
+        Endpoint::from_static("http://daemon")
+            .connect_with_connector(connect)
+            .await?,
+    ))
+}
+
+pub fn status(node: &Node) -> CommandResult<Status> {
+    run(node, || async {
+        let json = client().await?.status(StatusRequest {}).await?.into_inner().json;
+        Ok(Status(serde_json::from_str(&json)?))
+    })
+}
+
+pub fn init(node: &Node, config: String) -> CommandResult<()> {
+    let store = node.store();
+    run(node, || async move { store.init(&config) })
+}
+
+pub fn join(node: &Node, config: String, peer: &Node) -> CommandResult<()> {
+    let token = run(peer, || async {
+        let request = CreateTokenRequest {
+            valid_s: 600,
+            for_card: false,
+        };
+        Ok(client().await?.create_token(request).await?.into_inner().token)
+    })?;
+    let (store, peer) = (node.store(), peer.address().to_string());
+    run(node, || async move { store.join(&config, &peer, &token).await })
+}
+
+pub fn remove_node(on: &Node, node: String) -> CommandResult<()> {
+    run(on, || async {
+        client()
+            .await?
+            .remove_node(RemoveNodeRequest { node, force: false })
+            .await?;
+        Ok(())
+    })
+}

@@ -1,0 +1,148 @@
+//! The nodes of one run.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftstore::meta::FEATURE_LEVEL;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use serde_json::json;
+
+use crate::device::{Device, SPEEDS};
+use crate::node::{MOUNT_PATH, Node};
+use crate::{admin, os, trace};
+
+const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
+const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
+/// A new node must be healthy within this time.
+pub const JOIN_TIME_MAX: Duration = Duration::from_secs(90);
+
+pub struct Cluster {
+    pub nodes: Vec<Arc<Node>>,
+    /// With a short log, nodes that return need a snapshot.
+    journal_entries_max: u64,
+}
+
+/// Calls `check` until it succeeds. Fails the run if that takes longer than `limit`.
+pub fn wait_until(limit: Duration, mut check: impl FnMut() -> Result<(), String>) {
+    let begun = os::now();
+    while let Err(why) = check() {
+        let waited = os::now() - begun;
+        assert!(waited < limit, "after {waited:.0?}: {why}");
+        std::thread::sleep((waited / 2).clamp(Duration::from_millis(50), Duration::from_secs(2)));
+    }
+}
+
+impl Cluster {
+    /// Sets a cluster up as an administrator does, and waits until it is healthy.
+    pub fn found(rng: &mut StdRng) -> Self {
+        let count = *[3, 3, 3, 3, 4, 5].choose(rng).unwrap();
+        let feature_level = FEATURE_LEVEL - u32::from(rng.random_bool(0.3));
+        let node = |host| {
+            Node::new(
+                host,
+                Device::new(host, *SPEEDS.choose(rng).unwrap()),
+                feature_level,
+            )
+        };
+        let cluster = Self {
+            nodes: (0..count).map(node).collect(),
+            journal_entries_max: *[1_000, 200_000].choose(rng).unwrap(),
+        };
+        trace::line(
+            None,
+            format_args!("founding a cluster of {count} nodes at feature level {feature_level}"),
+        );
+        let (first, others) = cluster.nodes.split_first().unwrap();
+        admin::init(first, cluster.config(first)).unwrap();
+        first.start();
+        for node in others {
+            cluster.join(node);
+        }
+        cluster.wait_until_healthy(JOIN_TIME_MAX);
+        cluster
+    }
+
+    fn config(&self, node: &Node) -> String {
+        let limits = json!({
+            "journal_segment_bytes": JOURNAL_SEGMENT_BYTES,
+            "journal_ready_bytes": JOURNAL_SEGMENT_BYTES,
+            "journal_bytes_max": JOURNAL_BYTES_MAX,
+            "journal_entries_max": self.journal_entries_max,
+        });
+        json!({"name": node.name(), "listen": node.address(), "mount": MOUNT_PATH, "limits": limits})
+            .to_string()
+    }
+
+    pub fn other_than(&self, node: &Node) -> &Arc<Node> {
+        &self.nodes[usize::from(node.host == 0)]
+    }
+
+    /// Joins a node with a blank device, and starts it.
+    pub fn join(&self, node: &Arc<Node>) {
+        wait_until(JOIN_TIME_MAX, || {
+            let joined = admin::join(node, self.config(node), self.other_than(node));
+            joined.map_err(|error| format!("{} cannot join: {error}", node.name()))
+        });
+        node.start();
+    }
+
+    pub fn leader(&self) -> Option<usize> {
+        let name = admin::status(&self.nodes[0]).ok()?.leader()?;
+        self.nodes.iter().position(|node| node.name() == name)
+    }
+
+    pub fn wait_until_healthy(&self, limit: Duration) {
+        wait_until(limit, || {
+            if let Some(node) = self.nodes.iter().find(|node| !node.is_served()) {
+                return Err(format!("no daemon serves the mount of {}", node.name()));
+            }
+            let check = |node: &Arc<Node>| self.check(node).map_err(|why| format!("{}: {why}", node.name()));
+            self.nodes.iter().try_for_each(check)
+        });
+    }
+
+    fn check(&self, node: &Node) -> Result<(), String> {
+        let status = admin::status(node).map_err(|error| error.to_string())?;
+        let journal_bytes = status.number("/journal/total_bytes");
+        assert!(
+            journal_bytes <= 4 * JOURNAL_BYTES_MAX,
+            "invariant 10: the journal of {} has {journal_bytes} bytes",
+            node.name()
+        );
+        let (cluster, voters) = (&status.0["cluster"], if self.nodes.len() < 5 { 3 } else { 5 });
+        let members = cluster["nodes"].as_array().unwrap();
+        let is_well = |member: &serde_json::Value| {
+            member["reachable"] == true && member["available_bytes"].as_u64() > Some(JOURNAL_BYTES_MAX)
+        };
+        let problems = [
+            (cluster["quorum"] != true, "no quorum"),
+            (status.number("/node/session") == 0, "no session"),
+            (status.voters() != voters, "a voter is missing"),
+            (
+                members.len() != self.nodes.len(),
+                "the number of members is wrong",
+            ),
+            (!members.iter().all(is_well), "a node is away or full"),
+        ];
+        match problems.iter().find(|(is_there, _)| *is_there) {
+            Some((_, what)) => Err((*what).to_owned()),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until each chunk has all its copies. Only then may a device be lost.
+    pub fn wait_until_replicated(&self) {
+        // A node that has missed a chunk notices that only after a while.
+        std::thread::sleep(Duration::from_secs(10));
+        wait_until(JOIN_TIME_MAX, || {
+            let status = admin::status(&self.nodes[0]).map_err(|error| error.to_string())?;
+            let members = status.0["cluster"]["nodes"].as_array().unwrap();
+            match members.iter().find(|member| member["chunks_complete"] != true) {
+                Some(member) => Err(format!("{} lacks chunks", member["name"])),
+                None => Ok(()),
+            }
+        });
+    }
+}

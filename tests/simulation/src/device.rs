@@ -1,0 +1,299 @@
+//! The storage device of a host: its speed, its faults, and the checks of what a daemon does with it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftstore::disk::{Disk, DiskFile, Open, SimDisk, Space};
+use rand::Rng as _;
+
+use crate::os::{self, HostId};
+use crate::witness;
+
+const CAPACITY_BYTES: u64 = 2 << 30;
+/// How often a call looks whether its device still hangs.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, Copy)]
+pub struct DeviceSpeed {
+    pub sync_time: Duration,
+    pub bytes_per_s: u64,
+}
+
+/// An SSD, an SD card and a USB stick.
+pub const SPEEDS: [DeviceSpeed; 3] = [
+    DeviceSpeed {
+        sync_time: Duration::from_micros(500),
+        bytes_per_s: 200 << 20,
+    },
+    DeviceSpeed {
+        sync_time: Duration::from_millis(4),
+        bytes_per_s: 15 << 20,
+    },
+    DeviceSpeed {
+        sync_time: Duration::from_millis(33),
+        bytes_per_s: 10 << 20,
+    },
+];
+
+/// A fault that waits for a call of the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trap {
+    PowerCutBeforeSync,
+    PowerCutAfterSync,
+    FailedSync,
+    FailedWrite,
+}
+
+#[derive(Default)]
+struct DeviceState {
+    disk: SimDisk,
+    is_stalled: bool,
+    /// Calls that have met a stall.
+    stalled_calls: u64,
+    /// The trap, and the calls of its kind that still pass.
+    trap: Option<(Trap, u32)>,
+    /// The witness's records that a power cut cannot take.
+    durable_records: BTreeSet<u64>,
+}
+
+#[derive(Clone)]
+pub struct Device {
+    host: HostId,
+    speed: DeviceSpeed,
+    state: Arc<Mutex<DeviceState>>,
+}
+
+impl Device {
+    pub fn new(host: HostId, speed: DeviceSpeed) -> Self {
+        let state = Arc::default();
+        let device = Self { host, speed, state };
+        device.replace_contents(SimDisk::new());
+        device
+    }
+
+    /// The contents, without the device's speed and faults.
+    pub fn contents(&self) -> SimDisk {
+        self.state.lock().disk.clone()
+    }
+
+    /// No daemon may run meanwhile.
+    pub fn replace_contents(&self, disk: SimDisk) {
+        disk.set_capacity_bytes(CAPACITY_BYTES);
+        self.state.lock().disk = disk;
+    }
+
+    /// Loses, tears or keeps everything that is not synced.
+    pub fn lose_power(&self) {
+        let mut state = self.state.lock();
+        state.disk = state.disk.crash(os::random(|rng| rng.random()));
+    }
+
+    /// Returns the number of calls that have waited since the last call of this function.
+    pub fn set_stalled(&self, is_stalled: bool) -> u64 {
+        let mut state = self.state.lock();
+        state.is_stalled = is_stalled;
+        std::mem::take(&mut state.stalled_calls)
+    }
+
+    /// Another program fills the device, or frees its space again.
+    pub fn set_full(&self, is_full: bool) {
+        let (disk, filler) = (self.contents(), Path::new("/filler"));
+        if is_full {
+            let free_bytes = disk.space(filler).unwrap().available_bytes;
+            disk.open(filler, Open::New).unwrap().set_len(free_bytes).unwrap();
+        } else {
+            disk.remove(filler).unwrap();
+            disk.sync_dir(Path::new("/")).unwrap();
+        }
+    }
+
+    /// Returns whether the last trap was still waiting.
+    pub fn set_trap(&self, trap: Option<(Trap, u32)>) -> bool {
+        std::mem::replace(&mut self.state.lock().trap, trap).is_some()
+    }
+
+    pub fn has_trap(&self) -> bool {
+        self.state.lock().trap.is_some()
+    }
+
+    pub fn has_durable_record(&self, record: u64) -> bool {
+        self.state.lock().durable_records.contains(&record)
+    }
+
+    /// Counts a call that can spring a trap of this kind. Returns whether it does.
+    fn springs(&self, kind: Trap) -> bool {
+        let trap = &mut self.state.lock().trap;
+        let Some((_, calls)) = trap.as_mut().filter(|(trap, _)| *trap == kind) else {
+            return false;
+        };
+        let left = calls.checked_sub(1);
+        *trap = left.map(|left| (kind, left));
+        left.is_none()
+    }
+
+    /// Lets a call take its time. Returns the contents.
+    fn work(&self, time: Duration, bytes: usize) -> SimDisk {
+        os::note_io(bytes);
+        if !time.is_zero() {
+            std::thread::sleep(time.mul_f64(os::random(|rng| rng.random_range(0.5..1.5))));
+        }
+        if self.state.lock().is_stalled {
+            self.state.lock().stalled_calls += 1;
+            while self.state.lock().is_stalled {
+                std::thread::sleep(STALL_CHECK_INTERVAL);
+            }
+        }
+        self.contents()
+    }
+
+    fn change(&self) -> SimDisk {
+        self.work(Duration::ZERO, 0)
+    }
+
+    fn write_time(&self, bytes: u64) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.speed.bytes_per_s as f64)
+    }
+
+    fn sync(&self, unwritten_bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let disk = self.work(self.speed.sync_time + self.write_time(unwritten_bytes), 0);
+        self.cut_power_at(Trap::PowerCutBeforeSync);
+        if self.springs(Trap::FailedSync) {
+            disk.fail_sync_at(1);
+        }
+        let result = sync();
+        self.cut_power_at(Trap::PowerCutAfterSync);
+        result
+    }
+
+    fn cut_power_at(&self, trap: Trap) {
+        if self.springs(trap) {
+            os::power_off(self.host);
+            os::exit();
+        }
+    }
+}
+
+/// The kernel caches names and recent bytes, so only changes wait for a device that hangs.
+impl Disk for Device {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+        let disk = match how {
+            Open::New | Open::Any => self.change(),
+            Open::Existing | Open::Read => self.contents(),
+        };
+        Ok(Arc::new(DeviceFile {
+            file: disk.open(path, how)?,
+            name: path.file_name().unwrap_or_default().to_string_lossy().into(),
+            device: self.clone(),
+            state: Mutex::default(),
+        }))
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.contents().list(dir)
+    }
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.change().create_dir_all(dir)
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.change().remove(path)
+    }
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.change().remove_dir_all(dir)
+    }
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.change().rename(from, to)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.sync(0, || self.contents().sync_dir(dir))
+    }
+    fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
+        self.contents().set_mode(path, mode)
+    }
+    fn space(&self, path: &Path) -> io::Result<Space> {
+        self.contents().space(path)
+    }
+}
+
+#[derive(Default)]
+struct FileState {
+    /// Written, and not sent to the device yet.
+    unwritten_bytes: u64,
+    unsynced_records: Vec<u64>,
+    /// The file's length at its last sync.
+    synced_len: u64,
+    has_failed_sync: bool,
+}
+
+struct DeviceFile {
+    file: Arc<dyn DiskFile>,
+    name: String,
+    device: Device,
+    state: Mutex<FileState>,
+}
+
+impl DiskFile for DeviceFile {
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        os::note_io(buf.len());
+        self.file.read_exact_at(buf, offset)
+    }
+
+    fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        let disk = self.device.work(Duration::ZERO, buf.len());
+        let is_overwrite = offset < self.state.lock().synced_len;
+        assert!(
+            !(is_overwrite && self.name.starts_with("pack-")),
+            "invariant 6: the daemon overwrites synced chunks in {}",
+            self.name
+        );
+        if self.device.springs(Trap::FailedWrite) {
+            disk.fail_write_at(1);
+        }
+        self.file.write_all_at(buf, offset)?;
+        let mut state = self.state.lock();
+        state.unwritten_bytes += buf.len() as u64;
+        state.unsynced_records.extend(witness::records_in(buf));
+        Ok(())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.device.change();
+        let mut state = self.state.lock();
+        state.synced_len = state.synced_len.min(len);
+        self.file.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let bytes = std::mem::take(&mut self.state.lock().unwritten_bytes);
+        self.device.sync(bytes, || {
+            let mut state = self.state.lock();
+            assert!(
+                !state.has_failed_sync,
+                "invariant 9: the daemon repeats a failed sync of {}",
+                self.name
+            );
+            self.file
+                .sync_data()
+                .inspect_err(|_| state.has_failed_sync = true)?;
+            state.synced_len = self.file.len()?;
+            self.device
+                .state
+                .lock()
+                .durable_records
+                .extend(state.unsynced_records.drain(..));
+            Ok(())
+        })
+    }
+
+    fn write_back(&self, offset: u64, len: u64) -> io::Result<()> {
+        let bytes = std::mem::take(&mut self.state.lock().unwritten_bytes);
+        self.device.work(self.device.write_time(bytes), 0);
+        self.file.write_back(offset, len)
+    }
+}

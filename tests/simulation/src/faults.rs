@@ -1,0 +1,195 @@
+//! The faults of a round, and what each one may do to programs.
+
+use std::time::Duration;
+
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+
+use crate::device::Trap;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FaultKind {
+    /// Loses what the device has not synced. With a trap, the power fails at a sync.
+    PowerCut(Option<Trap>),
+    /// A power cut of all nodes.
+    Blackout,
+    /// The service is stopped and started.
+    Stop,
+    /// The daemon is killed, and so are some of its successors during their start.
+    Crash,
+    /// Several daemons in a row die just before they answer a write.
+    CrashInWrite,
+    /// The daemon is killed, and the device hangs while the next one starts.
+    StalledStart,
+    /// The daemon hands over to the next one, which is the newest program.
+    Upgrade,
+    /// As `Upgrade`, but the new program does not get through its start, and the old one returns.
+    FailedUpgrade,
+    /// SIGSTOP.
+    Pause,
+    /// The device refuses one write or one sync.
+    Refusal(Trap),
+    StalledDevice,
+    FullDevice,
+    /// Bits of chunks flip on the device.
+    Damage,
+    /// The node returns with an older copy of its store.
+    OldStore,
+    /// A blank device replaces that of a dead node.
+    Replacement,
+    /// The administrator removes the node. Then it joins with a blank device.
+    Removal,
+    /// The wall clock jumps by up to a year.
+    ClockJump,
+    /// The node's link is cut.
+    CutOff,
+    /// As `CutOff`, but a firewall answers the other nodes with resets.
+    Firewall,
+    /// The node and one other cannot reach each other.
+    CutPair,
+    /// Everything that the node sends to one other is lost.
+    OneWay,
+    /// The node's link loses and delays packets.
+    BadLink,
+    AllLinks,
+    /// Connections between all nodes break again and again.
+    Resets,
+}
+
+use FaultKind::*;
+
+/// A kind that stands here twice is twice as likely.
+const KINDS: [FaultKind; 32] = [
+    PowerCut(None),
+    PowerCut(Some(Trap::PowerCutBeforeSync)),
+    PowerCut(Some(Trap::PowerCutAfterSync)),
+    Blackout,
+    Blackout,
+    Stop,
+    Crash,
+    Crash,
+    CrashInWrite,
+    StalledStart,
+    Upgrade,
+    Upgrade,
+    FailedUpgrade,
+    Pause,
+    Refusal(Trap::FailedWrite),
+    Refusal(Trap::FailedSync),
+    StalledDevice,
+    FullDevice,
+    FullDevice,
+    Damage,
+    OldStore,
+    Replacement,
+    Removal,
+    ClockJump,
+    CutOff,
+    CutOff,
+    Firewall,
+    CutPair,
+    OneWay,
+    BadLink,
+    AllLinks,
+    Resets,
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fault {
+    pub kind: FaultKind,
+    pub node: usize,
+    /// For faults between two nodes.
+    pub other: usize,
+    pub lasts: Duration,
+}
+
+impl Fault {
+    fn random(rng: &mut StdRng, nodes: usize, leader: usize, kinds: &[FaultKind]) -> Self {
+        let node = if rng.random_bool(0.3) {
+            leader
+        } else {
+            rng.random_range(0..nodes)
+        };
+        let lasts_ms = [0..1000, 1000..7000, 7000..12_000, 7000..12_000, 12_000..60_000]
+            .choose(rng)
+            .unwrap();
+        Self {
+            kind: *kinds.choose(rng).unwrap(),
+            node,
+            other: (node + rng.random_range(1..nodes)) % nodes,
+            lasts: Duration::from_millis(rng.random_range(lasts_ms.clone())),
+        }
+    }
+
+    /// Chooses one fault, or two that overlap. `only` limits the first to kinds whose names begin with it.
+    pub fn plan(rng: &mut StdRng, nodes: usize, leader: usize, only: &str) -> Vec<Self> {
+        let is_wanted = |kind: &FaultKind| format!("{kind:?}").starts_with(only);
+        let first = Self::random(
+            rng,
+            nodes,
+            leader,
+            &KINDS.into_iter().filter(is_wanted).collect::<Vec<_>>(),
+        );
+        let second = Self::random(rng, nodes, leader, &KINDS);
+        let overlaps = rng.random_bool(0.6) && first.can_overlap(second);
+        [first].into_iter().chain(overlaps.then_some(second)).collect()
+    }
+
+    pub fn has_kind(prefix: &str) -> bool {
+        KINDS.iter().any(|kind| format!("{kind:?}").starts_with(prefix))
+    }
+
+    fn can_overlap(self, other: Self) -> bool {
+        let has_one_target = match (self.is_about_links(), other.is_about_links()) {
+            (true, true) => true,
+            (false, false) => self.node == other.node || self.kind == Blackout || other.kind == Blackout,
+            _ => false,
+        };
+        !has_one_target && !self.loses_copies() && !other.loses_copies()
+    }
+
+    /// Data that was synced on two nodes is lost if one loses its copy and the other fails.
+    pub fn loses_copies(self) -> bool {
+        matches!(self.kind, Damage | OldStore | Replacement | Removal)
+    }
+
+    fn is_about_links(self) -> bool {
+        matches!(
+            self.kind,
+            CutOff | Firewall | CutPair | OneWay | BadLink | AllLinks | Resets
+        )
+    }
+
+    /// Whether another daemon continues the node's mount.
+    pub fn hands_over(self) -> bool {
+        matches!(
+            self.kind,
+            Crash | CrashInWrite | StalledStart | Upgrade | FailedUpgrade | Refusal(_)
+        )
+    }
+
+    /// Whether a daemon of the node may end with an error.
+    pub fn may_end_daemon(self) -> bool {
+        matches!(self.kind, Refusal(_) | FullDevice | OldStore | Removal)
+    }
+
+    /// Whether calls on `node` may wait for as long as this fault lasts.
+    pub fn hits(self, node: usize) -> bool {
+        match self.kind {
+            Damage | ClockJump => false,
+            Blackout | AllLinks | Resets | BadLink => true,
+            CutPair | OneWay => [self.node, self.other].contains(&node),
+            _ => self.node == node,
+        }
+    }
+
+    /// Whether `node` may lose its session, and with it its unsynced changes.
+    pub fn endangers(self, node: usize) -> bool {
+        let is_silent = matches!(
+            self.kind,
+            Pause | StalledDevice | FullDevice | CutOff | Firewall | CutPair | OneWay | Removal
+        );
+        (is_silent && self.hits(node)) || self.kind == BadLink
+    }
+}

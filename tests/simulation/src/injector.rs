@@ -1,0 +1,304 @@
+//! Carries faults out.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use bramble::embedded::StopRequest;
+use bramble_tests::consistency::consequences::Consequences;
+use bramble_tests::consistency::history::now_us;
+use parking_lot::Mutex;
+use raftstore::disk::{Disk as _, SimDisk};
+use raftstore::meta::FEATURE_LEVEL;
+use rand::Rng as _;
+use rand::distr::uniform::{SampleRange, SampleUniform};
+
+use crate::admin;
+use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
+use crate::device::Trap;
+use crate::faults::{Fault, FaultKind};
+use crate::node::{Node, STORE_PATH};
+use crate::os::{self, Link};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A daemon takes at most 10 s for each of three steps of its stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(35);
+/// A trap that no call has sprung by then is removed.
+const TRAP_TIME_MAX: Duration = Duration::from_secs(10);
+const YEAR_S: i64 = 365 * 24 * 3600;
+
+fn pick<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+    os::random(|rng| rng.random_range(range))
+}
+
+/// Returns false if `is_done` is still false after `limit`.
+fn poll(limit: Duration, is_done: impl Fn() -> bool) -> bool {
+    let deadline = os::now() + limit;
+    while !is_done() && os::now() < deadline {
+        sleep(POLL_INTERVAL);
+    }
+    is_done()
+}
+
+pub struct Injector<'a> {
+    pub cluster: &'a Cluster,
+    pub consequences: Mutex<Consequences>,
+}
+
+impl Injector<'_> {
+    /// Begins a fault, lets it last, and ends it. Returns whether it has met a call, a packet or a process.
+    pub fn play(&self, fault: Fault) -> bool {
+        let node = &self.cluster.nodes[fault.node];
+        let ended_before = node.state().ended_daemons;
+        let has_ended = || node.state().ended_daemons > ended_before;
+        match fault.kind {
+            FaultKind::PowerCut(trap) => return self.cut_power(node, trap, fault.lasts),
+            FaultKind::Blackout => self.blackout(fault.lasts),
+            FaultKind::Stop => {
+                self.stop(node);
+                sleep(fault.lasts);
+                self.start(node);
+            }
+            FaultKind::Crash => {
+                node.state().fatal_calls = (0..pick(0..3)).map(|_| pick(0..400)).collect();
+                node.daemon()
+                    .inspect(|daemon| os::die_after_calls(*daemon, pick(0..50)));
+                poll(TRAP_TIME_MAX, || {
+                    has_ended() && node.state().fatal_calls.is_empty()
+                });
+                // The last planned death may come a few seconds later, if its daemon is idle.
+                sleep(fault.lasts);
+                node.state().fatal_calls.clear();
+                node.daemon()
+                    .inspect(|daemon| os::die_after_calls(*daemon, u32::MAX));
+            }
+            FaultKind::CrashInWrite => {
+                let mount = node.mount().expect("no other fault ends this mount");
+                mount.kill_before_write_replies((0..pick(1..4)).map(|_| pick(0..2)).collect());
+                sleep(fault.lasts);
+                mount.kill_before_write_replies(Vec::new());
+            }
+            FaultKind::StalledStart => {
+                node.device.set_stalled(true);
+                sleep(Duration::from_millis(pick(0..1000) >> pick(0..10)));
+                node.daemon().into_iter().for_each(os::kill);
+                sleep(fault.lasts);
+                node.device.set_stalled(false);
+            }
+            FaultKind::Upgrade => {
+                node.state().feature_level = FEATURE_LEVEL;
+                node.signal(StopRequest::Restart);
+                poll(STOP_TIME_MAX, has_ended);
+            }
+            FaultKind::FailedUpgrade => {
+                let old_level = std::mem::replace(&mut node.state().feature_level, FEATURE_LEVEL);
+                node.signal(StopRequest::Restart);
+                poll(STOP_TIME_MAX, has_ended);
+                node.device.set_stalled(true);
+                sleep(fault.lasts);
+                if !node.is_served() {
+                    node.state().feature_level = old_level;
+                    node.daemon().into_iter().for_each(os::kill);
+                }
+                node.device.set_stalled(false);
+            }
+            FaultKind::Pause => {
+                let Some(daemon) = node.daemon() else { return false };
+                os::set_paused(daemon, true);
+                sleep(fault.lasts);
+                os::set_paused(daemon, false);
+                return true;
+            }
+            FaultKind::Refusal(trap) => {
+                let has_sprung = Self::spring(node, trap);
+                poll(Duration::from_secs(2), has_ended);
+                return has_sprung;
+            }
+            FaultKind::StalledDevice => {
+                node.device.set_stalled(true);
+                sleep(fault.lasts);
+                return node.device.set_stalled(false) > 0;
+            }
+            FaultKind::FullDevice => {
+                node.device.set_full(true);
+                sleep(fault.lasts);
+                node.device.set_full(false);
+                return true;
+            }
+            FaultKind::Damage => return Self::damage_chunks(node),
+            FaultKind::OldStore => {
+                let copy = node.device.contents().crash(pick(0..u64::MAX));
+                sleep(fault.lasts);
+                self.power_off(node);
+                node.device.replace_contents(copy);
+                self.power_on(node);
+            }
+            FaultKind::Replacement => {
+                self.power_off(node);
+                sleep(fault.lasts);
+                self.join_blank(node);
+            }
+            FaultKind::Removal => self.remove(node, fault.lasts),
+            FaultKind::ClockJump => {
+                os::jump_wall_clock(node.host, pick(-YEAR_S..YEAR_S) >> pick(0..24));
+                return true;
+            }
+            FaultKind::Resets => {
+                let resets = (0..pick(1..6)).map(|_| {
+                    sleep(Duration::from_millis(pick(0..700)));
+                    os::reset_connections()
+                });
+                return resets.sum::<usize>() > 0;
+            }
+            FaultKind::CutOff
+            | FaultKind::Firewall
+            | FaultKind::CutPair
+            | FaultKind::OneWay
+            | FaultKind::BadLink
+            | FaultKind::AllLinks => {
+                return self.break_links(fault);
+            }
+        }
+        has_ended()
+    }
+
+    /// Returns whether a call of the daemon has sprung the trap.
+    fn spring(node: &Node, trap: Trap) -> bool {
+        node.device.set_trap(Some((trap, pick(0..20))));
+        poll(TRAP_TIME_MAX, || !node.device.has_trap());
+        !node.device.set_trap(None)
+    }
+
+    fn cut_power(&self, node: &Arc<Node>, trap: Option<Trap>, lasts: Duration) -> bool {
+        let begun_us = now_us();
+        let has_sprung = trap.is_none_or(|trap| Self::spring(node, trap));
+        self.consequences.lock().killed(node.host, begun_us);
+        node.power_off();
+        sleep(lasts);
+        self.power_on(node);
+        has_sprung
+    }
+
+    fn blackout(&self, lasts: Duration) {
+        for node in &self.cluster.nodes {
+            self.consequences.lock().killed(node.host, now_us());
+            os::power_off(node.host);
+        }
+        self.cluster.nodes.iter().for_each(|node| node.power_off());
+        sleep(lasts);
+        let first = pick(0..self.cluster.nodes.len());
+        for node in self
+            .cluster
+            .nodes
+            .iter()
+            .cycle()
+            .skip(first)
+            .take(self.cluster.nodes.len())
+        {
+            self.power_on(node);
+            sleep(Duration::from_millis(pick(0..20_000) >> pick(0..8)));
+        }
+    }
+
+    fn power_off(&self, node: &Node) {
+        self.consequences.lock().killed(node.host, now_us());
+        node.power_off();
+    }
+
+    fn power_on(&self, node: &Arc<Node>) {
+        node.power_on();
+        self.start(node);
+    }
+
+    fn start(&self, node: &Arc<Node>) {
+        self.consequences.lock().started(node.host, now_us());
+        node.start();
+    }
+
+    fn stop(&self, node: &Node) {
+        // Without a majority, a daemon that stops cannot commit its last changes.
+        self.consequences.lock().killed(node.host, now_us());
+        node.state().is_stopping = true;
+        node.signal(StopRequest::Stop);
+        assert!(
+            poll(STOP_TIME_MAX, || !node.is_managed()),
+            "{} does not stop",
+            node.name()
+        );
+    }
+
+    /// The node must be off.
+    fn join_blank(&self, node: &Arc<Node>) {
+        node.device.replace_contents(SimDisk::new());
+        node.state().feature_level = FEATURE_LEVEL;
+        node.power_on();
+        self.consequences.lock().started(node.host, now_us());
+        self.cluster.join(node);
+    }
+
+    fn remove(&self, node: &Arc<Node>, lasts: Duration) {
+        self.consequences.lock().killed(node.host, now_us());
+        node.state().is_stopping = true;
+        wait_until(JOIN_TIME_MAX, || {
+            let removed = admin::remove_node(self.cluster.other_than(node), node.name());
+            match removed.map_err(|error| format!("cannot remove {}: {error}", node.name())) {
+                // An earlier attempt has succeeded, although it reported an error.
+                Err(error) if error.contains("there is no node") => Ok(()),
+                removed => removed,
+            }
+        });
+        sleep(lasts);
+        node.power_off();
+        self.join_blank(node);
+    }
+
+    fn damage_chunks(node: &Node) -> bool {
+        let (disk, dir) = (node.device.contents(), Path::new(STORE_PATH).join("chunks"));
+        let names = disk.list(&dir).unwrap();
+        let Some(pack) = names
+            .iter()
+            .rfind(|name| name.starts_with("pack-"))
+            .map(|name| dir.join(name))
+        else {
+            return false;
+        };
+        let len = disk
+            .open(&pack, raftstore::disk::Open::Read)
+            .unwrap()
+            .len()
+            .unwrap();
+        // The newest chunks are those that programs read.
+        let flips = (0..20).filter(|_| {
+            disk.flip_bits(&pack, pick(len.saturating_sub(4 << 20)..=len), 1)
+                .is_ok()
+        });
+        flips.count() > 0
+    }
+
+    fn break_links(&self, fault: Fault) -> bool {
+        let bad = Link::Bad {
+            lost_percent: pick(0..30),
+            delay_ms_max: 1 << pick(0..10),
+        };
+        let state_of = |from: usize, to: usize| match fault.kind {
+            FaultKind::AllLinks => Some(Link::Cut),
+            FaultKind::OneWay => ((from, to) == (fault.node, fault.other)).then_some(Link::Cut),
+            FaultKind::CutPair => (fault.hits(from) && fault.hits(to)).then_some(Link::Cut),
+            _ if ![from, to].contains(&fault.node) => None,
+            FaultKind::Firewall if to == fault.node => Some(Link::Rejecting),
+            FaultKind::BadLink => Some(bad),
+            _ => Some(Link::Cut),
+        };
+        let count = self.cluster.nodes.len();
+        let ways = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
+        let ways = ways.filter(|(from, to)| from != to);
+        for (from, to) in ways.clone() {
+            state_of(from, to).map(|link| os::set_link(from, to, link));
+        }
+        sleep(fault.lasts);
+        ways.map(|(from, to)| os::set_link(from, to, Link::Good))
+            .sum::<u64>()
+            > 0
+    }
+}

@@ -1,0 +1,161 @@
+//! The queue of `/dev/fuse`. It outlives the daemons that read it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::protocol::{Opcode, Request};
+use crate::os::{self, Errno, ThreadId};
+
+/// Marks the number of a request that an earlier daemon has read.
+const REPEATED: u64 = 1 << 63;
+
+type Reply = Result<Vec<u8>, Errno>;
+
+struct OpenRequest {
+    request: Request,
+    /// `None` if nobody waits for the reply.
+    caller: Option<ThreadId>,
+    is_read: bool,
+}
+
+#[derive(Default)]
+struct Queue {
+    last_unique: u64,
+    open: BTreeMap<u64, OpenRequest>,
+    unread: VecDeque<u64>,
+    replies: BTreeMap<u64, Reply>,
+    readers: Vec<ThreadId>,
+    served_since: Option<Duration>,
+    is_aborted: bool,
+    /// See [`super::Kernel::kill_before_write_replies`].
+    fatal_writes: VecDeque<u32>,
+}
+
+#[derive(Default)]
+pub struct Connection(Mutex<Queue>);
+
+impl Connection {
+    /// Sends a request, and waits for its reply.
+    pub fn call(&self, request: Request) -> Reply {
+        let unique = self.push(request, Some(os::current_thread()));
+        loop {
+            {
+                let mut queue = self.0.lock();
+                if let Some(reply) = queue.replies.remove(&unique) {
+                    return reply;
+                }
+                if queue.is_aborted {
+                    return Err(libc::ENOTCONN);
+                }
+            }
+            os::wait(None);
+        }
+    }
+
+    /// Sends a request in the background.
+    pub fn send(&self, request: Request) {
+        self.push(request, None);
+    }
+
+    fn push(&self, request: Request, caller: Option<ThreadId>) -> u64 {
+        let mut queue = self.0.lock();
+        queue.last_unique += 2;
+        let (unique, is_read) = (queue.last_unique, false);
+        queue.open.insert(
+            unique,
+            OpenRequest {
+                request,
+                caller,
+                is_read,
+            },
+        );
+        queue.unread.push_back(unique);
+        while queue.readers.pop().is_some_and(|reader| !os::wake(reader)) {}
+        unique
+    }
+
+    pub fn check_open(&self) -> Result<(), Errno> {
+        if self.0.lock().is_aborted {
+            Err(libc::ENOTCONN)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub fn next_request(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
+        loop {
+            {
+                let mut queue = self.0.lock();
+                if queue.is_aborted {
+                    return Err(libc::ENODEV);
+                }
+                if let Some(unique) = queue.unread.pop_front() {
+                    let open = queue
+                        .open
+                        .get_mut(&(unique & !REPEATED))
+                        .expect("it has no reply yet");
+                    open.is_read = true;
+                    let bytes = open.request.encode(unique, open.caller.unwrap_or(0) as u32);
+                    buffer[..bytes.len()].copy_from_slice(&bytes);
+                    return Ok(bytes.len());
+                }
+                queue.readers.push(os::current_thread());
+            }
+            os::wait(None);
+        }
+    }
+
+    pub fn reply(&self, unique: u64, reply: Reply) -> Result<(), Errno> {
+        let unique = unique & !REPEATED;
+        let mut queue = self.0.lock();
+        let open = queue
+            .open
+            .get(&unique)
+            .filter(|open| open.is_read)
+            .ok_or(libc::ENOENT)?;
+        if open.request.opcode == Opcode::Write {
+            match queue.fatal_writes.pop_front() {
+                Some(0) => {
+                    drop(queue);
+                    os::exit()
+                }
+                Some(left) => queue.fatal_writes.push_front(left - 1),
+                None => {}
+            }
+        }
+        if let Some(caller) = queue.open.remove(&unique).and_then(|open| open.caller) {
+            queue.replies.insert(unique, reply);
+            os::wake(caller);
+        }
+        Ok(())
+    }
+
+    /// A new daemon asks for all requests that the last one has not answered.
+    pub fn resend(&self) {
+        let queue = &mut *self.0.lock();
+        for (unique, open) in queue.open.iter_mut().rev().filter(|(_, open)| open.is_read) {
+            open.is_read = false;
+            queue.unread.push_front(unique | REPEATED);
+        }
+        queue.served_since = Some(os::now());
+    }
+
+    pub fn served_since(&self) -> Option<Duration> {
+        self.0.lock().served_since
+    }
+
+    pub fn kill_before_write_replies(&self, counts: Vec<u32>) {
+        self.0.lock().fatal_writes = counts.into();
+    }
+
+    pub fn abort(&self) {
+        let queue = &mut *self.0.lock();
+        queue.is_aborted = true;
+        let callers = queue.open.values().filter_map(|open| open.caller);
+        for thread in callers.chain(queue.readers.drain(..)) {
+            os::wake(thread);
+        }
+    }
+}

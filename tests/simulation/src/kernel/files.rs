@@ -1,0 +1,241 @@
+//! System calls on an open file or directory.
+
+use std::io;
+use std::sync::Arc;
+
+use bramble_tests::consistency::mount::OpenFile;
+use bramble_tests::sys::RangeLock;
+use rustix::fs::{AtFlags, OFlags, RenameFlags};
+
+use super::Kernel;
+use super::protocol::{CACHE_DIR, DIRECT_IO, Fields, KEEP_CACHE, NO_FLUSH, Opcode, Request};
+use crate::os::Errno;
+
+/// All programs of a host are threads of one process, so they are one owner of locks.
+const LOCK_OWNER: u64 = 1;
+/// FUSE_READ_LOCKOWNER and FUSE_WRITE_LOCKOWNER.
+const HAS_LOCK_OWNER: u32 = 2;
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+const PAGE_BYTES: usize = 4096;
+
+pub struct KernelFile {
+    kernel: Arc<Kernel>,
+    ino: u64,
+    handle: u64,
+    flags: OFlags,
+    /// From the daemon's reply.
+    open_flags: u32,
+    is_dir: bool,
+}
+
+fn os_result<T>(result: Result<T, Errno>) -> io::Result<T> {
+    result.map_err(io::Error::from_raw_os_error)
+}
+
+impl KernelFile {
+    pub(super) fn new(kernel: &Arc<Kernel>, ino: u64, flags: OFlags, is_dir: bool, reply: &[u8]) -> Self {
+        let mut fields = Fields(reply);
+        let (handle, open_flags) = (fields.u64(), fields.u32());
+        let mut caches = kernel.caches.lock();
+        if flags.contains(OFlags::TRUNC) {
+            caches.outdate_attributes(ino);
+        }
+        if open_flags & KEEP_CACHE == 0 || flags.contains(OFlags::TRUNC) {
+            caches.inode(ino).drop_pages();
+        }
+        Self {
+            kernel: kernel.clone(),
+            ino,
+            handle,
+            flags,
+            open_flags,
+            is_dir,
+        }
+    }
+
+    fn request(&self, opcode: Opcode) -> Request {
+        Request::new(opcode, self.ino).u64(self.handle)
+    }
+
+    /// Reads, writes and listings have the same fields.
+    fn transfer(&self, opcode: Opcode, offset: u64, len: usize, flags: u32) -> Request {
+        let request = self.request(opcode).u64(offset).u32(len as u32).u32(flags);
+        request.u64(LOCK_OWNER).u32(self.flags.bits()).u32(0)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
+        let kernel = &self.kernel;
+        kernel.connection.check_open()?;
+        if self.open_flags & DIRECT_IO != 0 {
+            return kernel
+                .connection
+                .call(self.transfer(Opcode::Read, offset, len, HAS_LOCK_OWNER));
+        }
+        let size = kernel.attributes(self.ino)?.size as usize;
+        let part = |pages: &[u8]| pages.iter().skip(offset as usize).take(len).copied().collect();
+        if let Some(pages) = &kernel.caches.lock().inode(self.ino).pages {
+            return Ok(part(pages));
+        }
+        if offset as usize >= size {
+            return Ok(Vec::new());
+        }
+        assert!(
+            size <= REQUEST_BYTES_MAX,
+            "the model reads a file with one request"
+        );
+        kernel.caches.lock().inode(self.ino).page_reads += 1;
+        let pages =
+            kernel
+                .connection
+                .call(self.transfer(Opcode::Read, 0, size.next_multiple_of(PAGE_BYTES), 0));
+        kernel.release(|caches| {
+            let inode = caches.inode(self.ino);
+            inode.page_reads -= 1;
+            inode.pages = pages.clone().ok();
+        });
+        Ok(part(&pages?))
+    }
+
+    /// `None` as `offset` is the end of the file, as far as this kernel knows.
+    fn write(&self, bytes: &[u8], offset: Option<u64>) -> Result<usize, Errno> {
+        let kernel = &self.kernel;
+        assert!(self.open_flags & DIRECT_IO != 0, "the model has no cached writes");
+        kernel.locked(self.ino, true, || {
+            let offset = offset.unwrap_or_else(|| kernel.caches.lock().inode(self.ino).attributes.size);
+            let bytes = &bytes[..bytes.len().min(REQUEST_BYTES_MAX)];
+            let request = self.transfer(Opcode::Write, offset, bytes.len(), HAS_LOCK_OWNER);
+            let reply = kernel.connection.call(request.bytes(bytes));
+            let mut caches = kernel.caches.lock();
+            caches.outdate_attributes(self.ino);
+            let (inode, len) = (caches.inode(self.ino), Fields(&reply?).u32());
+            inode.drop_pages();
+            inode.attributes.size = inode.attributes.size.max(offset + u64::from(len));
+            Ok(len as usize)
+        })
+    }
+
+    /// The caller has locked the directory.
+    fn names(&self) -> Result<Vec<String>, Errno> {
+        let (kernel, is_cached) = (&self.kernel, self.open_flags & CACHE_DIR != 0);
+        if is_cached {
+            kernel.attributes(self.ino)?;
+            if let Some(names) = &kernel.caches.lock().inode(self.ino).listing {
+                return Ok(names.clone());
+            }
+        }
+        let (mut names, mut cookie) = (Vec::new(), 0);
+        let began_at = kernel.caches.lock().inode(self.ino).valid_until;
+        loop {
+            let (has_entries, version) = (cookie == 0, kernel.caches.lock().version);
+            let opcode = if has_entries {
+                Opcode::ReadDirPlus
+            } else {
+                Opcode::ReadDir
+            };
+            let reply = kernel
+                .connection
+                .call(self.transfer(opcode, cookie, PAGE_BYTES, 0))?;
+            let (mut fields, mut caches) = (Fields(&reply), kernel.caches.lock());
+            while let Some(listed) = fields.listed_name(has_entries) {
+                if let Some(entry) = listed.entry.filter(|entry| entry.ino != 0) {
+                    caches.set_name(self.ino, &listed.name, &entry, version, kernel.now());
+                }
+                cookie = listed.cookie;
+                names.push(listed.name);
+            }
+            if reply.is_empty() {
+                let inode = caches.inode(self.ino);
+                // Linux caches page by page, so an invalidation meanwhile leaves no complete listing.
+                inode.listing = (is_cached && inode.valid_until == began_at).then(|| names.clone());
+                return Ok(names);
+            }
+        }
+    }
+}
+
+impl OpenFile for KernelFile {
+    fn open(&self, name: &str, flags: OFlags, mode: u32) -> io::Result<Box<dyn OpenFile>> {
+        Ok(Box::new(os_result(
+            self.kernel.open_at(self.ino, name, flags, mode),
+        )?))
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
+        let found = os_result(self.read(offset, bytes.len()))?;
+        bytes[..found.len()].copy_from_slice(&found);
+        Ok(found.len())
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        os_result(self.write(bytes, Some(offset)))
+    }
+
+    fn append(&self, bytes: &[u8]) -> io::Result<usize> {
+        os_result(self.write(bytes, None))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let request = self
+            .request(if self.is_dir {
+                Opcode::SyncDir
+            } else {
+                Opcode::Sync
+            })
+            .u64(0);
+        os_result(
+            self.kernel
+                .locked(self.ino, true, || self.kernel.connection.call(request)),
+        )
+        .map(drop)
+    }
+
+    fn lock(&self, kind: RangeLock) -> io::Result<()> {
+        let range = self.request(Opcode::SetLock).u64(LOCK_OWNER).u64(0).u64(0);
+        os_result(self.kernel.connection.call(range.u32(kind as u32).u32(1).u64(0))).map(drop)
+    }
+
+    fn make_dir(&self, name: &str) -> io::Result<()> {
+        os_result(self.kernel.make_dir(self.ino, name))
+    }
+
+    fn remove(&self, name: &str, flags: AtFlags) -> io::Result<()> {
+        let opcode = if flags.contains(AtFlags::REMOVEDIR) {
+            Opcode::RemoveDir
+        } else {
+            Opcode::Unlink
+        };
+        os_result(self.kernel.remove(self.ino, name, opcode))
+    }
+
+    fn rename(&self, from: &str, to: &str, flags: RenameFlags) -> io::Result<()> {
+        os_result(self.kernel.rename(self.ino, from, to, flags))
+    }
+
+    fn mode_of(&self, name: &str) -> io::Result<u32> {
+        Ok(os_result(self.kernel.stat(self.ino, name))?.mode)
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let dir = os_result(
+            self.kernel
+                .open_at(self.ino, "", OFlags::RDONLY | OFlags::DIRECTORY, 0),
+        )?;
+        os_result(self.kernel.locked(self.ino, false, || dir.names()))
+    }
+}
+
+impl Drop for KernelFile {
+    fn drop(&mut self) {
+        let connection = &self.kernel.connection;
+        if !self.is_dir && self.open_flags & NO_FLUSH == 0 {
+            // Like most programs, these ignore the result of close.
+            let _ = connection.call(self.request(Opcode::Flush).u64(0).u64(LOCK_OWNER));
+        }
+        let release = self.request(if self.is_dir {
+            Opcode::ReleaseDir
+        } else {
+            Opcode::Release
+        });
+        connection.send(release.u32(self.flags.bits()).u32(0).u64(0));
+    }
+}

@@ -1,0 +1,134 @@
+//! A model of Linux's FUSE client. It speaks the real protocol, and caches names, attributes and pages as Linux does.
+
+mod caches;
+mod connection;
+mod files;
+mod paths;
+mod protocol;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_tests::consistency::mount::OpenFile;
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+
+use self::caches::Caches;
+use self::connection::Connection;
+pub use self::protocol::{CAPABILITIES, VERSION};
+use self::protocol::{Fields, Notification};
+use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};
+
+const ROOT: u64 = 1;
+
+/// One mount of one host.
+pub struct Kernel {
+    host: HostId,
+    connection: Connection,
+    caches: Mutex<Caches>,
+    /// Threads that wait for a lock of an inode or a page.
+    lock_waiters: Mutex<Vec<ThreadId>>,
+}
+
+impl Kernel {
+    pub fn new(host: HostId) -> Arc<Self> {
+        Arc::new(Self {
+            host,
+            connection: Connection::default(),
+            caches: Mutex::default(),
+            lock_waiters: Mutex::default(),
+        })
+    }
+
+    /// Opens `path` below the mount.
+    pub fn open(self: &Arc<Self>, path: &str, flags: OFlags) -> io::Result<Box<dyn OpenFile>> {
+        Ok(Box::new(
+            self.open_at(ROOT, path, flags, 0)
+                .map_err(io::Error::from_raw_os_error)?,
+        ))
+    }
+
+    /// When a daemon last began to serve the mount, by the simulation's clock.
+    pub fn served_since(&self) -> Option<Duration> {
+        self.connection.served_since()
+    }
+
+    /// Ends the mount. All calls fail from now on.
+    pub fn abort(&self) {
+        self.connection.abort();
+    }
+
+    /// The next daemons die just before they answer a write, one for each number: that of the writes that it answers.
+    pub fn kill_before_write_replies(&self, counts: Vec<u32>) {
+        self.connection.kill_before_write_replies(counts);
+    }
+
+    fn now(&self) -> Duration {
+        os::host_time(self.host)
+    }
+
+    /// Waits until `attempt` returns true.
+    fn wait_for(&self, mut attempt: impl FnMut(&mut Caches) -> bool) {
+        while !attempt(&mut self.caches.lock()) {
+            self.lock_waiters.lock().push(os::current_thread());
+            os::wait(None);
+        }
+    }
+
+    fn release(&self, change: impl FnOnce(&mut Caches)) {
+        change(&mut self.caches.lock());
+        for waiter in std::mem::take(&mut *self.lock_waiters.lock()) {
+            os::wake(waiter);
+        }
+    }
+
+    /// Runs `work` with the lock of an inode.
+    fn locked<T>(&self, ino: u64, is_exclusive: bool, work: impl FnOnce() -> T) -> T {
+        self.wait_for(|caches| caches.inode(ino).try_lock(is_exclusive));
+        let result = work();
+        self.release(|caches| caches.inode(ino).unlock());
+        result
+    }
+
+    fn notify(&self, notification: Notification) {
+        match notification {
+            Notification::Resend => self.connection.resend(),
+            Notification::Attributes(ino) => self.caches.lock().outdate_attributes(ino),
+            Notification::Pages(ino) => {
+                self.caches.lock().outdate_attributes(ino);
+                self.wait_for(|caches| caches.inode(ino).try_drop_pages());
+            }
+            Notification::Name(dir, name) => self.wait_for(|caches| {
+                let is_free = !caches.inode(dir).is_locked();
+                if is_free {
+                    caches.expire_name(dir, &name);
+                }
+                is_free
+            }),
+        }
+    }
+}
+
+impl CharacterDevice for Kernel {
+    fn read(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
+        self.connection.next_request(buffer)
+    }
+
+    fn write(&self, bytes: &[u8]) -> Result<(), Errno> {
+        let mut fields = Fields(bytes);
+        let (_len, code, unique) = (fields.u32(), fields.u32().cast_signed(), fields.u64());
+        if unique == 0 {
+            self.notify(Notification::decode(code, fields));
+            return Ok(());
+        }
+        self.connection.reply(
+            unique,
+            if code == 0 {
+                Ok(fields.0.to_vec())
+            } else {
+                Err(-code)
+            },
+        )
+    }
+}

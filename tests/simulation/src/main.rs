@@ -1,0 +1,152 @@
+//! Runs a whole cluster in one process, under one seed. docs/design/simulation.md explains the design.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "this program provides the clock and the randomness, and a panic is a failed run"
+)]
+
+mod admin;
+mod cluster;
+mod device;
+mod faults;
+mod injector;
+mod kernel;
+mod node;
+mod os;
+mod report;
+mod round;
+mod search;
+mod trace;
+mod witness;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use crate::cluster::Cluster;
+use crate::faults::Fault;
+use crate::report::Report;
+use crate::round::Round;
+
+/// Simulates clusters of three to five nodes, with faults. The same seed and options give the same run.
+#[derive(Debug, Parser)]
+#[command(name = "scripts/simulate")]
+struct Options {
+    /// Runs only this seed. Without it, new seeds run on all processors
+    seed: Option<u64>,
+    /// Prints faults, the nodes' logs and the programs' calls, in the order of their time
+    #[arg(long, requires = "seed")]
+    trace: bool,
+    /// Adds the nodes' debug messages to the trace
+    #[arg(long, requires = "trace")]
+    debug: bool,
+    /// Prints the report as JSON
+    #[arg(long, requires = "seed")]
+    json: bool,
+    /// Minutes of real time after which no further seed begins
+    #[arg(long, default_value_t = 2.0, value_parser = minutes, conflicts_with = "seed")]
+    minutes: f64,
+    /// The first seed. The others follow it
+    #[arg(long, conflicts_with = "seed")]
+    first_seed: Option<u64>,
+    /// Failed seeds after which no further one begins
+    #[arg(long, default_value_t = 1, conflicts_with = "seed")]
+    failures: usize,
+    /// Rounds of faults for each seed
+    #[arg(long, default_value_t = 10)]
+    rounds: u32,
+    /// Begins each round with a fault whose name starts with this text, such as Crash
+    #[arg(long, default_value = "", value_parser = fault_prefix, hide_default_value = true)]
+    fault: String,
+}
+
+fn minutes(text: &str) -> Result<f64, String> {
+    let minutes = text.parse().ok().filter(|minutes| (0.0..1e6).contains(minutes));
+    minutes.ok_or_else(|| "give a number such as 2 or 0.5".to_owned())
+}
+
+fn fault_prefix(text: &str) -> Result<String, String> {
+    let known = Fault::has_kind(text).then(|| text.to_owned());
+    known
+        .ok_or_else(|| "no fault has such a name: see FaultKind in tests/simulation/src/faults.rs".to_owned())
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let Some(seed) = options.seed else {
+        return ExitCode::from(u8::from(!search::search(&options)));
+    };
+    prepare(seed, &options);
+    os::enter(seed);
+    let report = simulate(seed, &options);
+    os::leave();
+    if options.json {
+        println!("{}", serde_json::to_string(&report).unwrap());
+    } else {
+        println!(
+            "{report}\nseed {seed} passed; digest of all messages: {:016x}",
+            report.traffic.digest
+        );
+    }
+    ExitCode::SUCCESS
+}
+
+fn prepare(seed: u64, options: &Options) {
+    search::stay_on(*search::processors().last().unwrap());
+    // A dead daemon leaves some real descriptors open.
+    let mut descriptors = getrlimit(Resource::Nofile);
+    descriptors.current = descriptors.maximum;
+    setrlimit(Resource::Nofile, descriptors).unwrap();
+    #[expect(unsafe_code, reason = "the daemons read this setting from the environment")]
+    // SAFETY: no other thread exists yet.
+    unsafe {
+        std::env::set_var("BRAMBLE_WEB", "off");
+        std::env::remove_var("NOTIFY_SOCKET");
+        std::env::remove_var("WATCHDOG_USEC");
+    }
+    trace::start(
+        options.trace,
+        if options.debug {
+            tracing::Level::DEBUG
+        } else {
+            tracing::Level::INFO
+        },
+    );
+    let fault = if options.fault.is_empty() {
+        String::new()
+    } else {
+        format!(" --fault '{}'", options.fault)
+    };
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        os::leave();
+        trace::print_recent();
+        print_panic(panic);
+        eprintln!("to see what happened: scripts/simulate {seed}{fault} --trace");
+        std::process::exit(1);
+    }));
+}
+
+fn simulate(seed: u64, options: &Options) -> Report {
+    let (mut rng, mut report) = (StdRng::seed_from_u64(seed), Report::default());
+    let cluster = Cluster::found(&mut rng);
+    for _ in 0..options.rounds {
+        Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
+        // Idle nodes move payloads out of the journal, free chunks and return leases.
+        std::thread::sleep(Duration::from_secs(
+            rng.random_range(0..300) >> rng.random_range(0..4),
+        ));
+    }
+    Report {
+        simulated_s: os::now().as_secs(),
+        compared_checksums: trace::compared_checksums(),
+        traffic: os::traffic(),
+        ..report
+    }
+}

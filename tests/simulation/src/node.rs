@@ -1,0 +1,216 @@
+//! One machine of the cluster, with the service manager that starts its daemons.
+
+use std::collections::VecDeque;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble::embedded::{DaemonExit, KeptDescriptors, StopRequest, StorePlace, new_mount_log};
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::disk::Disk as _;
+use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+use tokio::sync::mpsc;
+
+use crate::device::Device;
+use crate::kernel::{self, Kernel};
+use crate::os::{self, HostId, HostSettings, ProcessId};
+use crate::trace;
+
+pub const STORE_PATH: &str = "/simulated/store";
+pub const MOUNT_PATH: &str = "/simulated/mount";
+const PORT: u16 = 7400;
+/// `RestartSec` of bramble.service.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+/// Leases allow for a tenth in each direction.
+const DRIFTS_PPM: [i64; 3] = [100, 5_000, 50_000];
+/// The first one can forget missing names, and the second cannot.
+const KERNEL_RELEASES: [&str; 2] = ["6.12.0", "6.19.0"];
+
+#[derive(Default)]
+pub struct NodeState {
+    /// The feature level of the installed program.
+    pub feature_level: u32,
+    /// Each of the next daemons dies after this many system calls.
+    pub fatal_calls: VecDeque<u32>,
+    /// Daemons that have ended.
+    pub ended_daemons: u32,
+    /// The errors with which daemons have ended.
+    pub errors: Vec<String>,
+    /// The longest time for which a mount has had no daemon.
+    pub longest_takeover: Duration,
+    /// The service manager starts no further daemon.
+    pub is_stopping: bool,
+    /// When the mount lost its daemon, if it still has none.
+    unserved_since: Option<Duration>,
+    kernel: Option<Arc<Kernel>>,
+    daemon: Option<(ProcessId, mpsc::Sender<StopRequest>)>,
+    is_managed: bool,
+}
+
+pub struct Node {
+    pub host: HostId,
+    pub device: Device,
+    state: Mutex<NodeState>,
+}
+
+impl Node {
+    pub fn new(host: HostId, device: Device, feature_level: u32) -> Arc<Self> {
+        let state = Mutex::new(NodeState {
+            feature_level,
+            ..NodeState::default()
+        });
+        let node = Arc::new(Self { host, device, state });
+        node.power_on();
+        node
+    }
+
+    /// The caller must not wait while it has the state.
+    pub fn state(&self) -> MutexGuard<'_, NodeState> {
+        let mut state = self.state.lock();
+        let served_since = state.kernel.as_ref().and_then(|kernel| kernel.served_since());
+        if let Some(since) = state.unserved_since {
+            let served = served_since.filter(|served| *served > since);
+            state.longest_takeover = state.longest_takeover.max(served.unwrap_or_else(os::now) - since);
+            state.unserved_since = served.is_none().then_some(since);
+        }
+        state
+    }
+
+    pub fn name(&self) -> String {
+        format!("node{}", self.host)
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        SocketAddr::new(os::host_address(self.host), PORT)
+    }
+
+    pub fn store(&self) -> StorePlace {
+        let path = Path::new(STORE_PATH);
+        self.device
+            .contents()
+            .create_dir_all(path.parent().unwrap())
+            .unwrap();
+        StorePlace {
+            disk: Arc::new(self.device.clone()),
+            path: path.into(),
+        }
+    }
+
+    /// The mount, once a daemon has served it.
+    pub fn mount(&self) -> Option<Arc<Kernel>> {
+        self.state()
+            .kernel
+            .clone()
+            .filter(|kernel| kernel.served_since().is_some())
+    }
+
+    /// Whether a daemon serves the mount now.
+    pub fn is_served(&self) -> bool {
+        self.mount().is_some() && self.state().unserved_since.is_none()
+    }
+
+    pub fn daemon(&self) -> Option<ProcessId> {
+        self.state().daemon.as_ref().map(|(process, _)| *process)
+    }
+
+    pub fn signal(&self, request: StopRequest) {
+        if let Some((_, requests)) = &self.state().daemon {
+            // A daemon that has a request already needs no second one.
+            let _ = requests.try_send(request);
+        }
+    }
+
+    pub fn power_on(&self) {
+        let settings = os::random(|rng| {
+            let drift_ppm = *DRIFTS_PPM.choose(rng).unwrap();
+            HostSettings {
+                drift_ppm: rng.random_range(-drift_ppm..=drift_ppm),
+                kernel_release: KERNEL_RELEASES.choose(rng).unwrap(),
+            }
+        });
+        os::boot(self.host, settings);
+    }
+
+    /// Cuts the power. The device may have done so already.
+    pub fn power_off(&self) {
+        os::power_off(self.host);
+        self.state().is_stopping = true;
+        while self.is_managed() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.device.lose_power();
+    }
+
+    pub fn is_managed(&self) -> bool {
+        self.state().is_managed
+    }
+
+    /// Starts the service, with a new mount.
+    pub fn start(self: &Arc<Self>) {
+        let mut state = self.state();
+        assert!(!state.is_managed);
+        (state.is_managed, state.is_stopping) = (true, false);
+        let node = self.clone();
+        std::thread::spawn(move || node.manage());
+    }
+
+    /// Starts one daemon after the other, until the mount ends.
+    fn manage(&self) {
+        let kernel = Kernel::new(self.host);
+        let kept = Arc::new(KeptDescriptors {
+            connection: os::open_device(kernel.clone()),
+            log: new_mount_log(kernel::VERSION, kernel::CAPABILITIES).unwrap(),
+            listener: TcpListener::bind(self.address()).unwrap().into(),
+        });
+        self.state().kernel = Some(kernel.clone());
+        while !self.state().is_stopping && os::has_power(self.host) {
+            let exit = self.run_daemon(&kept);
+            trace::line(Some(self.host), format_args!("the daemon has ended: {exit:?}"));
+            let mut state = self.state();
+            state.ended_daemons += 1;
+            state.unserved_since.get_or_insert_with(os::now);
+            state.errors.extend(exit.clone().and_then(|exit| exit.error));
+            if exit.is_some_and(|exit| !exit.keeps_mount) {
+                assert!(state.is_stopping, "{} has unmounted its filesystem", self.name());
+            }
+            if !state.is_stopping && os::has_power(self.host) {
+                drop(state);
+                std::thread::sleep(RESTART_DELAY);
+            }
+        }
+        kernel.abort();
+        let mut state = self.state();
+        (state.kernel, state.daemon, state.unserved_since, state.is_managed) = (None, None, None, false);
+    }
+
+    /// Returns `None` if the daemon was killed.
+    fn run_daemon(&self, kept: &Arc<KeptDescriptors>) -> Option<DaemonExit> {
+        let (sender, requests) = mpsc::channel(1);
+        let exit = Arc::new(Mutex::new(None));
+        let (store, kept, reported) = (self.store(), Arc::downgrade(kept), exit.clone());
+        let mut state = self.state();
+        let feature_level = state.feature_level;
+        let process = os::spawn_process(self.host, move || {
+            // These copies belong to the new process, and end with it.
+            let copy = |descriptor: &OwnedFd| descriptor.try_clone().unwrap();
+            let kept = kept.upgrade().map(|kept| KeptDescriptors {
+                connection: copy(&kept.connection),
+                log: copy(&kept.log),
+                listener: copy(&kept.listener),
+            });
+            let exit = store.run(kept.unwrap(), requests, feature_level);
+            *reported.lock() = Some(exit);
+        });
+        if let Some(calls) = state.fatal_calls.pop_front() {
+            os::die_after_calls(process, calls);
+        }
+        state.daemon = Some((process, sender));
+        drop(state);
+        os::wait_for_exit(process, None);
+        self.state().daemon = None;
+        exit.lock().take()
+    }
+}

@@ -1,0 +1,66 @@
+//! What runs have covered.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::os::Traffic;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    pub simulated_s: u64,
+    /// Calls that the model explains.
+    pub calls: u64,
+    /// Objects with too many possible histories.
+    pub undecided_objects: u64,
+    pub compared_checksums: u64,
+    /// Faults that have met a call, a packet or a process, by their kind.
+    pub faults: BTreeMap<String, u64>,
+    /// The longest call on a healthy node during a single fault, by its kind.
+    pub longest_waits_ms: BTreeMap<String, u64>,
+    pub traffic: Traffic,
+}
+
+impl Report {
+    pub fn add(&mut self, run: Self) {
+        self.simulated_s += run.simulated_s;
+        self.calls += run.calls;
+        self.undecided_objects += run.undecided_objects;
+        self.compared_checksums += run.compared_checksums;
+        self.traffic.messages += run.traffic.messages;
+        for (kind, count) in run.faults {
+            *self.faults.entry(kind).or_default() += count;
+        }
+        for (kind, wait_ms) in run.longest_waits_ms {
+            let longest = self.longest_waits_ms.entry(kind).or_default();
+            *longest = wait_ms.max(*longest);
+        }
+    }
+
+    pub fn hours(&self) -> f64 {
+        self.simulated_s as f64 / 3600.0
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:36} {:>6}  longest call on a healthy node", "fault", "times")?;
+        for (kind, count) in &self.faults {
+            let wait = self
+                .longest_waits_ms
+                .get(kind)
+                .map(|ms| format!("{:.1} s", *ms as f64 / 1000.0));
+            writeln!(f, "{kind:36} {count:6}  {}", wait.as_deref().unwrap_or("-"))?;
+        }
+        write!(
+            f,
+            "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared",
+            self.hours(),
+            self.traffic.messages,
+            self.calls,
+            self.undecided_objects,
+            self.compared_checksums
+        )
+    }
+}

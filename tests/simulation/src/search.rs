@@ -1,0 +1,96 @@
+//! Runs one seed after the other, each in a process of its own, on all processors.
+
+use std::ops::RangeFrom;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use crate::Options;
+use crate::report::Report;
+
+/// Seconds of real time after which a run counts as hanging.
+const RUN_TIME_MAX_S: &str = "600";
+
+struct Search {
+    seeds: RangeFrom<u64>,
+    total: Report,
+    failed: Vec<u64>,
+}
+
+pub fn processors() -> Vec<usize> {
+    let allowed = sched_getaffinity(None).unwrap();
+    (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect()
+}
+
+/// Threads take turns much faster on one processor. Child processes inherit the choice.
+pub fn stay_on(processor: usize) {
+    let mut only = CpuSet::new();
+    only.set(processor);
+    sched_setaffinity(None, &only).unwrap();
+}
+
+/// Returns the report, or what the run has printed about its failure.
+fn run(seed: u64, options: &Options) -> Result<Report, String> {
+    let mut command = Command::new("timeout");
+    command
+        .args([RUN_TIME_MAX_S])
+        .arg(std::env::current_exe().unwrap());
+    command.args([&seed.to_string(), "--json", "--fault", &options.fault]);
+    let output = command
+        .args(["--rounds", &options.rounds.to_string()])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        format!(
+            "{}seed {seed} failed: {}",
+            String::from_utf8_lossy(&output.stderr),
+            output.status
+        )
+    })
+}
+
+/// Returns whether all seeds have passed.
+pub fn search(options: &Options) -> bool {
+    let first = options.first_seed.unwrap_or_else(|| rand::random::<u32>().into());
+    println!("seeds from {first} on");
+    let (begun, limit) = (Instant::now(), Duration::from_secs_f64(options.minutes * 60.0));
+    let search = Mutex::new(Search {
+        seeds: first..,
+        total: Report::default(),
+        failed: Vec::new(),
+    });
+    let next_seed = || {
+        let mut search = search.lock();
+        (begun.elapsed() < limit && search.failed.len() < options.failures).then(|| search.seeds.next())?
+    };
+    std::thread::scope(|scope| {
+        for processor in processors() {
+            let (search, next_seed) = (&search, &next_seed);
+            scope.spawn(move || {
+                stay_on(processor);
+                while let Some(seed) = next_seed() {
+                    match run(seed, options) {
+                        Ok(report) => search.lock().total.add(report),
+                        Err(failure) => {
+                            println!("{failure}, after {:.0?}\n", begun.elapsed());
+                            search.lock().failed.push(seed);
+                        }
+                    }
+                }
+            });
+        }
+    });
+    let Search { seeds, total, failed } = search.into_inner();
+    let rate = total.hours() * 3600.0 / begun.elapsed().as_secs_f64();
+    println!(
+        "{total}\n{} seeds, {rate:.0} simulated hours an hour",
+        seeds.start - first
+    );
+    if !failed.is_empty() {
+        println!("failed seeds: {failed:?}");
+    }
+    failed.is_empty()
+}

@@ -1,0 +1,143 @@
+//! One log for all nodes, in the order of the simulated time. It also checks what the nodes report.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::{self, Write as _};
+
+use parking_lot::Mutex;
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, Subscriber, span};
+
+use crate::os::{self, HostId};
+
+/// Lines that a failed run shows without `--trace`.
+const RECENT_LINES: usize = 40;
+/// The simulated hosts lack what these messages are about.
+const IGNORED: [&str; 3] = [
+    "cannot make the mount point immutable",
+    "cannot write the pid file",
+    "wear",
+];
+/// Messages that report a broken invariant.
+const FORBIDDEN: [(&str, &str); 2] = [
+    (
+        "the cluster has refused a change that this node had acknowledged",
+        "invariant 4",
+    ),
+    ("the metadata of this node differed", "invariant 7"),
+];
+
+struct Trace {
+    is_printed: bool,
+    recent: VecDeque<String>,
+    /// The checksum of the metadata at each log index, as the first node has logged it.
+    checksums: BTreeMap<String, String>,
+    compared_checksums: u64,
+}
+
+static TRACE: Mutex<Trace> = Mutex::new(Trace {
+    is_printed: false,
+    recent: VecDeque::new(),
+    checksums: BTreeMap::new(),
+    compared_checksums: 0,
+});
+
+/// With `level` above INFO, the nodes may do additional work. So the run can differ from one without it.
+pub fn start(is_printed: bool, level: Level) {
+    TRACE.lock().is_printed = is_printed;
+    tracing::subscriber::set_global_default(DaemonLog(level)).unwrap();
+}
+
+pub fn line(host: Option<HostId>, text: fmt::Arguments<'_>) {
+    let line = format_line(host, text);
+    let mut trace = TRACE.lock();
+    if trace.is_printed {
+        eprintln!("{line}");
+        return;
+    }
+    trace.recent.push_back(line);
+    if trace.recent.len() > RECENT_LINES {
+        trace.recent.pop_front();
+    }
+}
+
+/// A line that only `--trace` shows.
+pub fn detail(host: HostId, text: fmt::Arguments<'_>) {
+    if TRACE.lock().is_printed {
+        line(Some(host), text);
+    }
+}
+
+fn format_line(host: Option<HostId>, text: fmt::Arguments<'_>) -> String {
+    let who = host.map_or_else(|| "=====".to_owned(), |host| format!("node{host}"));
+    format!("{:10.4} {who} {text}", os::now().as_secs_f64())
+}
+
+pub fn print_recent() {
+    for line in TRACE.try_lock().iter().flat_map(|trace| &trace.recent) {
+        eprintln!("{line}");
+    }
+}
+
+/// How often a node has computed a checksum that another one had computed before.
+pub fn compared_checksums() -> u64 {
+    TRACE.lock().compared_checksums
+}
+
+/// `text` is the debug form of a `StateSum`.
+fn compare_checksum(text: &str) {
+    let (index, sum) = text.split_once(',').unwrap();
+    let mut trace = TRACE.lock();
+    let earlier = trace.checksums.insert(index.to_owned(), sum.to_owned());
+    trace.compared_checksums += u64::from(earlier.is_some());
+    drop(trace);
+    assert!(
+        earlier.is_none_or(|earlier| earlier == sum),
+        "invariant 7: two nodes differ at {text}"
+    );
+}
+
+struct DaemonLog(Level);
+
+impl Subscriber for DaemonLog {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let is_own = ["bramble", "raftstore"]
+            .iter()
+            .any(|name| metadata.target().starts_with(name));
+        metadata.is_event() && is_own && *metadata.level() <= self.0
+    }
+
+    fn max_level_hint(&self) -> Option<tracing::level_filters::LevelFilter> {
+        Some(self.0.into())
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let (mut text, mut checksum) = (String::new(), None);
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(text, "{value:?}"),
+                name => write!(text, " {name}={value:?}"),
+            };
+            if field.name() == "sum" {
+                checksum = Some(format!("{value:?}"));
+            }
+        });
+        if !IGNORED.iter().any(|ignored| text.contains(ignored)) {
+            line(
+                os::current_host(),
+                format_args!("{} {text}", event.metadata().level()),
+            );
+        }
+        checksum.as_deref().map(compare_checksum);
+        if let Some((_, invariant)) = FORBIDDEN.iter().find(|(message, _)| text.contains(message)) {
+            panic!("{invariant}: {text}");
+        }
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}

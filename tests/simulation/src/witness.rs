@@ -1,0 +1,126 @@
+//! A program on each node that checks what the model of the consistency test cannot see: the devices at the moment
+//! when fsync returns, and the order of names across directories.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
+use rand::Rng as _;
+use rustix::fs::OFlags;
+
+use crate::cluster::Cluster;
+use crate::os;
+
+/// Begins each record in the bytes on a device. The number of the record follows.
+const RECORD_MARK: &[u8; 8] = b"witness:";
+/// A chunk has three copies in each cluster, so this is the smallest majority.
+const DURABLE_COPIES_MIN: usize = 2;
+const NAMES_MAX: usize = 200;
+
+/// The records in bytes that a daemon writes.
+pub fn records_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    memchr::memmem::find_iter(bytes, RECORD_MARK).filter_map(|at| {
+        Some(u64::from_le_bytes(
+            *bytes[at + RECORD_MARK.len()..].first_chunk()?,
+        ))
+    })
+}
+
+/// The names that one node has created, in two directories in turn.
+#[derive(Debug, Default)]
+pub struct Testimony {
+    created: usize,
+    synced: usize,
+}
+
+fn open_dirs(
+    host: &dyn ProgramHost,
+    round: &str,
+    node: usize,
+    creates: bool,
+) -> io::Result<Vec<Box<dyn OpenFile>>> {
+    let round = host.open(round, OFlags::RDONLY | OFlags::DIRECTORY)?;
+    let open = |side| {
+        let name = format!("witness-{node}-{side}");
+        if creates {
+            round.make_dir(&name)?;
+        }
+        round.open_dir(&name)
+    };
+    (0..2).map(open).collect()
+}
+
+impl Testimony {
+    /// Works until `stop` is set, or until the first error.
+    pub fn collect(
+        cluster: &Cluster,
+        host: &dyn ProgramHost,
+        round: &str,
+        node: usize,
+        stop: &AtomicBool,
+    ) -> Self {
+        let mut testimony = Self::default();
+        let mut work = || {
+            let dirs = open_dirs(host, round, node, true)?;
+            while !stop.load(Ordering::Relaxed) && testimony.created < NAMES_MAX {
+                testimony.step(cluster, &*dirs[testimony.created % 2])?;
+                host.pause(Duration::from_millis(os::random(|rng| rng.random_range(10..200))));
+            }
+            io::Result::Ok(())
+        };
+        // The other programs show whether a fault explains errors on this node.
+        let _ = work();
+        testimony
+    }
+
+    fn step(&mut self, cluster: &Cluster, dir: &dyn OpenFile) -> io::Result<()> {
+        let file = dir.open(
+            &self.created.to_string(),
+            OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY,
+            0o644,
+        )?;
+        self.created += 1;
+        let (record, syncs, is_large) =
+            os::random(|rng| (rng.random::<u64>(), rng.random_bool(0.2), rng.random_bool(0.1)));
+        if !syncs {
+            return Ok(());
+        }
+        let mut bytes = [*RECORD_MARK, record.to_le_bytes()].concat();
+        // A large record is stored as a chunk, and a small one in the journal.
+        bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
+        file.write_all(&bytes)?;
+        file.sync()?;
+        self.synced = self.created;
+        let copies = cluster
+            .nodes
+            .iter()
+            .filter(|node| node.device.has_durable_record(record))
+            .count();
+        assert!(
+            copies >= DURABLE_COPIES_MIN,
+            "invariants 1 and 2: fsync has returned, and {copies} devices have synced the bytes"
+        );
+        Ok(())
+    }
+
+    /// Looks at the names through `host`. After the end of a session, later names may follow lost ones.
+    pub fn verify(&self, host: &dyn ProgramHost, round: &str, node: usize, has_kept_session: bool) {
+        let dirs = match open_dirs(host, round, node, false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.synced == 0 => return,
+            dirs => dirs.unwrap(),
+        };
+        let names = dirs.iter().flat_map(|dir| dir.list().unwrap());
+        let mut found: Vec<usize> = names.filter_map(|name| name.parse().ok()).collect();
+        found.sort_unstable();
+        let without_gap = found
+            .iter()
+            .enumerate()
+            .take_while(|(at, name)| at == *name)
+            .count();
+        assert!(
+            !has_kept_session || (without_gap == found.len() && without_gap >= self.synced),
+            "invariant 3: of the names of node{node} ({self:?}), these are left: {found:?}"
+        );
+    }
+}
