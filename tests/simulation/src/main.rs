@@ -43,7 +43,7 @@ struct Options {
     /// Prints faults, the nodes' logs and the programs' calls, in the order of their time
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Adds the nodes' debug messages to the trace
+    /// Adds the nodes' debug messages and each FUSE request to the trace
     #[arg(long, requires = "trace")]
     debug: bool,
     /// Prints the report as JSON

@@ -11,6 +11,9 @@ use crate::os::{self, Errno, ThreadId};
 /// Marks the number of a request that an earlier daemon has read.
 const REPEATED: u64 = 1 << 63;
 
+/// For a lookup, these have the inode and both times to live.
+const REPLY_BYTES_SHOWN: usize = 40;
+
 type Reply = Result<Vec<u8>, Errno>;
 
 struct OpenRequest {
@@ -97,6 +100,7 @@ impl Connection {
                         .get_mut(&(unique & !REPEATED))
                         .expect("it has no reply yet");
                     open.is_read = true;
+                    tracing::debug!(unique, request = %open.request, "the kernel asks");
                     let bytes = open.request.encode(unique, open.caller.unwrap_or(0) as u32);
                     buffer[..bytes.len()].copy_from_slice(&bytes);
                     return Ok(bytes.len());
@@ -125,6 +129,10 @@ impl Connection {
                 None => {}
             }
         }
+        let start = reply
+            .as_ref()
+            .map(|bytes| &bytes[..bytes.len().min(REPLY_BYTES_SHOWN)]);
+        tracing::debug!(unique, reply = format_args!("{start:x?}"), "the daemon answers");
         if let Some(caller) = queue.open.remove(&unique).and_then(|open| open.caller) {
             queue.replies.insert(unique, reply);
             os::wake(caller);

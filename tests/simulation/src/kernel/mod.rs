@@ -92,6 +92,7 @@ impl Kernel {
     }
 
     fn notify(&self, notification: Notification) {
+        tracing::debug!(?notification, "the daemon notifies the kernel");
         match notification {
             Notification::Resend => self.connection.resend(),
             Notification::Attributes(ino) => self.caches.lock().outdate_attributes(ino),

@@ -1,5 +1,6 @@
 //! The bytes of FUSE requests and replies.
 
+use std::fmt;
 use std::time::Duration;
 
 pub const VERSION: (u32, u32) = (7, 40);
@@ -74,6 +75,13 @@ impl Request {
             .u32(self.opcode as u32);
         let header = header.u64(unique).u64(self.ino).u32(0).u32(0).u32(thread).u32(0);
         header.bytes(&self.body).body
+    }
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let start = self.body[..self.body.len().min(32)].escape_ascii();
+        write!(f, "{:?} {} {start}", self.opcode, self.ino)
     }
 }
 
@@ -161,6 +169,7 @@ impl<'a> Fields<'a> {
     }
 }
 
+#[derive(Debug)]
 pub enum Notification {
     Attributes(u64),
     /// Also covers the attributes.
