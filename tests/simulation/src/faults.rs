@@ -122,22 +122,20 @@ impl Fault {
         }
     }
 
-    /// Chooses one fault, or two that overlap. `only` limits the first to kinds whose names begin with it.
+    /// Chooses one fault, or two that overlap. `only` limits the first to kinds whose names begin with it. `A+B` also
+    /// limits the second.
     pub fn plan(rng: &mut StdRng, nodes: usize, leader: usize, only: &str) -> Vec<Self> {
-        let is_wanted = |kind: &FaultKind| format!("{kind:?}").starts_with(only);
-        let first = Self::random(
-            rng,
-            nodes,
-            leader,
-            &KINDS.into_iter().filter(is_wanted).collect::<Vec<_>>(),
-        );
-        let second = Self::random(rng, nodes, leader, &KINDS);
-        let overlaps = rng.random_bool(0.6) && first.can_overlap(second);
+        let (only_first, only_second) = only.split_once('+').unwrap_or((only, ""));
+        let first = Self::random(rng, nodes, leader, &Self::kinds(only_first));
+        let second = Self::random(rng, nodes, leader, &Self::kinds(only_second));
+        let overlaps = (rng.random_bool(0.6) || !only_second.is_empty()) && first.can_overlap(second);
         [first].into_iter().chain(overlaps.then_some(second)).collect()
     }
 
-    pub fn has_kind(prefix: &str) -> bool {
-        KINDS.iter().any(|kind| format!("{kind:?}").starts_with(prefix))
+    /// The kinds whose names begin with `prefix`.
+    pub fn kinds(prefix: &str) -> Vec<FaultKind> {
+        let is_wanted = |kind: &FaultKind| format!("{kind:?}").starts_with(prefix);
+        KINDS.into_iter().filter(is_wanted).collect()
     }
 
     fn can_overlap(self, other: Self) -> bool {

@@ -20,6 +20,7 @@ use crate::device::Trap;
 use crate::faults::{Fault, FaultKind};
 use crate::node::{Node, STORE_PATH};
 use crate::os::{self, Link};
+use crate::trace;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A daemon takes at most 10 s for each of three steps of its stop.
@@ -96,8 +97,12 @@ impl Injector<'_> {
                 node.signal(StopRequest::Restart);
                 poll(STOP_TIME_MAX, has_ended);
                 node.device.set_stalled(true);
-                sleep(fault.lasts);
-                if !node.is_served() {
+                if !poll(fault.lasts, || node.is_served()) {
+                    assert!(
+                        trace::raised_level() <= old_level,
+                        "the feature level has risen before {} could start, so its old program cannot return",
+                        node.name()
+                    );
                     node.state().feature_level = old_level;
                     node.daemon().into_iter().for_each(os::kill);
                 }

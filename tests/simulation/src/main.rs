@@ -61,7 +61,8 @@ struct Options {
     /// Rounds of faults for each seed
     #[arg(long, default_value_t = 10)]
     rounds: u32,
-    /// Begins each round with a fault whose name starts with this text, such as Crash
+    /// Begins each round with a fault whose name starts with this text, such as Crash. Crash+CutOff also chooses the
+    /// fault that overlaps it
     #[arg(long, default_value = "", value_parser = fault_prefix, hide_default_value = true)]
     fault: String,
 }
@@ -72,7 +73,8 @@ fn minutes(text: &str) -> Result<f64, String> {
 }
 
 fn fault_prefix(text: &str) -> Result<String, String> {
-    let known = Fault::has_kind(text).then(|| text.to_owned());
+    let is_known = text.splitn(2, '+').all(|prefix| !Fault::kinds(prefix).is_empty());
+    let known = is_known.then(|| text.to_owned());
     known
         .ok_or_else(|| "no fault has such a name: see FaultKind in tests/simulation/src/faults.rs".to_owned())
 }

@@ -12,6 +12,7 @@ use bramble_tests::consistency::history::{Call, now_us};
 use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
 use bramble_tests::consistency::programs::{Job, Part};
 use parking_lot::Mutex;
+use raftstore::meta::FEATURE_LEVEL;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -160,8 +161,26 @@ impl<'a> Round<'a> {
         });
     }
 
+    /// Upgrades all nodes but `last`. The cluster's feature level then depends on that node alone.
+    fn upgrade_others(&self, last: Fault) {
+        let injector = Injector {
+            cluster: self.cluster,
+            consequences: Mutex::default(),
+        };
+        let kind = FaultKind::Upgrade;
+        for (node, other) in self.cluster.nodes.iter().enumerate() {
+            if node != last.node && other.state().feature_level < FEATURE_LEVEL {
+                injector.play(Fault { kind, node, ..last });
+                self.cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+            }
+        }
+    }
+
     pub fn play(mut self, report: &mut Report) {
         trace::line(None, format_args!("a round begins"));
+        if self.faults[0].kind == FaultKind::FailedUpgrade {
+            self.upgrade_others(self.faults[0]);
+        }
         if self.faults.iter().any(|fault| fault.loses_copies()) {
             self.cluster.wait_until_replicated();
         }

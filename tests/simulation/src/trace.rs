@@ -25,6 +25,7 @@ const FORBIDDEN: [(&str, &str); 2] = [
     ),
     ("the metadata of this node differed", "invariant 7"),
 ];
+const RAISED_LEVEL: &str = "raising the feature level: every node supports it level=";
 
 struct Trace {
     is_printed: bool,
@@ -32,6 +33,7 @@ struct Trace {
     /// The checksum of the metadata at each log index, as the first node has logged it.
     checksums: BTreeMap<String, String>,
     compared_checksums: u64,
+    raised_level: u32,
 }
 
 static TRACE: Mutex<Trace> = Mutex::new(Trace {
@@ -39,6 +41,7 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     recent: VecDeque::new(),
     checksums: BTreeMap::new(),
     compared_checksums: 0,
+    raised_level: 0,
 });
 
 /// With `level` above INFO, the nodes may do additional work. So the run can differ from one without it.
@@ -81,6 +84,11 @@ pub fn print_recent() {
 /// How often a node has computed a checksum that another one had computed before.
 pub fn compared_checksums() -> u64 {
     TRACE.lock().compared_checksums
+}
+
+/// The feature level that a leader has proposed last, or 0.
+pub fn raised_level() -> u32 {
+    TRACE.lock().raised_level
 }
 
 /// `text` is the debug form of a `StateSum`.
@@ -127,7 +135,12 @@ impl Subscriber for DaemonLog {
                 format_args!("{} {text}", event.metadata().level()),
             );
         }
-        checksum.as_deref().map(compare_checksum);
+        if let Some(checksum) = checksum {
+            compare_checksum(&checksum);
+        }
+        if let Some(level) = text.strip_prefix(RAISED_LEVEL) {
+            TRACE.lock().raised_level = level.parse().unwrap();
+        }
         if let Some((_, invariant)) = FORBIDDEN.iter().find(|(message, _)| text.contains(message)) {
             panic!("{invariant}: {text}");
         }
