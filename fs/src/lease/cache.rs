@@ -90,7 +90,7 @@ impl HeldLease {
 /// A lease that the leader wants back.
 #[derive(Debug, Clone, Copy)]
 struct Recall {
-    /// The mode that this node may keep, if any.
+    /// The mode that this node keeps, if any. It is below the mode of the lease.
     keep: Option<LeaseMode>,
     /// New calls must not use the lease.
     closing: bool,
@@ -509,6 +509,9 @@ impl LeaseCache {
         let Some(held) = self.held.get_mut(&ino) else {
             return false;
         };
+        // The leader repeats a recall if it has ignored the first release. Then this node has reduced the lease
+        // already, and now ends it. So the kernel must forget what relies on it.
+        let keep = keep.filter(|keep| *keep < held.mode);
         match &mut held.recall {
             Some(recall) => {
                 recall.keep = recall.keep.min(keep);
@@ -563,7 +566,7 @@ impl LeaseCache {
     /// Ends or reduces a recalled lease. Returns the message to the leader.
     pub(crate) fn release(&mut self, ino: Ino, now: Duration) -> Option<ToLeader> {
         let held = self.held.get_mut(&ino)?;
-        let keep = held.recall.take()?.keep.filter(|keep| *keep < held.mode);
+        let keep = held.recall.take()?.keep;
         held.uncontended_since = now;
         match keep {
             Some(mode) => {

@@ -41,9 +41,28 @@ fn the_kernel_is_lent_what_others_have_left_alone() {
 }
 
 #[test]
+fn a_repeated_recall_ends_a_reduced_lease_only_after_the_kernel_has_forgotten() {
+    let mut cache = LeaseCache::default();
+    cache.add_created(1, ms(0));
+    let stamp = (cache.grants(), 0);
+    let (time, pinned) = cache.cache_ttl(vec![1], stamp, ms(1600), LONGEST).unwrap();
+    cache.note_cached(&pinned, None, ms(1600), time);
+    assert!(cache.recalled(1, Some(LeaseMode::Shared)));
+    assert_eq!(cache.close(1, ms(1610)), Closing::Ready(0));
+    assert!(cache.release(1, ms(1610)).is_some());
+    assert!(cache.holds(1));
+
+    assert!(cache.recalled(1, Some(LeaseMode::Shared)));
+    assert_eq!(cache.close(1, ms(1620)), Closing::Cached);
+    assert_eq!(cache.close(1, ms(1920)), Closing::Ready(0));
+    assert!(cache.release(1, ms(1920)).is_some());
+    assert!(!cache.holds(1));
+}
+
+#[test]
 fn a_lease_stays_until_the_kernel_has_forgotten() {
     let mut cache = LeaseCache::default();
-    lease(&mut cache, 1, ms(0));
+    cache.add_created(1, ms(0));
     let stamp = (cache.grants(), 0);
     let (time, pinned) = cache.cache_ttl(vec![1], stamp, ms(1600), LONGEST).unwrap();
     assert_eq!(time, ms(200));
