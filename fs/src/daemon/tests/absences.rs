@@ -49,7 +49,11 @@ async fn a_node_that_missed_many_changes_gets_a_snapshot_and_the_purged_payload(
 
     let back = start(&store).await;
     assert!(sees(&back, "file").await);
-    assert!(back.inspector().status().await.raft.snapshots_installed > 0);
+    // The node counts a snapshot shortly after reads can see it.
+    until("the node counts a snapshot", async || {
+        back.inspector().status().await.raft.snapshots_installed > 0
+    })
+    .await;
     let extents = back.backend().reader().extents(ino, 0, 7, 1).unwrap();
     let Source::Chunk { id, offset } = extents[0].source else {
         panic!("{extents:?}")
