@@ -116,6 +116,10 @@ impl Injector<'_> {
                 return true;
             }
             FaultKind::Refusal(trap) => {
+                // After a second refusal, the node may discard its store and its session. The model expects neither.
+                if std::mem::replace(&mut node.state().has_refused, true) {
+                    return false;
+                }
                 let has_sprung = Self::spring(node, trap);
                 poll(Duration::from_secs(2), has_ended);
                 return has_sprung;

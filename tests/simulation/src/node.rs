@@ -37,6 +37,8 @@ pub struct NodeState {
     pub fatal_calls: VecDeque<u32>,
     /// Daemons that have ended.
     pub ended_daemons: u32,
+    /// The device has refused a write or a sync before.
+    pub has_refused: bool,
     /// The errors with which daemons have ended.
     pub errors: Vec<String>,
     /// The longest time for which a mount has had no daemon.

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bramble_tests::consistency::history::{Act, Call, Object, Outcome, now_us};
 use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
 use rand::Rng as _;
 use rustix::fs::OFlags;
@@ -17,6 +18,8 @@ const RECORD_MARK: &[u8; 8] = b"witness:";
 /// A chunk has three copies in each cluster, so this is the smallest majority.
 const DURABLE_COPIES_MIN: usize = 2;
 const NAMES_MAX: usize = 200;
+/// Stands for the witness's files in the model. No other program uses it.
+const OBJECT: Object = Object::Register(u8::MAX);
 
 /// The records in bytes that a daemon writes.
 pub fn records_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
@@ -64,7 +67,7 @@ impl Testimony {
         let mut work = || {
             let dirs = open_dirs(host, round, node, true)?;
             while !stop.load(Ordering::Relaxed) && testimony.created < NAMES_MAX {
-                testimony.step(cluster, &*dirs[testimony.created % 2])?;
+                testimony.step(cluster, host, node, &*dirs[testimony.created % 2])?;
                 host.pause(Duration::from_millis(os::random(|rng| rng.random_range(10..200))));
             }
             io::Result::Ok(())
@@ -74,7 +77,14 @@ impl Testimony {
         testimony
     }
 
-    fn step(&mut self, cluster: &Cluster, dir: &dyn OpenFile) -> io::Result<()> {
+    fn step(
+        &mut self,
+        cluster: &Cluster,
+        host: &dyn ProgramHost,
+        node: usize,
+        dir: &dyn OpenFile,
+    ) -> io::Result<()> {
+        let opened_us = now_us();
         let file = dir.open(
             &self.created.to_string(),
             OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY,
@@ -90,7 +100,21 @@ impl Testimony {
         // A large record is stored as a chunk, and a small one in the journal.
         bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
         file.write_all(&bytes)?;
-        file.sync()?;
+        let start_us = now_us();
+        file.sync().inspect_err(|error| {
+            // This fsync may have reported a loss. Files that are opened later then do not, so the model must know.
+            if error.raw_os_error() == Some(libc::EIO) {
+                host.note(&Call {
+                    object: OBJECT,
+                    node,
+                    start_us,
+                    end_us: now_us(),
+                    act: Act::Sync,
+                    outcome: Outcome::Failed(libc::EIO),
+                    opened_us,
+                });
+            }
+        })?;
         self.synced = self.created;
         let copies = cluster
             .nodes
