@@ -390,7 +390,7 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
-    /// List all volumes and snapshots, with their size, limit, copies and users.
+    /// List all volumes and snapshots, with their size, limit, copies, users and schedule.
     Ls {
         #[command(flatten)]
         store: StoreArg,
@@ -398,12 +398,17 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Change the --size, --inodes or --keep of a volume. The other options cannot be changed.
+    /// Change the --size, --inodes, --keep or --snapshots of a volume. The other options cannot be changed.
     Set {
         #[command(flatten)]
         store: StoreArg,
         /// Name of the volume.
-        name: String,
+        #[arg(required_unless_present = "all")]
+        name: Option<String>,
+        /// Set the default for --snapshots. It holds for all volumes without a schedule of their own, also for
+        /// later ones.
+        #[arg(long, conflicts_with = "name")]
+        all: bool,
         #[command(flatten)]
         options: VolumeOptionArgs,
     },
@@ -485,6 +490,10 @@ pub(super) struct VolumeOptionArgs {
     /// default unless the directory exists already.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) keep: Option<String>,
+    /// Take snapshots on a schedule: hourly, daily, weekly or monthly, each with the number to keep, as in
+    /// hourly:24,daily:7,weekly:4. `none` takes no more. `default` follows `bramble volume set --all` again.
+    #[arg(long, value_name = "SCHEDULE")]
+    pub(super) snapshots: Option<String>,
     /// Any of the options above as OPTION=VALUE, for scripts. Can be repeated.
     #[arg(short = 'o', long = "opt")]
     pub(super) option: Vec<String>,

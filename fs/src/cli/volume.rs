@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
 use super::args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
-use crate::volumes::{SnapshotStatus, VolumeList, VolumeStatus};
+use crate::volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -37,11 +37,19 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             run(&store, Action::Remove(action)).map(drop)
         }
         VolumeCommand::Ls { store, json } => list(&store, json),
-        VolumeCommand::Set { store, name, options } => {
+        VolumeCommand::Set {
+            store,
+            name,
+            all,
+            options,
+        } => {
             let options = options.given()?;
             if options.is_empty() {
-                return Err("nothing to change: give --size, --inodes or --keep".into());
+                return Err("nothing to change: give --size, --inodes, --keep or --snapshots".into());
             }
+            let Some(name) = name.filter(|_| !all) else {
+                return set_default(&store, options);
+            };
             show(&store, Action::Set(VolumeSet { name, options }))
         }
         VolumeCommand::Snapshot { store, volume, name } => {
@@ -120,6 +128,7 @@ impl VolumeOptionArgs {
             ("path", self.path),
             ("replicas", self.replicas),
             ("keep", self.keep),
+            ("snapshots", self.snapshots),
         ];
         for (key, value) in named {
             let Some(value) = value else { continue };
@@ -146,9 +155,35 @@ fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
 
 /// Carries out `action` and prints the volume that it returns.
 fn show(store: &Path, action: Action) -> CommandResult {
+    let shows_schedule = match &action {
+        Action::Create(VolumeCreate { options, .. }) | Action::Set(VolumeSet { options, .. }) => {
+            options.contains_key("snapshots")
+        }
+        _ => false,
+    };
     let volume: VolumeStatus = parse(&run(store, action)?)?;
     let path = volume.path.as_deref().unwrap_or("moved");
     println!("{}: {path}", volume.name);
+    if shows_schedule {
+        println!("snapshots: {}", volume.schedule_text());
+    }
+    Ok(())
+}
+
+/// Sets the default schedule, and names the volumes for which it does not hold.
+fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandResult {
+    options.insert(ALL_VOLUMES_OPTION.into(), String::new());
+    let name = String::new();
+    let list: VolumeList = parse(&run(store, Action::Set(VolumeSet { name, options }))?)?;
+    let default = list.default_snapshot_schedule.as_deref().unwrap_or("none");
+    println!("default for snapshots: {default}");
+    for volume in list.volumes.iter().filter(|volume| volume.has_own_schedule) {
+        println!(
+            "{} keeps its own schedule: {}",
+            volume.name,
+            volume.schedule_text()
+        );
+    }
     Ok(())
 }
 

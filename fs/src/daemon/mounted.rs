@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{Ino, Observer};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use super::end::MountStage;
 use super::node::RunningNode;
@@ -21,8 +21,8 @@ use crate::fuse::{self, MountHandle, MountOptions, mount_point};
 use crate::mount_log::MountLog;
 use crate::posix::{OpenInodes, PosixLimits, Vfs};
 use crate::status::process::memory_resident_bytes;
-use crate::task;
-use crate::volumes::{Nodes, OpenFileSearch, Volumes, VolumesParts};
+use crate::task::{self, SpawnBoxed as _};
+use crate::volumes::{Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
 use crate::write_behind::{self, LeasedBackend, WriteBehindOptions};
 
 /// When stopping, the daemon waits no longer than this for each step.
@@ -55,6 +55,8 @@ pub(super) struct MountedFilesystem {
     log: Arc<MountLog>,
     /// Commits the changes that programs have made.
     pub(super) flusher: JoinHandle<()>,
+    /// Runs the snapshot schedules until it is dropped.
+    scheduler: JoinSet<()>,
 }
 
 impl MountedFilesystem {
@@ -137,6 +139,7 @@ impl MountedFilesystem {
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
+        let scheduler = start_scheduler(node, Arc::clone(&volumes));
         let (name, shown) = (&node.store().config.name, Arc::clone(&node.mount().cut_off));
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
         if let Some(docker) = docker.clone() {
@@ -152,6 +155,7 @@ impl MountedFilesystem {
             handle,
             backend,
             log: own_log,
+            scheduler,
             flusher,
         })
     }
@@ -216,8 +220,10 @@ impl MountedFilesystem {
             handle,
             backend,
             flusher,
+            scheduler,
             ..
         } = self;
+        drop(scheduler);
         // First, so that Docker gets no more paths below the mount.
         if let Some(plugin) = plugin {
             plugin.stop().await;
@@ -245,6 +251,15 @@ impl MountedFilesystem {
         flusher.abort();
         backend.close();
     }
+}
+
+fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
+    let cluster = &node.commands().cluster;
+    let leadership = Arc::clone(&cluster.leadership);
+    let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
+    let mut tasks = JoinSet::new();
+    tasks.spawn_boxed(scheduler.run());
+    tasks
 }
 
 /// Takes over what the last daemon knew of its mount.

@@ -5,14 +5,16 @@
 
 mod options;
 mod request;
+mod schedule;
 mod service;
 pub mod status;
 #[cfg(test)]
 mod tests;
 mod users;
 
-pub use options::{OPTIONS, parse_change, parse_options};
+pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
 pub use request::NewVolume;
+pub use schedule::{ScheduleChoice, SnapshotScheduler};
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
 pub(crate) use status::rfc3339;
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};

@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 
 use raftstore::meta::{ProjectLimits, VolumeChange, VolumeOptions};
 
+use super::ScheduleChoice;
 use crate::human::parse::{self, ValueError};
 
+/// Marks a change as that of `bramble volume set --all`.
+pub const ALL_VOLUMES_OPTION: &str = "all";
+
 /// All options with their descriptions.
-pub const OPTIONS: [(&str, &str); 8] = [
+pub const OPTIONS: [(&str, &str); 9] = [
     ("size", "largest size of the volume, such as 500M, 1.5G or none"),
     ("inodes", "largest number of files and directories"),
     ("uid", "owner of the directory, as a user id or name"),
@@ -28,7 +32,17 @@ pub const OPTIONS: [(&str, &str); 8] = [
         "keep",
         "true: keep the directory and its files when the volume is removed",
     ),
+    (
+        "snapshots",
+        "schedule of snapshots, such as hourly:24,daily:7,weekly:4 or none",
+    ),
 ];
+
+/// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's own record.
+pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
+    let choice = given.remove("snapshots").map(|value| value.parse());
+    choice.transpose().map_err(|error| format!("snapshots: {error}"))
+}
 
 /// Parses the options for a new volume.
 pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, String> {
@@ -62,7 +76,7 @@ pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, St
             "keep" => change.keep = Some(parse_bool(name, value)?),
             _ => {
                 return Err(format!(
-                    "{name} cannot be changed: only size, inodes and keep can"
+                    "{name} cannot be changed: only size, inodes and keep can, and the schedule of snapshots"
                 ));
             }
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 use raftstore::kv::KvError;
 use raftstore::meta::{NO_PROJECT, ROOT_INO, Reader, VolumeError, VolumeOptions};
 
-use super::{VolumesError, parse_options};
+use super::{ScheduleChoice, VolumesError, parse_options, take_schedule};
 
 /// The valid options for a new volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,15 +16,19 @@ pub struct NewVolume {
     given_path: Option<String>,
     /// The user gave `keep=false`, which also holds for a directory that exists already.
     pub(super) is_purged: bool,
+    pub(super) schedule: Option<ScheduleChoice>,
 }
 
 impl NewVolume {
     pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
-        let options = parse_options(given)?;
+        let mut given = given.clone();
+        let schedule = take_schedule(&mut given)?;
+        let options = parse_options(&given)?;
         Ok(Self {
             given_path: given.get("path").cloned(),
             is_purged: given.contains_key("keep") && !options.keep,
             options,
+            schedule,
         })
     }
 

@@ -15,6 +15,7 @@ use raftstore::meta::{
 };
 
 use super::request::{NewVolume, below_mount};
+use super::schedule::{ScheduleTable, is_scheduled_name};
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus, rfc3339};
 use super::users::{StoppedContainers, VolumeContainers};
 use crate::backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
@@ -125,7 +126,7 @@ impl Volumes {
     }
 
     /// The committed state, after this node has caught up with the cluster.
-    async fn reader(&self) -> Result<Reader, VolumesError> {
+    pub(super) async fn reader(&self) -> Result<Reader, VolumesError> {
         let refreshed = self.parts.cluster.refresh(ReadSet::whole(&[ROOT_INO]));
         self.parts.patience.wait_for(refreshed).await?;
         Ok(self.parts.cluster.reader())
@@ -172,7 +173,10 @@ impl Volumes {
         source: Option<TreeSource>,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
-        let is_purged = new.is_purged;
+        let (is_purged, schedule) = (new.is_purged, new.schedule.clone());
+        if let Some(choice) = &schedule {
+            ScheduleTable::check_new(&reader, name, choice)?;
+        }
         let options = new.resolve(&reader, &self.parts.mount)?;
         self.check_size(options.limits).await?;
         let path = options.path_for(name);
@@ -196,7 +200,11 @@ impl Volumes {
             labels,
             source,
         };
-        let made = self.submit_for_volume(op).await?;
+        let mut made = self.submit_for_volume(op).await?;
+        if let Some(choice) = &schedule {
+            self.set_schedule(name, choice).await?;
+            made = self.get(name).await?;
+        }
         if is_purged && made.keep {
             // The directory existed. The operation has no way to say that the user wants it deleted all the same.
             let change = VolumeChange {
@@ -259,8 +267,9 @@ impl Volumes {
     pub async fn list(&self) -> Result<VolumeList, VolumesError> {
         let reader = self.reader().await?;
         let mut volumes = Vec::new();
+        let schedules = ScheduleTable::read_or_empty(&reader);
         for volume in reader.volumes()? {
-            volumes.push(self.status(&reader, &volume)?);
+            volumes.push(self.status_with(&reader, &volume, &schedules)?);
         }
         let mut left_over = Vec::new();
         for snapshot in reader.snapshots(None)? {
@@ -268,7 +277,11 @@ impl Volumes {
                 left_over.push(snapshot_status(&reader, snapshot)?);
             }
         }
-        Ok(VolumeList { volumes, left_over })
+        Ok(VolumeList {
+            volumes,
+            left_over,
+            default_snapshot_schedule: schedules.default,
+        })
     }
 
     /// Returns [`VolumesError::is_unknown`] only if there is a quorum and the volume does not exist.
@@ -301,14 +314,35 @@ impl Volumes {
         if !force && !keep.unwrap_or(volume.options.keep) {
             self.check_not_open(&reader, &volume).await?;
         }
-        let name = name.to_owned();
-        self.submit_without_result(VolumeOp::Remove { name, keep, force })
-            .await
+        self.submit_without_result(VolumeOp::Remove {
+            name: name.to_owned(),
+            keep,
+            force,
+        })
+        .await?;
+        self.drop_unused_schedule(name).await;
+        Ok(())
     }
 
     /// Takes a snapshot of a volume. It contains all changes of this node, and those that other nodes have
     /// committed.
     pub async fn snapshot(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
+        // Without schedules, scripts that use such names keep working.
+        if is_scheduled_name(name)
+            && ScheduleTable::read_or_empty(&self.reader().await?) != ScheduleTable::default()
+        {
+            let what = format!("schedules use names such as {name}: choose a name of another form");
+            return Err(VolumeError::BadOption(what).into());
+        }
+        self.take_snapshot(volume, name).await
+    }
+
+    /// As [`Volumes::snapshot`], but accepts the names of the schedules.
+    pub(super) async fn take_snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<SnapshotStatus, VolumesError> {
         self.reader().await?;
         let (volume, name) = (volume.to_owned(), name.to_owned());
         match self.submit(VolumeOp::Snapshot { volume, name }).await? {
@@ -319,9 +353,13 @@ impl Volumes {
 
     pub async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), VolumesError> {
         self.reader().await?;
-        let (volume, name) = (volume.to_owned(), name.to_owned());
-        self.submit_without_result(VolumeOp::RemoveSnapshot { volume, name })
-            .await
+        self.submit_without_result(VolumeOp::RemoveSnapshot {
+            volume: volume.to_owned(),
+            name: name.to_owned(),
+        })
+        .await?;
+        self.drop_unused_schedule(volume).await;
+        Ok(())
     }
 
     /// Replaces the files of a volume with those of a snapshot. Fails if the volume is in use, unless `force`
@@ -443,6 +481,15 @@ impl Volumes {
     }
 
     fn status(&self, reader: &Reader, volume: &Volume) -> Result<VolumeStatus, VolumesError> {
+        self.status_with(reader, volume, &ScheduleTable::read_or_empty(reader))
+    }
+
+    fn status_with(
+        &self,
+        reader: &Reader,
+        volume: &Volume,
+        schedules: &ScheduleTable,
+    ) -> Result<VolumeStatus, VolumesError> {
         let usage = reader.project(volume.project)?.map(|project| project.usage);
         let usage = usage.unwrap_or_default();
         let pending = self.parts.mounted.pending(volume.project);
@@ -482,6 +529,8 @@ impl Volumes {
             created: rfc3339(volume.created),
             users,
             snapshots,
+            snapshot_schedule: schedules.of(&volume.name).filter(|text| *text != "none").cloned(),
+            has_own_schedule: schedules.volumes.contains_key(&volume.name),
         })
     }
 }

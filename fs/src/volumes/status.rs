@@ -39,6 +39,24 @@ pub struct VolumeStatus {
     pub users: Vec<UserStatus>,
     /// Its snapshots, by name.
     pub snapshots: Vec<SnapshotStatus>,
+    /// The schedule that holds for it, as in `hourly:24,daily:7`.
+    #[serde(default)]
+    pub snapshot_schedule: Option<String>,
+    /// False if it follows the default schedule.
+    #[serde(default)]
+    pub has_own_schedule: bool,
+}
+
+impl VolumeStatus {
+    /// The schedule, for people.
+    #[must_use]
+    pub fn schedule_text(&self) -> String {
+        match (&self.snapshot_schedule, self.has_own_schedule) {
+            (Some(schedule), true) => schedule.clone(),
+            (Some(schedule), false) => format!("{schedule} (default)"),
+            (None, _) => "none".into(),
+        }
+    }
 }
 
 /// A container that uses a volume.
@@ -73,6 +91,9 @@ pub struct VolumeList {
     pub volumes: Vec<VolumeStatus>,
     /// Snapshots of volumes that have been removed.
     pub left_over: Vec<SnapshotStatus>,
+    /// The schedule of volumes that have none of their own.
+    #[serde(default)]
+    pub default_snapshot_schedule: Option<String>,
 }
 
 /// Formats a time as in RFC 3339: in UTC, to the second.
@@ -98,7 +119,7 @@ pub(crate) fn rfc3339(time: Timestamp) -> String {
     )
 }
 
-const COLUMNS: [&str; 8] = [
+const COLUMNS: [&str; 9] = [
     "VOLUME",
     "USED",
     "SIZE",
@@ -107,9 +128,10 @@ const COLUMNS: [&str; 8] = [
     "HEALTH",
     "IN USE ON",
     "PATH",
+    "SNAPSHOTS",
 ];
 
-fn volume_row(volume: &VolumeStatus) -> [String; 8] {
+fn volume_row(volume: &VolumeStatus) -> [String; 9] {
     let nodes: BTreeSet<&str> = volume.users.iter().map(|user| user.node.as_str()).collect();
     let nodes: Vec<&str> = nodes.into_iter().collect();
     [
@@ -125,10 +147,11 @@ fn volume_row(volume: &VolumeStatus) -> [String; 8] {
             nodes.join(" ")
         },
         volume.path.clone().unwrap_or_else(|| "moved".into()),
+        volume.schedule_text(),
     ]
 }
 
-fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 8] {
+fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 9] {
     let [size, files, path] = [
         human_bytes(snapshot.bytes),
         snapshot.inodes.to_string(),
@@ -136,7 +159,17 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 8] {
     ];
     let name = format!("  {}@{}", snapshot.volume, snapshot.name);
     let none = || "-".to_owned();
-    [name, size, none(), files, none(), none(), none(), path]
+    [
+        name,
+        size,
+        none(),
+        files,
+        none(),
+        none(),
+        none(),
+        path,
+        String::new(),
+    ]
 }
 
 impl VolumeList {
@@ -149,7 +182,7 @@ impl VolumeList {
             rows.extend(volume.snapshots.iter().map(snapshot_row));
         }
         rows.extend(self.left_over.iter().map(snapshot_row));
-        let mut widths = [0; 8];
+        let mut widths = [0; 9];
         for row in &rows {
             for (width, cell) in widths.iter_mut().zip(row) {
                 *width = cell.chars().count().max(*width);

@@ -9,6 +9,8 @@ use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
 use raftstore::meta::{FileKind, Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeChange, VolumeOp};
 
+mod schedules;
+
 use super::*;
 use crate::backend::{Backend, QuorumTimeout};
 use crate::posix::testing::LocalCluster;

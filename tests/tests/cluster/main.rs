@@ -39,6 +39,7 @@ mod recovery;
 mod release;
 mod replaced;
 mod same_times;
+mod schedules;
 mod security;
 mod signals;
 mod simulation;

@@ -1,15 +1,16 @@
 //! Runs the command line's requests for volumes.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove};
+use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use raftstore::meta::{ProjectLimits, TreeSource};
 use serde::Serialize;
 
 use crate::cluster::client::wire::WireError;
-use crate::volumes::{NewVolume, Volumes, VolumesError, parse_change};
+use crate::volumes::{ALL_VOLUMES_OPTION, NewVolume, Volumes, VolumesError, parse_change, take_schedule};
 
 /// Longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,10 +63,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::Create(request) => create(volumes, request).await,
         Action::Remove(request) => remove(volumes, request).await,
         Action::List(_) => json(&volumes.list().await.map_err(refused)?),
-        Action::Set(request) => {
-            let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
-            json(&volumes.set(&request.name, change).await.map_err(refused)?)
-        }
+        Action::Set(request) => set(volumes, request).await,
         Action::Snapshot(request) => {
             let taken = volumes.snapshot(&request.volume, &request.name).await;
             json(&taken.map_err(refused)?)
@@ -94,6 +92,30 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
     json(&made.map_err(refused)?)
 }
 
+async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
+    let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
+    let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
+    if request.name.is_empty() && given.remove(ALL_VOLUMES_OPTION).is_some() {
+        let Some(schedule) = schedule.filter(|_| given.is_empty()) else {
+            return Err(WireError::Refused(
+                "--all takes only --snapshots: set the other options for each volume".into(),
+            ));
+        };
+        volumes.set_default_schedule(&schedule).await.map_err(refused)?;
+        return json(&volumes.list().await.map_err(refused)?);
+    }
+    let change = parse_change(&given).map_err(WireError::Refused)?;
+    let mut volume = volumes.set(&request.name, change).await.map_err(refused)?;
+    if let Some(schedule) = schedule {
+        volumes
+            .set_schedule(&request.name, &schedule)
+            .await
+            .map_err(refused)?;
+        volume = volumes.get(&request.name).await.map_err(refused)?;
+    }
+    json(&volume)
+}
+
 async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, WireError> {
     let VolumeRemove {
         name,
@@ -110,6 +132,11 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
 }
 
 async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError> {
+    if request.options.contains_key("snapshots") {
+        return Err(WireError::Refused(
+            "--snapshots is for volumes: `bramble volume create NAME --path DIRECTORY` turns a directory into one".into(),
+        ));
+    }
     let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
     if change.keep.is_some() {
         return Err(WireError::Refused(

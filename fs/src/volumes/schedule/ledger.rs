@@ -1,0 +1,47 @@
+//! Records which snapshots the schedules have taken, and how old they are.
+//!
+//! The wall clock cannot tell an age, because it jumps. So the ledger counts running time: the seconds that the leaders'
+//! monotonic clocks have measured. Running time can be slower than real time, but never faster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::period::SnapshotPeriod;
+
+/// So many entries fit into a shared record.
+pub(super) const LEDGER_ENTRIES_MAX: usize = 2048;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SnapshotLedger {
+    /// The running time at which the ledger was written.
+    pub(super) running_s: u64,
+    /// By the name of the snapshot. The snapshots of all volumes with this name share the entry.
+    pub(super) entries: BTreeMap<String, LedgerEntry>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LedgerEntry {
+    pub(super) period: SnapshotPeriod,
+    pub(super) wall_s: i64,
+    pub(super) running_s: u64,
+}
+
+/// Continues the running time from the last ledger that this node has seen.
+#[derive(Debug, Default)]
+pub(super) struct RunningClock {
+    version: Option<u64>,
+    seen_at_s: u64,
+}
+
+impl RunningClock {
+    /// `version` is that of the ledger's record.
+    pub(super) fn read(&mut self, ledger: &SnapshotLedger, version: u64, monotonic_s: u64) -> u64 {
+        if self.version.replace(version) != Some(version) {
+            self.seen_at_s = monotonic_s;
+        }
+        let since_s = monotonic_s.saturating_sub(self.seen_at_s);
+        ledger.running_s.saturating_add(since_s)
+    }
+}

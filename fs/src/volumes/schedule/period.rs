@@ -1,0 +1,102 @@
+//! The periods of a schedule in the calendar (UTC), and the names of their snapshots.
+
+use raftstore::clock::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::volumes::rfc3339;
+
+pub(super) const HOUR_S: u64 = 3600;
+pub(super) const DAY_S: u64 = 24 * HOUR_S;
+
+/// Ordered by length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum SnapshotPeriod {
+    Hourly,
+    Daily,
+    Weekly,
+    Monthly,
+}
+
+impl SnapshotPeriod {
+    pub(super) const ALL: [Self; 4] = [Self::Hourly, Self::Daily, Self::Weekly, Self::Monthly];
+
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Self::Hourly => "hourly",
+            Self::Daily => "daily",
+            Self::Weekly => "weekly",
+            Self::Monthly => "monthly",
+        }
+    }
+
+    /// For a month, the average.
+    pub(super) fn length_s(self) -> u64 {
+        match self {
+            Self::Hourly => HOUR_S,
+            Self::Daily => DAY_S,
+            Self::Weekly => 7 * DAY_S,
+            Self::Monthly => 1461 * DAY_S / 48,
+        }
+    }
+
+    /// Whether two times of the wall clock are in the same hour, day, week or month.
+    pub(super) fn contains_both(self, first_s: i64, second_s: i64) -> bool {
+        let day = |wall_s: i64| wall_s.div_euclid(DAY_S.cast_signed());
+        match self {
+            Self::Hourly => {
+                first_s.div_euclid(HOUR_S.cast_signed()) == second_s.div_euclid(HOUR_S.cast_signed())
+            }
+            Self::Daily => day(first_s) == day(second_s),
+            // A week begins on Monday, and 1970 began on a Thursday.
+            Self::Weekly => (day(first_s) + 3).div_euclid(7) == (day(second_s) + 3).div_euclid(7),
+            Self::Monthly => {
+                let (first, second) = (calendar_text(first_s), calendar_text(second_s));
+                first.rsplit_once('-').map(|(month, _)| month)
+                    == second.rsplit_once('-').map(|(month, _)| month)
+            }
+        }
+    }
+
+    /// As in `hourly-2026-12-22T1400Z`. The name of a snapshot cannot have a colon.
+    pub(super) fn snapshot_name(self, wall_s: i64) -> String {
+        let text = calendar_text(wall_s);
+        let minute = text.rsplit_once(':').map_or(&*text, |(minute, _)| minute);
+        format!("{}-{}Z", self.word(), minute.replace(':', ""))
+    }
+}
+
+fn calendar_text(sec: i64) -> String {
+    rfc3339(Timestamp { sec, nsec: 0 })
+}
+
+/// Whether a name has the form that schedules use.
+pub(in crate::volumes) fn is_scheduled_name(name: &str) -> bool {
+    let times = SnapshotPeriod::ALL.map(|period| name.strip_prefix(period.word()));
+    let has_form = |time: &str| time.replace(|c: char| c.is_ascii_digit(), "0") == "-0000-00-00T0000Z";
+    times.into_iter().flatten().any(has_form)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SnapshotPeriod::{Monthly, Weekly};
+    use super::*;
+
+    #[test]
+    fn periods_follow_the_calendar() {
+        // Monday, 1 February 2027.
+        let monday_s = 1_801_440_000;
+        let day_s = DAY_S.cast_signed();
+        for period in SnapshotPeriod::ALL {
+            assert!(!period.contains_both(monday_s - 1, monday_s));
+            assert!(period.contains_both(monday_s, monday_s + 3599));
+            assert!(is_scheduled_name(&period.snapshot_name(monday_s)));
+            assert!(raftstore::meta::is_volume_name(&period.snapshot_name(i64::MIN)));
+        }
+        assert!(Weekly.contains_both(monday_s, monday_s + 7 * day_s - 1));
+        assert!(Monthly.contains_both(monday_s, monday_s + 28 * day_s - 1));
+        assert!(!Monthly.contains_both(monday_s, monday_s + 365 * day_s));
+        assert_eq!(Weekly.snapshot_name(monday_s - 1), "weekly-2027-01-31T2359Z");
+        assert!(!is_scheduled_name("daily-2027-01-31") && !is_scheduled_name("daily"));
+    }
+}

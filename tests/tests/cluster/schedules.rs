@@ -1,0 +1,96 @@
+//! Snapshot schedules, with real daemons.
+
+use std::fs;
+use std::time::Duration;
+
+use bramble_tests::run::describe;
+use bramble_tests::{Cluster, Options, sh, wait_for};
+use serde_json::Value;
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+#[test]
+fn each_leader_takes_and_removes_the_scheduled_snapshots() {
+    let cluster = Cluster::own("schedules", Options::default());
+    cluster.wait_voters();
+    let (leader, node) = (cluster.node(cluster.leader()), cluster.node(cluster.follower()));
+    let cli = |args: &[&str]| node.cli(&[&["volume"], args].concat());
+    let volume = |args: &[&str]| node.cli_ok(&[&["volume"], args].concat());
+    let list = || serde_json::from_str::<Value>(&volume(&["ls", "--json"])).unwrap();
+    let names = |name: &str, prefix: &str| -> Vec<String> {
+        let entries = fs::read_dir(node.path(".snapshots").join(name))
+            .into_iter()
+            .flatten();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.starts_with(prefix)).collect()
+    };
+    let first = |name: &str, prefix: &str| wait_for("a snapshot", LIMIT, || names(name, prefix).pop());
+
+    volume(&["create", "web"]);
+    sh(&node.path("volumes/web"), "echo old >page; sync page");
+    volume(&["snapshot", "web", "hourly-2020-01-01T0000Z"]);
+    // The leader raises the feature level shortly after the last node has mounted.
+    wait_for("the feature level", LIMIT, || {
+        cli(&["create", "cache", "--snapshots", "off"])
+            .status
+            .success()
+            .then_some(())
+    });
+    let said = volume(&["set", "web", "--snapshots", "Hourly: 24, 4 weekly"]);
+    assert!(said.contains("snapshots: hourly:24,weekly:4\n"), "{said}");
+    let said = volume(&["set", "--all", "--snapshots", "daily:7"]);
+    assert!(said.contains("cache keeps its own schedule: none"), "{said}");
+    volume(&["create", "db"]);
+    let weekly = first("web", "weekly-");
+    first("db", "daily-");
+    sh(&node.path("volumes/web"), "rm page");
+    assert_eq!(
+        sh(&node.path(".snapshots/web").join(&weekly), "cat page"),
+        "old\n"
+    );
+    assert!(names("cache", "").is_empty() && names("web", "daily-").is_empty());
+    assert!(names("web", "hourly-").len() >= 2);
+    let text = volume(&["ls"]);
+    assert!(
+        text.contains(" daily:7 (default)\n") && text.contains(" hourly:24,weekly:4\n"),
+        "{text}"
+    );
+
+    let before = list();
+    assert_eq!(before["default_snapshot_schedule"], "daily:7");
+    assert_eq!(before["volumes"][2]["snapshot_schedule"], "hourly:24,weekly:4");
+    for (args, words) in [
+        ("set web --size 1M --snapshots 6h", "hourly:24,daily:7"),
+        ("create new --snapshots hourly:999", "at most 240"),
+        ("set missing --snapshots daily:7", "no volume missing"),
+        ("set --snapshots daily:7", "<NAME>"),
+        ("set web --all --snapshots daily:7", "--all"),
+        ("set --all --size 1M --snapshots none", "only --snapshots"),
+        ("set --all --snapshots default", "sets the default"),
+        ("quota volumes --snapshots daily:7", "is for volumes"),
+        ("snapshot web daily-2026-12-22T1400Z", "another form"),
+    ] {
+        let output = cli(&args.split(' ').collect::<Vec<_>>());
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && said.contains(words),
+            "{args}: {}",
+            describe(&output)
+        );
+    }
+    let after = list();
+    assert_eq!(after["default_snapshot_schedule"], "daily:7");
+    for field in ["name", "size_bytes", "snapshot_schedule"] {
+        assert_eq!(after["volumes"][2][field], before["volumes"][2][field]);
+    }
+
+    leader.kill9();
+    volume(&["set", "web", "--snapshots", "hourly:0,weekly:4"]);
+    volume(&["set", "cache", "--snapshots", "default"]);
+    first("cache", "daily-");
+    wait_for("the removal", LIMIT, || {
+        (names("web", "hourly-") == ["hourly-2020-01-01T0000Z"]).then_some(())
+    });
+    assert_eq!(names("web", "weekly-"), [weekly]);
+    assert_eq!(names("db", "").len(), 1);
+}
