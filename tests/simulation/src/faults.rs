@@ -38,7 +38,7 @@ pub enum FaultKind {
     OldStore,
     /// A blank device replaces that of a dead node.
     Replacement,
-    /// The administrator stops and removes the node. Then it joins with a blank device.
+    /// The administrator removes the node. Then it joins with a blank device.
     Removal,
     /// The wall clock jumps by up to a year.
     ClockJump,

@@ -247,8 +247,8 @@ impl Injector<'_> {
     }
 
     fn remove(&self, node: &Arc<Node>, lasts: Duration) {
-        // A removed node that still runs can read old data for some seconds: see docs/SEMANTICS.md.
-        self.stop(node);
+        self.consequences.lock().killed(node.host, now_us());
+        node.state().is_stopping = true;
         wait_until(JOIN_TIME_MAX, || {
             let removed = admin::remove_node(self.cluster.other_than(node), node.name());
             match removed.map_err(|error| format!("cannot remove {}: {error}", node.name())) {

@@ -229,6 +229,10 @@ impl Leadership {
         if self.liveness.is_condemned(SessionId(request.session)) {
             return Err(WireError::NotNow("the session is being expired".into()));
         }
+        // Checked after `keep_session`: a fence that rises later then waits for this keep-alive too.
+        if alive && self.liveness.is_fenced(request.node_id) {
+            return Err(WireError::NotNow("the node is being removed".into()));
+        }
         Ok(alive)
     }
 

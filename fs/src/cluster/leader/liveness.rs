@@ -44,6 +44,8 @@ pub struct LastKeepAlive {
 pub struct Liveness {
     clock: Arc<dyn Clock>,
     state: Mutex<LivenessState>,
+    /// A node is in it once for each [`super::fence::LeaseFence`] that has it.
+    fenced: Mutex<Vec<NodeId>>,
 }
 
 #[derive(Default)]
@@ -77,6 +79,7 @@ impl Liveness {
         Self {
             clock,
             state: Mutex::new(state),
+            fenced: Mutex::default(),
         }
     }
 
@@ -287,6 +290,35 @@ impl Liveness {
     #[must_use]
     pub fn is_condemned(&self, session: SessionId) -> bool {
         self.state().condemned.contains(&session)
+    }
+
+    pub(super) fn fence(&self, nodes: &[NodeId]) {
+        self.fenced.lock().extend(nodes);
+    }
+
+    pub(super) fn unfence(&self, nodes: &[NodeId]) {
+        let mut fenced = self.fenced.lock();
+        for node in nodes {
+            if let Some(at) = fenced.iter().position(|other| other == node) {
+                fenced.swap_remove(at);
+            }
+        }
+    }
+
+    /// Whether the node's leases must run out, because it is being removed.
+    #[must_use]
+    pub fn is_fenced(&self, node: NodeId) -> bool {
+        self.fenced.lock().contains(&node)
+    }
+
+    /// The time until no keep-alive that has arrived so far lets the session use its leases.
+    #[must_use]
+    pub fn until_invalid(&self, session: SessionId) -> Duration {
+        let state = self.state();
+        // Without a timer, the last keep-alive arrived before this leader began to count.
+        let unheard = SessionTimer::new(state.since);
+        let timer = state.sessions.get(&session).unwrap_or(&unheard);
+        timer.invalid_at().saturating_sub(self.clock.monotonic())
     }
 
     /// Returns the reports for `status` and statfs on every node.

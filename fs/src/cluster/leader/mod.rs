@@ -2,6 +2,7 @@
 
 pub mod contacts;
 pub mod error;
+pub mod fence;
 pub mod join_timers;
 pub mod leadership;
 pub mod lease_manager;

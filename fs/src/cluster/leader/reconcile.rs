@@ -15,6 +15,7 @@ use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, Volum
 use raftstore::raft::Member;
 
 use super::error::RoundError;
+use super::fence;
 use super::join_timers::JoinTimers;
 use super::leadership::Leadership;
 use super::liveness::Liveness;
@@ -292,9 +293,7 @@ impl Reconciler {
         let over = temporary::over(nodes, |node| liveness.is_live(node), silent);
         for node in over {
             tracing::info!(node, "removing a temporary node that is not needed any more");
-            self.leadership
-                .propose_system(Op::RemoveTemporaryNode { node })
-                .await?;
+            fence::remove_temporary(&self.leadership, &self.meta, node).await?;
         }
         Ok(())
     }

@@ -102,7 +102,12 @@ impl SessionTimer {
             _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
             _ => silent,
         };
-        deadline.max(self.renewed_at + INVALID_AFTER)
+        deadline.max(self.invalid_at())
+    }
+
+    /// From then on the node uses no lease, unless a leader confirms another keep-alive.
+    pub(super) fn invalid_at(&self) -> Duration {
+        self.renewed_at + INVALID_AFTER
     }
 }
 

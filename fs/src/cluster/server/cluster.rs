@@ -31,6 +31,7 @@ use crate::cluster::client::directory::Directory;
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{AcknowledgedLog, KnownJournals};
+use crate::cluster::leader::fence::{self, LeaseFence};
 use crate::cluster::leader::leadership::{Leadership, not_leader};
 use crate::cluster::leader::liveness::SILENT_AFTER;
 use crate::cluster::leader::placement::StorageNode;
@@ -144,9 +145,13 @@ impl ClusterService {
         Ok(self.meta.reader().nodes()?)
     }
 
-    async fn add_node(&self, op: Op) -> Result<NodeInfo, WireError> {
+    /// `op` also removes the node that has this name now.
+    async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
+        let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
+        let replaced = replaced.map(|node| node.id).collect();
+        let fence = LeaseFence::raise(&self.leadership, &self.meta, replaced).await?;
         self.leadership.liveness().note_join();
-        match self.leadership.answer_to_system(op).await? {
+        match fence.propose(op).await? {
             Ok(Reply::Node(node)) => Ok(node),
             Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
             Err(MetaError::BadToken) => Err(bad_token()),
@@ -261,7 +266,7 @@ impl ClusterService {
                 token_hash: Some(token),
             }
         };
-        self.add_node(op).await
+        self.add_node(&request.name, op).await
     }
 
     async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
@@ -351,11 +356,14 @@ impl ClusterService {
         // The blank node does not vote until it has caught up, so the others must have a majority without it.
         may_remove(&view, old.id, &self.nodes()?).map_err(WireError::NotNow)?;
         let node = self
-            .add_node(Op::AddNode {
-                name: old.name,
-                listen: old.listen,
-                token_hash: None,
-            })
+            .add_node(
+                &request.name,
+                Op::AddNode {
+                    name: old.name,
+                    listen: old.listen,
+                    token_hash: None,
+                },
+            )
             .await?;
         tracing::warn!(
             old = request.node_id,
@@ -414,9 +422,15 @@ impl ClusterService {
         // is known to be dead by now. Otherwise it would seem to be copying.
         self.may_remove(node, &nodes)?;
         given_away?;
-        self.leadership
-            .propose_system(Op::RemoveNode { node: node.id })
-            .await?;
+        // The session of a temporary node can go back to its owner at any time.
+        let fenced = nodes
+            .iter()
+            .filter(|other| other.id == node.id || other.owner() == Some(&node.name));
+        let fenced = fenced.map(|node| node.id).collect();
+        let fence = LeaseFence::raise(&self.leadership, &self.meta, fenced).await?;
+        // Another node may have died during that wait.
+        self.may_remove(node, &nodes)?;
+        fence.commit(Op::RemoveNode { node: node.id }).await?;
         tracing::info!(
             node = node.id,
             name = node.name,
@@ -559,9 +573,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RemoveTemporaryNodeResponse>, Status> {
         let node = request.get_ref().node_id;
         self.check_direct(self.auth.caller(&request)? == node)?;
-        self.leadership
-            .propose_system(Op::RemoveTemporaryNode { node })
-            .await?;
+        fence::remove_temporary(&self.leadership, &self.meta, node).await?;
         Ok(Response::new(RemoveTemporaryNodeResponse {}))
     }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::{RejoinRequest, RemoveNodeRequest};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::{Clock, SystemClock};
@@ -12,6 +14,9 @@ use raftstore::meta::{FEATURE_LEVEL, Ino, Op, ROOT_INO, SessionId};
 use super::{Lab, create, show_log, until};
 use crate::backend::{Backend, Propose};
 use crate::cluster::client::lease_wire::REPORT_ONLY;
+use crate::cluster::client::peers::Lane;
+use crate::cluster::client::wire::WireError;
+use crate::cluster::leader::fence::LeaseFence;
 use crate::cluster::leader::lease_manager::Hello;
 use crate::cluster::leader::session_timer::VALIDITY;
 use crate::daemon::node::RunningNode;
@@ -265,4 +270,129 @@ async fn only_a_starting_node_reports_leases_and_only_a_mounted_one_its_level() 
     node.mount().set_mounted(true);
     until("the feature level", async || level() == FEATURE_LEVEL).await;
     node.stop().await;
+}
+
+/// Three nodes with their puppets. The leader is the first.
+async fn three_holders(lab: &mut Lab) -> ([RunningNode; 3], [Arc<Puppet>; 3]) {
+    let mut nodes = lab.start_three().await;
+    nodes.sort_by_key(|node| !node.leads());
+    let puppets = nodes.each_ref().map(Puppet::on);
+    for puppet in &puppets {
+        until("validity", async || puppet.state().valid.is_some()).await;
+    }
+    (nodes, puppets)
+}
+
+/// Removes the running node number `removed`, while the last node waits for its lease.
+async fn remove_holder(removed: usize) {
+    show_log();
+    let mut lab = Lab::new();
+    let (nodes, puppets) = three_holders(&mut lab).await;
+    let (holder, waiter) = (&puppets[removed], &puppets[2]);
+    holder.ask(1, &[(7, LeaseMode::Shared)]);
+    holder.granted(1).await;
+    // The holder ignores the recall, as it does if the message is slow.
+    waiter.ask(1, &[(7, LeaseMode::Exclusive)]);
+    holder.recalled().await;
+    let request = RemoveNodeRequest {
+        node: nodes[removed].id().to_string(),
+        force: true,
+    };
+    let granted_at = async {
+        waiter.granted(1).await;
+        SystemClock.monotonic()
+    };
+    let (answer, granted_at) = tokio::join!(nodes[2].commands().remove_node(request), granted_at);
+    answer.unwrap();
+    let (_, valid_until) = holder.state().valid.unwrap();
+    assert!(
+        valid_until < granted_at,
+        "the removed node may use its lease for {:?} after the grant",
+        valid_until - granted_at
+    );
+    until("a leader that stays", async || {
+        (0..3).any(|index| index != removed && nodes[index].leads())
+    })
+    .await;
+    waiter.ask(2, &[(8, LeaseMode::Exclusive)]);
+    waiter.granted(2).await;
+    for node in nodes {
+        node.abort().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leases_of_a_removed_follower_are_invalid_before_others_get_them() {
+    remove_holder(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leases_of_a_removed_leader_are_invalid_before_others_get_them() {
+    remove_holder(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_election_cancels_a_removal_that_has_waited_for_leases() {
+    show_log();
+    let mut lab = Lab::new();
+    let (nodes, puppets) = three_holders(&mut lab).await;
+    let (leader, node) = (&nodes[0].commands().cluster, nodes[2].id());
+    let session = puppets[2].state().session;
+    let is_valid = || puppets[2].state().valid.unwrap().1 > SystemClock.monotonic();
+    let fence = LeaseFence::raise(&leader.leadership, &leader.meta, vec![node])
+        .await
+        .unwrap();
+    assert!(!is_valid());
+
+    // Another leader extends the leases, and then the first one leads again.
+    for (from, to) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+        until("the next leader", async || {
+            let trigger = from.commands().cluster.raft.trigger();
+            trigger.transfer_leader(to.id()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            to.leadership().check_leader().is_ok()
+        })
+        .await;
+        if to.id() != leader.id {
+            until("new validity", async || is_valid()).await;
+        }
+    }
+    let refused = fence.commit(Op::RemoveNode { node }).await;
+    assert!(matches!(refused, Err(WireError::NotNow(_))), "{refused:?}");
+
+    let later = SystemClock.monotonic() + VALIDITY;
+    until("a keep-alive after the fence", async || {
+        puppets[2].state().valid.unwrap().1 > later
+    })
+    .await;
+    assert_eq!(puppets[2].state().session, session);
+    assert_eq!(leader.meta.reader().nodes().unwrap().len(), 3);
+    for node in nodes {
+        node.abort().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leases_of_a_node_are_invalid_before_it_gets_a_new_id() {
+    show_log();
+    let mut lab = Lab::new();
+    let (nodes, puppets) = three_holders(&mut lab).await;
+    let (leader, old) = (nodes[0].id(), &nodes[1]);
+    let cluster = &old.commands().cluster;
+    let listen = cluster.directory.listen(leader).unwrap();
+    let mut client = ClusterClient::new(cluster.peers.channel(&listen, Lane::Urgent).unwrap());
+    let request = RejoinRequest {
+        node_id: old.id(),
+        name: old.store().config.name.clone(),
+        reason: String::new(),
+    };
+    until("a new id", async || client.rejoin(request.clone()).await.is_ok()).await;
+    let reader = nodes[0].meta().reader();
+    let (session, valid_until) = puppets[1].state().valid.unwrap();
+    assert_eq!(reader.session(session).unwrap(), None);
+    assert!(valid_until < SystemClock.monotonic());
+    drop(reader);
+    for node in nodes {
+        node.abort().await;
+    }
 }
