@@ -291,6 +291,29 @@ impl Cluster {
         let _ = self.mount_image(base, image.unwrap_or(&blank));
     }
 
+    /// Kills all daemons, and makes their devices lose what was not synced. The nodes can then be started again.
+    ///
+    /// # Panics
+    /// If the nodes have no devices of their own, or a device still works.
+    pub fn cut_power(&self) {
+        assert!(self.options.medium_mib.is_some());
+        self.nodes.iter().for_each(|node| node.signal("STOP"));
+        let media: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.store.parent().unwrap())
+            .collect();
+        for (node, medium) in self.nodes.iter().zip(&media) {
+            crate::sys::halt_filesystem(medium).unwrap();
+            fs::write(medium.join("late"), "").unwrap_err();
+            node.kill9();
+        }
+        for (index, medium) in media.iter().enumerate() {
+            let device = run("findmnt", ["-n", "-o", "SOURCE", medium.to_str().unwrap()]);
+            self.plug_medium(index, Some(&break_device(device.trim())));
+        }
+    }
+
     fn init(&self, node: &Node) {
         let output = node.init();
         assert!(output.status.success(), "init: {}", describe(&output));

@@ -150,6 +150,22 @@ pub fn fallocate(file: impl AsFd, flags: FallocateFlags, offset: u64, len: u64) 
     rustix::fs::fallocate(file, flags, offset, len).map_err(Into::into)
 }
 
+/// Stops the ext4 filesystem at `path` as a power cut would: it drops all that is not on its device yet.
+///
+/// # Errors
+/// If the filesystem does not support that.
+#[expect(unsafe_code, reason = "rustix has no such ioctl")]
+pub fn halt_filesystem(path: &Path) -> io::Result<()> {
+    const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
+    const NO_LOG_FLUSH: u32 = 2;
+    let directory = File::open(path)?;
+    // SAFETY: The kernel reads one u32 through the pointer, during the call.
+    match unsafe { libc::ioctl(directory.as_raw_fd(), EXT4_IOC_SHUTDOWN, &NO_LOG_FLUSH) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Stopped threads of another process. They continue when this is dropped.
 pub struct StoppedThreads(Vec<libc::pid_t>);
 

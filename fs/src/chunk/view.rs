@@ -145,6 +145,6 @@ impl StateView for MetaView {
     }
 
     fn extents(&self, ino: Ino, offset: u64, extents_max: usize) -> Result<Vec<Extent>, KvError> {
-        self.reader.extents(ino, offset, u64::MAX, extents_max)
+        self.reader.own_extents(ino, offset, extents_max)
     }
 }

@@ -423,7 +423,8 @@ pub(super) enum VolumeCommand {
     },
     /// Replace the files of a volume with those of a snapshot.
     ///
-    /// All later changes of the volume are lost. To keep them, take another snapshot first.
+    /// All later changes of the volume are lost. To keep them, take another snapshot first. A volume that was
+    /// removed is created again, without its limits.
     Restore {
         #[command(flatten)]
         store: StoreArg,

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
 use bramble_proto::{
@@ -14,6 +15,9 @@ use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
 use super::args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
+
+/// A clone or a restore takes longer for more files. The daemon itself ends one that makes no progress.
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -141,8 +145,13 @@ impl VolumeOptionArgs {
 }
 
 fn run(store: &Path, action: Action) -> Result<String, String> {
+    let limit = match &action {
+        Action::Create(create) if !create.source_volume.is_empty() => COPY_TIMEOUT,
+        Action::Restore(_) => COPY_TIMEOUT,
+        _ => TIMEOUT,
+    };
     let request = VolumeRequest { action: Some(action) };
-    ask(store, TIMEOUT, async |mut client| {
+    ask(store, limit, async |mut client| {
         Ok(client.volume(request).await?.into_inner().json)
     })
 }

@@ -55,7 +55,7 @@ pub(super) struct MountedFilesystem {
     log: Arc<MountLog>,
     /// Commits the changes that programs have made.
     pub(super) flusher: JoinHandle<()>,
-    /// Runs the snapshot schedules until it is dropped.
+    /// Runs the snapshot schedules and drops abandoned copies, until it is dropped.
     scheduler: JoinSet<()>,
 }
 
@@ -256,8 +256,9 @@ impl MountedFilesystem {
 fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     let cluster = &node.commands().cluster;
     let leadership = Arc::clone(&cluster.leadership);
-    let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
     let mut tasks = JoinSet::new();
+    tasks.spawn_boxed(Arc::clone(&volumes).watch_copies());
+    let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
     tasks.spawn_boxed(scheduler.run());
     tasks
 }

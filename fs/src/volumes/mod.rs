@@ -1,8 +1,9 @@
 //! Volumes, quotas, snapshots and clones, for the command line and Docker's plugin.
 //!
-//! Each change is one operation of the replicated state machine, which also checks it. [`Volumes`] finds the
+//! The replicated state machine makes and checks each change. [`Volumes`] finds the
 //! directories for these operations, and reports the state of the volumes.
 
+mod copies;
 mod options;
 mod request;
 mod schedule;

@@ -14,6 +14,7 @@ use raftstore::meta::{
     VolumeError, VolumeOp,
 };
 
+use super::copies::RunningCopies;
 use super::request::{NewVolume, below_mount};
 use super::schedule::{ScheduleTable, is_scheduled_name};
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus, rfc3339};
@@ -117,12 +118,16 @@ pub struct VolumesParts {
 /// `error`. The answers are the same on all nodes.
 pub struct Volumes {
     pub(super) parts: VolumesParts,
+    pub(super) copies: RunningCopies,
 }
 
 impl Volumes {
     #[must_use]
     pub fn new(parts: VolumesParts) -> Self {
-        Self { parts }
+        Self {
+            parts,
+            copies: RunningCopies::default(),
+        }
     }
 
     /// The committed state, after this node has caught up with the cluster.
@@ -132,7 +137,7 @@ impl Volumes {
         Ok(self.parts.cluster.reader())
     }
 
-    async fn submit(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
+    pub(super) async fn submit(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
         Ok(self.parts.mounted.submit(Op::Volume(op), Bytes::new()).await?)
     }
 
@@ -192,6 +197,14 @@ impl Volumes {
             None if usable => self.directory(above).await?,
             None => ROOT_INO,
         };
+        // The state machine refuses a name that is taken. It need not wait for a long copy to do that.
+        let is_free =
+            usable && reader.volume(name)?.is_none() && reader.lookup(parent, entry.as_bytes())?.is_none();
+        let copy = match source.clone().filter(|_| is_free) {
+            Some(source) => Some(self.prepare_copy(&reader, source).await?),
+            None => None,
+        };
+        let source = copy.as_ref().map(|copy| copy.source.clone()).or(source);
         let op = VolumeOp::Create {
             name: name.to_owned(),
             parent,
@@ -353,6 +366,7 @@ impl Volumes {
 
     pub async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), VolumesError> {
         self.reader().await?;
+        self.drop_abandoned_copies().await?;
         self.submit_without_result(VolumeOp::RemoveSnapshot {
             volume: volume.to_owned(),
             name: name.to_owned(),
@@ -364,6 +378,7 @@ impl Volumes {
 
     /// Replaces the files of a volume with those of a snapshot. Fails if the volume is in use, unless `force`
     /// is set. Programs that have files open then keep the old ones, which are deleted when they are closed.
+    /// A volume that was removed is created again, with default options.
     pub async fn restore(
         &self,
         volume: &str,
@@ -371,18 +386,42 @@ impl Volumes {
         force: bool,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
-        let found = known(&reader, volume)?;
-        if !force {
-            self.check_no_containers(&reader, volume, StoppedContainers::Ignore)
-                .await?;
-            self.check_not_open(&reader, &found).await?;
-        }
-        self.submit_for_volume(VolumeOp::Restore {
+        let source = TreeSource::Snapshot {
             volume: volume.to_owned(),
-            snapshot: snapshot.to_owned(),
-            force,
-        })
-        .await
+            name: snapshot.to_owned(),
+        };
+        if reader.volume(volume)?.is_none() && !reader.snapshots(Some(volume))?.is_empty() {
+            return self
+                .clone_of(source, volume, NewVolume::default(), BTreeMap::new())
+                .await;
+        }
+        self.check_may_restore(&reader, volume, force).await?;
+        let steps = self.copy_steps();
+        let copy = self.prepare_copy(&reader, source).await?;
+        if self.copy_steps() > steps + 1 {
+            // A program may have begun to use the volume during a long copy.
+            self.check_may_restore(&reader, volume, force).await?;
+        }
+        let (volume, snapshot) = (volume.to_owned(), snapshot.to_owned());
+        let op = match copy.source {
+            TreeSource::Copy(copy) => VolumeOp::RestoreCopy { volume, copy, force },
+            _ => VolumeOp::Restore {
+                volume,
+                snapshot,
+                force,
+            },
+        };
+        self.submit_for_volume(op).await
+    }
+
+    async fn check_may_restore(&self, reader: &Reader, name: &str, force: bool) -> Result<(), VolumesError> {
+        let volume = known(reader, name)?;
+        if !force {
+            self.check_no_containers(reader, name, StoppedContainers::Ignore)
+                .await?;
+            self.check_not_open(reader, &volume).await?;
+        }
+        Ok(())
     }
 
     /// Commits all changes that programs on this node have made, in volumes and outside.
@@ -451,8 +490,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// The inodes below `root`, with those that other nodes have just created. Stops at the number that one
-    /// operation can change.
+    /// The inodes below `root`, with those that other nodes have just created. Stops at [`TREE_ROWS_MAX`], so
+    /// that a large volume does not delay the command for minutes.
     async fn inodes_of(&self, root: Ino) -> Result<Vec<Ino>, VolumesError> {
         let mut inodes = vec![root];
         let mut directories = vec![root];
@@ -535,11 +574,11 @@ impl Volumes {
     }
 }
 
-fn unexpected(reply: &Reply) -> VolumesError {
+pub(super) fn unexpected(reply: &Reply) -> VolumesError {
     VolumesError::Filesystem(FsError::UnexpectedReply(format!("{reply:?}")))
 }
 
-fn known(reader: &Reader, name: &str) -> Result<Volume, VolumesError> {
+pub(super) fn known(reader: &Reader, name: &str) -> Result<Volume, VolumesError> {
     let found = reader.volume(name)?;
     found.ok_or_else(|| VolumeError::Unknown(name.to_owned()).into())
 }
@@ -554,6 +593,7 @@ fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus
     let usage = reader.project(snapshot.project)?.map(|project| project.usage);
     let usage = usage.unwrap_or_default();
     Ok(SnapshotStatus {
+        saved_bytes: reader.snapshot_saved_bytes(&snapshot)?,
         path: format!(".snapshots/{}/{}", snapshot.volume, snapshot.name),
         volume: snapshot.volume,
         name: snapshot.name,

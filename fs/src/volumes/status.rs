@@ -82,6 +82,10 @@ pub struct SnapshotStatus {
     /// Size of its files, bytes. Data that the volume has not changed since is stored only once.
     pub bytes: u64,
     pub inodes: u64,
+    /// What the volume has replaced or removed between this snapshot and the next one, bytes. Removing the snapshot
+    /// frees at most this. `None` for a snapshot that is a copy.
+    #[serde(default)]
+    pub saved_bytes: Option<u64>,
 }
 
 /// What `bramble volume ls --json` prints.
@@ -168,7 +172,9 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 9] {
         none(),
         none(),
         path,
-        String::new(),
+        snapshot
+            .saved_bytes
+            .map_or_else(String::new, |bytes| format!("holds {}", human_bytes(bytes))),
     ]
 }
 

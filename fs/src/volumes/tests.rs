@@ -194,7 +194,12 @@ async fn snapshots_clones_and_restores_follow_each_other() {
     assert_eq!((clone.used_bytes, clone.inodes), (1202, 2));
     bench.write("volumes/c", "third", 10).await;
     let restored = bench.volumes.restore("v", "s1", false).await.unwrap();
-    assert_eq!(restored.snapshots, [taken]);
+    let saved_bytes = restored.snapshots[0].saved_bytes;
+    assert!(saved_bytes > taken.saved_bytes);
+    assert_eq!(
+        restored.snapshots,
+        [super::SnapshotStatus { saved_bytes, ..taken }]
+    );
     assert!(bench.ino("volumes/v/first").await.is_some());
     assert!(bench.ino("volumes/v/second").await.is_none());
     bench.volumes.remove("v", None, false).await.unwrap();

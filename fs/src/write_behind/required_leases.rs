@@ -150,16 +150,20 @@ impl LeaseList {
             VolumeOp::Create { parent, entry, .. } => {
                 self.add_entry(reader, *parent, entry)?;
             }
-            VolumeOp::Remove { name, .. } | VolumeOp::Restore { volume: name, .. } => {
+            VolumeOp::Remove { name, .. }
+            | VolumeOp::Restore { volume: name, .. }
+            | VolumeOp::RestoreCopy { volume: name, .. } => {
                 if let Some(volume) = reader.volume(name)? {
                     self.add_exclusive(volume.root);
                     self.add_exclusive(reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent));
                 }
             }
             VolumeOp::Snapshot { volume, .. } => {
-                self.add_exclusive(ROOT_INO);
-                if let Some(top) = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
-                    self.add_entry(reader, top.ino, volume.as_bytes())?;
+                // An exclusive lease of the root directory would make programs on all nodes wait.
+                self.add_shared(ROOT_INO);
+                match reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
+                    Some(top) => _ = self.add_entry(reader, top.ino, volume.as_bytes())?,
+                    None => self.add_exclusive(ROOT_INO),
                 }
             }
             VolumeOp::RemoveSnapshot { volume, name } => {
@@ -176,6 +180,10 @@ impl LeaseList {
             | VolumeOp::Release { .. }
             | VolumeOp::ReleaseAll { .. }
             | VolumeOp::Prune { .. }
+            | VolumeOp::BeginCopy { .. }
+            | VolumeOp::ContinueCopy { .. }
+            | VolumeOp::DropCopy { .. }
+            | VolumeOp::Sweep { .. }
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)

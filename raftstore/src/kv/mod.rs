@@ -89,6 +89,11 @@ pub trait Read: Send + Sync {
     {
         Box::new(scan::PagedScan::new(self, range, reverse))
     }
+    /// The committed state at this moment, for several reads that must fit together. `None` if this source serves
+    /// that purpose itself: it is a snapshot, or the caller is the only writer.
+    fn pin_committed(&self) -> Result<Option<Arc<dyn Read>>, KvError> {
+        Ok(None)
+    }
 }
 
 /// Changes that become visible together, and survive a crash together or not at all. If a key occurs twice,

@@ -39,6 +39,14 @@ pub(crate) enum Table {
     Token = 0x42,
     PendingJoin = 0x43,
     SharedRecord = 0x44,
+    SavedRow = 0x50,
+    SavedKey = 0x51,
+    History = 0x52,
+    SnapshotTree = 0x53,
+    ForeignFiles = 0x54,
+    Sweep = 0x55,
+    TreeCopy = 0x56,
+    CopyWork = 0x57,
 }
 
 /// Numbers that are stored under one key each.
@@ -125,7 +133,72 @@ pub(crate) fn orphan(ino: Ino) -> Vec<u8> {
 }
 
 pub(crate) fn project(id: ProjectId) -> Vec<u8> {
-    Key::new(Table::Project).bytes(&id.to_be_bytes()).0
+    of_project(Table::Project, id)
+}
+
+/// A key that consists of the number of a project, or a prefix that ends with it.
+pub(crate) fn of_project(table: Table, id: ProjectId) -> Vec<u8> {
+    Key::new(table).bytes(&id.to_be_bytes()).0
+}
+
+/// The inode that a row belongs to. `None` for the tables that snapshots do not show.
+pub(crate) fn owner_of(row: &[u8]) -> Option<Ino> {
+    let is_shown = (Table::Inode as u8..=Table::Extent as u8).contains(row.first()?);
+    u64_at(row, 1).filter(|_| is_shown)
+}
+
+/// A version of a row. The NUL keeps the rows in their own order, since names contain none.
+pub(crate) fn saved_row(row: &[u8], snapshot: ProjectId) -> Vec<u8> {
+    let key = Key::new(Table::SavedRow).bytes(row).bytes(b"\0");
+    key.bytes(&snapshot.to_be_bytes()).0
+}
+
+pub(crate) fn row_of_saved_row(key: &[u8]) -> &[u8] {
+    let end = key.len().saturating_sub(1 + size_of::<ProjectId>());
+    key.get(1..end).unwrap_or_default()
+}
+
+/// The versions of a row for a snapshot and all later ones.
+pub(crate) fn saved_since(row: &[u8], snapshot: ProjectId) -> KeyRange {
+    (
+        Bound::Included(saved_row(row, snapshot)),
+        Bound::Included(saved_row(row, ProjectId::MAX)),
+    )
+}
+
+/// The versions of all rows in a range of one table.
+pub(crate) fn saved_rows((start, end): &KeyRange) -> KeyRange {
+    let before = |row: &[u8]| Key::new(Table::SavedRow).bytes(row).0;
+    let start = match start {
+        Bound::Included(row) => Bound::Included(before(row)),
+        Bound::Excluded(row) => Bound::Excluded(saved_row(row, ProjectId::MAX)),
+        Bound::Unbounded => Bound::Included(table(Table::SavedRow)),
+    };
+    let end = match end {
+        Bound::Included(row) => Bound::Included(saved_row(row, ProjectId::MAX)),
+        Bound::Excluded(row) => Bound::Excluded(before(row)),
+        Bound::Unbounded => Bound::Excluded(table(Table::SavedKey)),
+    };
+    (start, end)
+}
+
+/// Lists a row that is saved under a snapshot's number. With an empty row: the prefix of that list.
+pub(crate) fn saved_key(snapshot: ProjectId, row: &[u8]) -> Vec<u8> {
+    Key(of_project(Table::SavedKey, snapshot)).bytes(row).0
+}
+
+pub(crate) fn row_of_saved_key(key: &[u8]) -> &[u8] {
+    key.get(1 + size_of::<ProjectId>()..).unwrap_or_default()
+}
+
+/// An inode of a copy that is not complete.
+pub(crate) fn copy_task(copy: ProjectId, ino: Ino) -> Vec<u8> {
+    Key(of_project(Table::CopyWork, copy)).bytes(&[0]).u64(ino).0
+}
+
+/// A file with several names that is copied already.
+pub(crate) fn copied_link(copy: ProjectId, original: Ino) -> Vec<u8> {
+    Key(of_project(Table::CopyWork, copy)).bytes(&[1]).u64(original).0
 }
 
 pub(crate) fn volume(name: &str) -> Vec<u8> {

@@ -9,6 +9,7 @@ mod batch;
 mod batch_items;
 mod error;
 mod event;
+mod history;
 mod join;
 mod keys;
 mod lock_index;

@@ -409,6 +409,10 @@ impl Read for SharedGeneration {
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
     }
+
+    fn pin_committed(&self) -> Result<Option<Arc<dyn Read>>, KvError> {
+        Ok(Some(self.pinned()?))
+    }
 }
 
 /// A snapshot of an engine. The fields are dropped in this order: all files must be closed before their

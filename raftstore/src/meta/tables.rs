@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::history::{SnapshotView, split_ino};
 use super::keys::{self, Counter, Table};
 use super::reader::{ChunkUse, DirItem, LivePayload};
 use super::types::*;
@@ -63,12 +64,24 @@ pub(crate) fn cluster(kv: &dyn Read) -> Result<Option<ClusterInfo>, KvError> {
 }
 
 pub(crate) fn inode(kv: &dyn Read, ino: Ino) -> Result<Option<Inode>, KvError> {
+    if split_ino(ino).is_some() {
+        let found = SnapshotView::read(kv, ino, |view, ino| {
+            Ok(inode(view, ino)?.map(|inode| view.show_inode(inode)))
+        });
+        return Ok(found?.flatten());
+    }
     kv.get(&keys::inode(ino))?
         .map(|coded| value::decode_inode(&coded))
         .transpose()
 }
 
 pub(crate) fn entry(kv: &dyn Read, parent: Ino, name: &[u8]) -> Result<Option<Dirent>, KvError> {
+    if split_ino(parent).is_some() {
+        let found = SnapshotView::read(kv, parent, |view, parent| {
+            Ok(entry(view, parent, name)?.map(|entry| view.show_entry(entry)))
+        });
+        return Ok(found?.flatten());
+    }
     get(kv, "a directory entry", &keys::entry_by_name(parent, name))
 }
 
@@ -78,6 +91,16 @@ pub(crate) fn list(
     after: u64,
     items_max: usize,
 ) -> Result<Vec<DirItem>, KvError> {
+    if split_ino(parent).is_some() {
+        let found = SnapshotView::read(kv, parent, |view, parent| {
+            let mut items = list(view, parent, after, items_max)?;
+            for item in &mut items {
+                item.entry = view.show_entry(item.entry);
+            }
+            Ok(items)
+        });
+        return Ok(found?.unwrap_or_default());
+    }
     let Some(from) = after.checked_add(1) else {
         return Ok(Vec::new());
     };
@@ -96,6 +119,9 @@ pub(crate) fn list(
 }
 
 pub(crate) fn xattr(kv: &dyn Read, ino: Ino, name: &[u8]) -> Result<Option<Bytes>, KvError> {
+    if split_ino(ino).is_some() {
+        return Ok(SnapshotView::read(kv, ino, |view, ino| xattr(view, ino, name))?.flatten());
+    }
     get(kv, "an extended attribute", &keys::xattr(ino, name))
 }
 
@@ -121,15 +147,17 @@ pub(crate) fn is_charged(kv: &dyn Read, ino: Ino) -> Result<bool, KvError> {
 }
 
 pub(crate) fn xattr_names(kv: &dyn Read, ino: Ino) -> Result<Vec<Bytes>, KvError> {
+    if split_ino(ino).is_some() {
+        return Ok(SnapshotView::read(kv, ino, |view, ino| xattr_names(view, ino))?.unwrap_or_default());
+    }
     prefixed(kv, &keys::xattr(ino, b""))
         .map(|pair| Ok(pair?.0.slice(9..)))
         .collect()
 }
 
-fn extent(pair: Pair) -> Result<Extent, KvError> {
-    let (key, coded) = pair;
-    let ExtentValue { len, source } = value::decode("an extent", &coded)?;
-    let end = number("an extent", &key, 9)?;
+pub(super) fn extent(key: &[u8], coded: &[u8]) -> Result<Extent, KvError> {
+    let ExtentValue { len, source } = value::decode("an extent", coded)?;
+    let end = number("an extent", key, 9)?;
     match end.checked_sub(len) {
         Some(offset) if len > 0 => Ok(Extent { offset, len, source }),
         _ => Err(KvError::Damaged(format!(
@@ -140,7 +168,7 @@ fn extent(pair: Pair) -> Result<Extent, KvError> {
 
 pub(crate) fn extent_ending_at(kv: &dyn Read, ino: Ino, end: u64) -> Result<Option<Extent>, KvError> {
     let key = keys::extent(ino, end);
-    kv.get(&key)?.map(|coded| extent((key.into(), coded))).transpose()
+    kv.get(&key)?.map(|coded| extent(&key, &coded)).transpose()
 }
 
 /// Up to `extents_max` extents that intersect `offset..end`, in order. One scan reads them, so they belong to
@@ -152,6 +180,11 @@ pub(crate) fn extents(
     end: u64,
     extents_max: usize,
 ) -> Result<Vec<Extent>, KvError> {
+    if split_ino(ino).is_some() {
+        let found = SnapshotView::read(kv, ino, |view, ino| extents(view, ino, offset, end, extents_max))?;
+        // Without extents, a program would read zeros. `apply` finds the file's inode first, so it never gets this error.
+        return found.ok_or_else(|| KvError::Io("the snapshot was removed".into()));
+    }
     let mut found = Vec::new();
     if offset >= end {
         return Ok(found);
@@ -160,7 +193,8 @@ pub(crate) fn extents(
         .scan(keys::extents_ending_after(ino, offset), false)
         .take(extents_max)
     {
-        let extent = extent(pair?)?;
+        let (key, coded) = pair?;
+        let extent = extent(&key, &coded)?;
         if extent.offset >= end {
             break;
         }
@@ -186,7 +220,7 @@ pub(crate) fn last_extents(
     );
     kv.scan(range, true)
         .take(extents_max)
-        .map(|pair| extent(pair?))
+        .map(|pair| pair.and_then(|(key, coded)| extent(&key, &coded)))
         .collect()
 }
 

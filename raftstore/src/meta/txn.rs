@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -40,7 +41,7 @@ impl Cost {
 }
 
 /// A key's entry in [`Txn::changes`]: `None` if the transaction had not changed the key.
-type PreviousChange = Option<Option<Bytes>>;
+pub(super) type PreviousChange = Option<Option<Bytes>>;
 
 /// A state of the transaction to which [`Txn::rollback`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,6 +150,23 @@ impl<'a> Txn<'a> {
         Savepoint(self.undo.len())
     }
 
+    /// The keys that were changed after a savepoint. [`Txn::value_before`] tells their values at the savepoint.
+    pub(super) fn changed_since(&self, savepoint: Savepoint) -> BTreeMap<Bytes, PreviousChange> {
+        // From the end, so that the first change of a key stays in the map.
+        let mut changed = BTreeMap::new();
+        changed.extend(self.undo.iter().skip(savepoint.0).rev().cloned());
+        changed
+    }
+
+    /// The value that a key had before a change.
+    pub(super) fn value_before(
+        &self,
+        key: &[u8],
+        previous: PreviousChange,
+    ) -> Result<Option<Bytes>, KvError> {
+        previous.map_or_else(|| self.base.get(key), Ok)
+    }
+
     /// Undoes all changes since `to`. Later savepoints become invalid.
     pub fn rollback(&mut self, to: Savepoint) {
         while self.undo.len() > to.0 {
@@ -195,6 +213,10 @@ impl Read for Txn<'_> {
 
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
         Txn::scan(self, range, reverse)
+    }
+
+    fn pin_committed(&self) -> Result<Option<Arc<dyn Read>>, KvError> {
+        self.base.pin_committed()
     }
 }
 

@@ -27,7 +27,12 @@ pub const ROOT_INO: Ino = 1;
 /// - 3: temporary nodes.
 /// - 4: the rules of each constant below that has this value.
 /// - 5: shared records.
-pub const FEATURE_LEVEL: u32 = 5;
+/// - 6: snapshots that copy nothing, and copies in steps.
+pub const FEATURE_LEVEL: u32 = 6;
+
+/// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
+/// [`super::VolumeOp::BeginCopy`] on.
+pub const SAVED_ROWS_LEVEL: u32 = 6;
 
 /// From this feature level on, the leader may propose a [`super::JoinOp`].
 pub const JOIN_OPS_LEVEL: u32 = 4;

@@ -37,6 +37,9 @@ pub const TREE_BYTES_MAX: usize = 8 << 20;
 /// Most names that one [`VolumeOp::Prune`] removes.
 pub const PRUNE_ENTRIES_MAX: u32 = 4096;
 
+/// Largest number of [`TreeCopy`]s at a time.
+pub const COPIES_MAX: usize = 64;
+
 /// Most rows that one [`VolumeOp::Recount`] reads.
 pub const RECOUNT_ROWS_MAX: u32 = 4096;
 
@@ -78,6 +81,8 @@ pub enum ProjectKind {
     Snapshots,
     /// A directory tree that is being removed.
     Removed,
+    /// A [`TreeCopy`].
+    Copy,
 }
 
 /// Limits on what a project may use. 0 means no limit.
@@ -112,7 +117,7 @@ pub struct Project {
     pub kind: ProjectKind,
     /// Limits on its use.
     pub limits: ProjectLimits,
-    /// Its exact use, counted by `apply`.
+    /// Its exact use, counted by `apply`. For a snapshot that copies nothing: the use of its volume at that time.
     pub usage: Usage,
 }
 
@@ -122,7 +127,7 @@ impl Project {
     pub fn is_read_only(&self) -> bool {
         matches!(
             self.kind,
-            ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed
+            ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed | ProjectKind::Copy
         )
     }
 }
@@ -205,6 +210,25 @@ pub enum TreeSource {
     Volume(String),
     /// A snapshot of a volume.
     Snapshot { volume: String, name: String },
+    /// A complete [`TreeCopy`], which becomes the volume.
+    Copy(ProjectId),
+}
+
+/// A copy of a snapshot that takes several log entries. No program sees it until it becomes a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeCopy {
+    /// The project of the new inodes.
+    pub project: ProjectId,
+    /// The session that has begun the copy.
+    pub session: SessionId,
+    /// The new top directory.
+    pub(super) root: Ino,
+    /// The project number of the snapshot.
+    pub(super) source: ProjectId,
+    /// The snapshot has no name, and ends with the copy.
+    pub(super) owns_source: bool,
+    /// New inodes with lower numbers are complete.
+    pub(super) next_task: Ino,
 }
 
 /// Options to change. `None` keeps the old value.
@@ -301,6 +325,30 @@ pub enum VolumeOp {
         /// Most rows to read, up to [`RECOUNT_ROWS_MAX`].
         rows_max: u32,
     },
+    /// Begins a [`TreeCopy`] of a snapshot, or of a volume as it is now. Answers [`super::Reply::Project`]. This
+    /// operation and the following ones need [`SAVED_ROWS_LEVEL`].
+    BeginCopy { source: TreeSource },
+    /// Copies some rows. Answers [`super::Reply::Done`] once the copy is complete, and [`super::Reply::Partial`]
+    /// before.
+    ContinueCopy {
+        copy: ProjectId,
+        /// Most rows to copy. `apply` has a limit of its own.
+        rows_max: u32,
+    },
+    /// Removes a copy in the background. No error if there is none. Answers [`super::Reply::Done`].
+    DropCopy { copy: ProjectId },
+    /// As [`VolumeOp::Restore`], with a complete copy.
+    RestoreCopy {
+        volume: String,
+        copy: ProjectId,
+        /// Restore it even if it is in use.
+        force: bool,
+    },
+    /// Moves or deletes some rows of removed snapshots and ended copies. Answers [`super::Reply::Done`].
+    Sweep {
+        /// Most rows to read. `apply` has a limit of its own.
+        rows_max: u32,
+    },
 }
 
 /// Why a volume operation was refused. The texts in the variants are stored in answers: see
@@ -355,4 +403,12 @@ pub enum VolumeError {
     /// The limit on the number of such objects is reached.
     #[error("there are too many {0}: remove some first")]
     TooMany(String),
+    /// A [`TreeCopy`] reads the snapshot.
+    #[error("snapshot {volume}@{name} is being cloned or restored: try again when that has ended")]
+    BeingCopied { volume: String, name: String },
+    #[error("{COPIES_MAX} clones and restores are running: try again when one has ended")]
+    TooManyCopies,
+    /// There is no such [`TreeCopy`].
+    #[error("the copy was given up, because this node had lost contact with the cluster: try again")]
+    CopyDropped,
 }

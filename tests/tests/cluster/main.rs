@@ -43,6 +43,7 @@ mod schedules;
 mod security;
 mod signals;
 mod simulation;
+mod snapshots;
 mod spare_card;
 mod stacks;
 mod successors;

@@ -95,6 +95,8 @@ fn nodes_of_two_releases_work_together() {
     let nodes = cluster.nodes();
     old_stores::fill(&nodes[0], "old");
     let expected = old_stores::listing(&nodes[0]);
+    let _ = nodes[0].cli_ok(&["volume", "create", "other", "--path", "other"]);
+    fs::write(nodes[0].path("other/file"), "text").unwrap();
     let mut workers = Worker::start_on_each(nodes, "load");
     installed.install(&bramble());
     for (index, node) in nodes.iter().enumerate() {
@@ -109,6 +111,14 @@ fn nodes_of_two_releases_work_together() {
         for (other, worker) in workers.iter().enumerate().filter(|(other, _)| *other != index) {
             assert_eq!(worker.errors(), errors[other], "{}", nodes[other].name);
         }
+        // Until the last node is upgraded, the snapshot is a copy that the previous release can apply.
+        let name = format!("mixed{index}");
+        let _ = node.cli_ok(&["volume", "snapshot", "other", &name]);
+        let _ = node.cli_ok(&["volume", "restore", "other", &name]);
+        for node in nodes {
+            assert_eq!(fs::read(node.path("other/file")).unwrap(), b"text");
+        }
+        let _ = node.cli_ok(&["volume", "rm", &format!("other@{name}")]);
         for node in nodes {
             workers.iter().for_each(|worker| worker.check(&node.mount));
             assert_eq!(old_stores::listing(node), expected, "{}", node.name);

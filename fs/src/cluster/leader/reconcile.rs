@@ -49,6 +49,9 @@ const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// proposals in one round.
 const PRUNE_ENTRIES: u32 = 1024;
 const PRUNES_PER_ROUND: usize = 4;
+/// Rows of removed snapshots that one proposal handles, and the number of such proposals in one round.
+const SWEEP_ROWS: u32 = 1024;
+const SWEEPS_PER_ROUND: usize = 4;
 /// Names and extents that one round counts.
 const RECOUNT_ROWS: u32 = 2048;
 /// Log entries of one round that free locks of expired sessions.
@@ -177,6 +180,7 @@ impl Reconciler {
         self.change_membership(&nodes).await?;
         self.place(&nodes).await?;
         self.prune().await?;
+        self.sweep().await?;
         self.recount().await?;
         self.reap().await
     }
@@ -190,6 +194,18 @@ impl Reconciler {
             }
             let entries_max = PRUNE_ENTRIES;
             let op = Op::Volume(VolumeOp::Prune { entries_max });
+            self.leadership.propose_system(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves or deletes some rows of removed snapshots.
+    async fn sweep(&self) -> Result<(), RoundError> {
+        for _ in 0..SWEEPS_PER_ROUND {
+            if !self.meta.reader().has_sweeps()? {
+                break;
+            }
+            let op = Op::Volume(VolumeOp::Sweep { rows_max: SWEEP_ROWS });
             self.leadership.propose_system(op).await?;
         }
         Ok(())

@@ -44,9 +44,16 @@ impl VolumesSlot {
             "no answer within 20 s: too few nodes can be reached (`bramble status` says which), or the change is still \
              under way (`bramble volume ls` shows its result)"
         };
-        tokio::time::timeout(TIMEOUT, run(volumes, action))
-            .await
-            .unwrap_or_else(|_| Err(WireError::Unknown(late().into())))
+        let mut answer = std::pin::pin!(run(volumes, action));
+        loop {
+            let steps = volumes.copy_steps();
+            match tokio::time::timeout(TIMEOUT, &mut answer).await {
+                Ok(answer) => return answer,
+                // A clone or a restore of many files takes as long as it needs.
+                Err(_) if volumes.copy_steps() > steps => {}
+                Err(_) => return Err(WireError::Unknown(late().into())),
+            }
+        }
     }
 }
 

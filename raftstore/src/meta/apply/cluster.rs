@@ -137,6 +137,9 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
     if old < KEPT_DIRECTORIES_LEVEL && level >= KEPT_DIRECTORIES_LEVEL {
         volume_directories::keep_adopted(step)?;
     }
+    if old < SAVED_ROWS_LEVEL && level >= SAVED_ROWS_LEVEL {
+        super::sweeps::find_foreign_files(step)?;
+    }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);
         step.txn.put(key.into(), value::encode(&u64::from(level))?);

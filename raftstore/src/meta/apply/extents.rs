@@ -16,7 +16,7 @@ fn signed(bytes: u64) -> i64 {
 }
 
 impl Step<'_, '_> {
-    fn put_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
+    pub(super) fn put_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
         let Extent { len, source, .. } = extent;
         let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
         self.charge_row(project, &key, 1)?;
@@ -205,6 +205,23 @@ impl Step<'_, '_> {
         }
         let (start, end) = (new.offset.saturating_sub(1), new.end().saturating_add(1));
         Ok(tables::extents(self.txn, ino, start, end, extents_max)?)
+    }
+
+    /// Makes a whole extent refer to another place with the same bytes. Unlike [`Step::overwrite`], this keeps the row
+    /// right for the snapshots that show it.
+    pub(super) fn repoint(&mut self, ino: Ino, old: Extent, mut new: Extent) -> Result<(), Fail> {
+        self.remove_extent(ino, old)?;
+        // Each snapshot must show both rows or neither. Otherwise it would get a hole, or extents that overlap.
+        if let Some(left) = tables::extent_ending_at(self.txn, ino, new.offset)?
+            && left.continues_in(&new)
+            && self.last_saved_for(&keys::extent(ino, left.end()))?
+                == self.last_saved_for(&keys::extent(ino, new.end()))?
+        {
+            self.remove_extent(ino, left)?;
+            let len = left.len + new.len;
+            new = Extent { len, ..left };
+        }
+        self.put_extent(ino, new)
     }
 
     /// Whether the inode's record shows that it has no extents.

@@ -1,7 +1,8 @@
 //! Moves a file's bytes into fuller chunks. The contents of the file do not change.
 
+use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
-use crate::meta::{FileMerge, Merge, Reply, tables};
+use crate::meta::{FileMerge, Merge, ProjectId, Reply, history, keys, tables, value};
 
 use super::sessions;
 use super::step::{Fail, Step, malformed};
@@ -9,15 +10,35 @@ use super::step::{Fail, Step, malformed};
 /// Extents that are read at once.
 const PAGE_EXTENTS: usize = 256;
 
+/// Where the extents of a file are stored.
+enum MergedFile {
+    /// In the table of extents. Snapshots may show the rows of a file that `is_shared`.
+    Live { inode: Inode, is_shared: bool },
+    /// In the rows that are saved for the inode `ino` of a volume.
+    Saved { snapshot: ProjectId, ino: Ino },
+}
+
+fn find(step: &mut Step<'_, '_>, ino: Ino) -> Result<Option<MergedFile>, Fail> {
+    step.only_moves_bytes = true;
+    if let Some((snapshot, ino)) = history::split_ino(ino) {
+        return Ok(Some(MergedFile::Saved { snapshot, ino }));
+    }
+    let Some(inode) = step.find(ino)? else {
+        return Ok(None);
+    };
+    let is_shared = step.is_in_snapshot(&inode)?;
+    Ok(Some(MergedFile::Live { inode, is_shared }))
+}
+
 /// If the file is gone, there is nothing to merge, and the operation succeeds.
 pub(super) fn merge(step: &mut Step<'_, '_>, ino: Ino, runs: &[Merge]) -> Result<Reply, Fail> {
-    let Some(inode) = step.find(ino)? else {
+    let Some(file) = find(step, ino)? else {
         return Ok(Reply::Done);
     };
     for run in runs {
         sessions::check_chunk(step.txn, run.chunk)?;
         check_fits(bytes_of(&run.expected)?)?;
-        replace_all(step, &inode, &run.expected, run.chunk, 0)?;
+        replace_all(step, &file, &run.expected, run.chunk, 0)?;
     }
     Ok(Reply::Done)
 }
@@ -36,8 +57,8 @@ pub(super) fn merge_files(
     check_fits(end)?;
     let mut offset: u32 = 0;
     for file in files {
-        if let Some(inode) = step.find(file.ino)? {
-            replace_all(step, &inode, &file.expected, chunk, offset)?;
+        if let Some(found) = find(step, file.ino)? {
+            replace_all(step, &found, &file.expected, chunk, offset)?;
         }
         let len = bytes_of(&file.expected)?;
         offset = offset.saturating_add(u32::try_from(len).unwrap_or(u32::MAX));
@@ -49,13 +70,17 @@ pub(super) fn merge_files(
 /// caller has checked that they fit into the chunk.
 fn replace_all(
     step: &mut Step<'_, '_>,
-    file: &Inode,
+    file: &MergedFile,
     extents: &[Extent],
     id: ChunkId,
     mut offset: u32,
 ) -> Result<(), Fail> {
     for expected in extents {
-        replace(step, file, *expected, Source::Chunk { id, offset })?;
+        let source = Source::Chunk { id, offset };
+        match file {
+            MergedFile::Live { inode, is_shared } => replace(step, (inode, *is_shared), *expected, source)?,
+            MergedFile::Saved { snapshot, ino } => replace_saved(step, (*snapshot, *ino), *expected, source)?,
+        }
         offset = offset.saturating_add(u32::try_from(expected.len).unwrap_or(u32::MAX));
     }
     Ok(())
@@ -88,7 +113,12 @@ fn bytes_of(extents: &[Extent]) -> Result<u64, Fail> {
 /// This is also true for parts of an extent that was cut or split. Zeros that were allocated after the end of
 /// the file are not replaced: only zeros may be there. If the budget is used up, the rest stays for the next
 /// merge.
-fn replace(step: &mut Step<'_, '_>, file: &Inode, expected: Extent, source: Source) -> Result<(), Fail> {
+fn replace(
+    step: &mut Step<'_, '_>,
+    (file, is_shared): (&Inode, bool),
+    expected: Extent,
+    source: Source,
+) -> Result<(), Fail> {
     let target = Extent { source, ..expected };
     let end = expected.end().min(file.size);
     let mut at = expected.offset;
@@ -96,10 +126,16 @@ fn replace(step: &mut Step<'_, '_>, file: &Inode, expected: Extent, source: Sour
         let found = tables::extents(step.txn, file.ino, at, end, PAGE_EXTENTS)?;
         let (complete, last_end) = (found.len() < PAGE_EXTENTS, found.last().map(Extent::end));
         step.spend(found.len());
-        for now in found {
-            let now = now.clip(expected.offset, end);
-            if now == expected.clip(now.offset, now.end()) {
-                step.overwrite(file.ino, target.clip(now.offset, now.end()))?;
+        for whole in found {
+            let now = whole.clip(expected.offset, end);
+            if now != expected.clip(now.offset, now.end()) {
+                continue;
+            }
+            let new = target.clip(now.offset, now.end());
+            if !is_shared {
+                step.overwrite(file.ino, new)?;
+            } else if now == whole {
+                step.repoint(file.ino, whole, new)?;
             }
         }
         match last_end {
@@ -107,4 +143,25 @@ fn replace(step: &mut Step<'_, '_>, file: &Inode, expected: Extent, source: Sour
             _ => return Ok(()),
         }
     }
+}
+
+/// As [`replace`], for a saved extent. It is never cut, but a sweep may have moved it.
+fn replace_saved(
+    step: &mut Step<'_, '_>,
+    (snapshot, ino): (ProjectId, Ino),
+    expected: Extent,
+    source: Source,
+) -> Result<(), Fail> {
+    let row = keys::extent(ino, expected.end());
+    let saved = history::saved(step.txn, &row, snapshot)?.flatten();
+    if history::extent_in(&row, &saved)? == Some(expected) {
+        step.delete_saved(&row, snapshot, &saved)?;
+        let len = expected.len;
+        step.put_saved(
+            &row,
+            snapshot,
+            &Some(value::encode(&ExtentValue { len, source })?),
+        )?;
+    }
+    Ok(())
 }

@@ -48,7 +48,8 @@ impl Step<'_, '_> {
         Ok(tables::entry(self.txn, parent, name)?)
     }
 
-    fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
+    /// Writes the rows of an entry. The directory's record does not change.
+    pub(super) fn put_entry_rows(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         let named = NamedEntry {
             name: name.clone(),
             ino: entry.ino,
@@ -60,6 +61,11 @@ impl Step<'_, '_> {
             keys::entry_by_cookie(parent, entry.cookie).into(),
             value::encode(&named)?,
         );
+        Ok(())
+    }
+
+    fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
+        self.put_entry_rows(parent, name, entry)?;
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),

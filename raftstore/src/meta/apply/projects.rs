@@ -85,6 +85,10 @@ impl Projects {
             }
             if project.root == 0 && usage.inodes == 0 {
                 txn.delete(keys::project(id).into());
+                let foreign_files = keys::of_project(keys::Table::ForeignFiles, id);
+                if txn.get(&foreign_files)?.is_some() {
+                    txn.delete(foreign_files.into());
+                }
             } else {
                 txn.put(keys::project(id).into(), value::encode(&project)?);
             }
@@ -141,7 +145,7 @@ impl Step<'_, '_> {
                 _ if project.root != found.ino => {}
                 ProjectKind::Directory => {}
                 ProjectKind::Volume => return Err(Refusal::Busy.into()),
-                ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed => {
+                ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed | ProjectKind::Copy => {
                     return Err(Refusal::ReadOnly.into());
                 }
             }

@@ -13,15 +13,19 @@ pub(super) fn bad_place(what: &str) -> Fail {
 }
 
 impl Step<'_, '_> {
+    /// Takes an unused number of a project.
+    pub(super) fn number_for_project(&mut self) -> Result<ProjectId, Fail> {
+        let number = self.take_numbers(Counter::NextProject, 1, 1)?;
+        ProjectId::try_from(number).map_err(|_| malformed("there are no more numbers of projects"))
+    }
+
     /// Creates a project without a directory, and returns its number.
     pub(super) fn new_project(
         &mut self,
         kind: ProjectKind,
         limits: ProjectLimits,
     ) -> Result<ProjectId, Fail> {
-        let number = self.take_numbers(Counter::NextProject, 1, 1)?;
-        let id =
-            ProjectId::try_from(number).map_err(|_| malformed("there are no more numbers of projects"))?;
+        let id = self.number_for_project()?;
         self.put_project(Project {
             id,
             root: 0,

@@ -4,11 +4,7 @@ use crate::kv::prefix_range;
 use crate::meta::types::*;
 use crate::meta::{Reply, keys, tables};
 
-use super::step::{Fail, Step, signed};
-
-/// Bytes of attribute values that cost as much of the budget as one extent, since each node reads what it
-/// deletes.
-const XATTR_BYTES_PER_EXTENT: usize = 256;
+use super::step::{Fail, Step, VALUE_BYTES_PER_EXTENT, signed};
 
 /// Frees inodes until the budget is used up. The others stay orphans, and the next log entry can free them.
 pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fail> {
@@ -45,7 +41,7 @@ impl Step<'_, '_> {
                 break;
             }
             let (key, value) = pair?;
-            cost += 1 + value.len() / XATTR_BYTES_PER_EXTENT;
+            cost += 1 + value.len() / VALUE_BYTES_PER_EXTENT;
             bytes += tables::xattr_row_bytes(&key, &value);
             found.push(key);
         }

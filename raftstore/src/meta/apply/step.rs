@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::clock::Timestamp;
 use crate::kv::KvError;
+use crate::meta::history::{self, LIVE_INO_MAX};
 use crate::meta::keys::{self, Counter};
 use crate::meta::types::*;
 use crate::meta::volume_tables::Recount;
-use crate::meta::{Event, FileState, MetaError, ProjectId, Proposal, Refusal, Txn, tables, value};
+use crate::meta::{
+    Event, FileState, MetaError, NO_PROJECT, ProjectId, Proposal, Refusal, Savepoint, Txn, tables, value,
+};
 
 use super::projects::Projects;
 use super::refs::RefChanges;
@@ -67,6 +70,8 @@ pub(super) fn check_time(time: Timestamp) -> Result<(), Fail> {
 const BUDGET: usize = 4_096;
 /// The budget below feature level 2. It made fsync calls of other files wait for more than a second.
 const OLD_BUDGET: usize = 16_384;
+/// Bytes of a value, such as an attribute, that cost as much of the budget as one extent.
+pub(super) const VALUE_BYTES_PER_EXTENT: usize = 256;
 
 /// The data of a proposal that its operation needs.
 #[derive(Debug, Clone, Copy)]
@@ -139,7 +144,15 @@ pub(super) struct Step<'a, 'b> {
     pub(super) recounts: Option<Vec<Recount>>,
     /// Extents and locks that the operation may still change.
     pub(super) budget: usize,
+    /// The state of the transaction before the operation.
+    pub(super) start: Savepoint,
+    /// The operation gives bytes a new place, and changes nothing that a program can see.
+    pub(super) only_moves_bytes: bool,
+    /// Changes of the size of each snapshot's saved rows.
+    pub(super) saved_bytes: BTreeMap<ProjectId, i64>,
     inodes: BTreeMap<Ino, LoadedInode>,
+    /// The projects of removed inodes.
+    removed: BTreeMap<Ino, ProjectId>,
     /// Changes of the cluster's totals.
     inodes_delta: i64,
     allocated_delta: i64,
@@ -149,6 +162,10 @@ impl<'a, 'b> Step<'a, 'b> {
     pub(super) fn new(txn: &'a mut Txn<'b>, context: Context) -> Result<Self, Fail> {
         check_time(context.time)?;
         Ok(Self {
+            start: txn.savepoint(),
+            only_moves_bytes: false,
+            saved_bytes: BTreeMap::new(),
+            removed: BTreeMap::new(),
             txn,
             context,
             events: Vec::new(),
@@ -173,6 +190,11 @@ impl<'a, 'b> Step<'a, 'b> {
     /// Counts extents or locks that the operation has changed.
     pub(super) fn spend(&mut self, changes: usize) {
         self.budget = self.budget.saturating_sub(changes);
+    }
+
+    /// Counts the bytes of a value that the operation has read or written.
+    pub(super) fn spend_for_value(&mut self, bytes: usize) {
+        self.spend(bytes / VALUE_BYTES_PER_EXTENT);
     }
 
     /// As [`Step::spend`], for changes that nodes of earlier versions do not count.
@@ -300,6 +322,9 @@ impl<'a, 'b> Step<'a, 'b> {
     pub(super) fn take_numbers(&mut self, counter: Counter, first: u64, count: u32) -> Result<u64, Fail> {
         let number = tables::counter(self.txn, counter)?.unwrap_or(first);
         let next = add("a counter", number, i64::from(count))?;
+        if counter == Counter::NextIno && self.context.level >= SAVED_ROWS_LEVEL && next > LIVE_INO_MAX {
+            return Err(unfit("there are no more inode numbers".into()));
+        }
         self.txn.put(keys::counter(counter).into(), value::encode(&next)?);
         Ok(number)
     }
@@ -321,6 +346,7 @@ impl<'a, 'b> Step<'a, 'b> {
         if let Some(inode) = self.find(ino)? {
             self.count_inodes(inode.project, -1, 0);
             self.charge_metadata(&inode, -signed(inode.target.len()))?;
+            self.removed.insert(ino, inode.project);
         }
         self.inodes.remove(&ino);
         self.txn.delete(keys::inode(ino).into());
@@ -346,9 +372,17 @@ impl<'a, 'b> Step<'a, 'b> {
     /// Writes the collected changes, and returns the events of the operation.
     pub(super) fn finish(mut self) -> Result<Vec<Event>, Fail> {
         let by = self.context.session;
+        let mut owners = std::mem::take(&mut self.removed);
         for (ino, loaded) in std::mem::take(&mut self.inodes) {
+            if loaded.inode.project != NO_PROJECT {
+                owners.insert(ino, loaded.inode.project);
+            }
             if loaded.changed == ChangedPart::None {
                 continue;
+            }
+            // A flush does not check its file's project, and such an inode has no row to write.
+            if history::split_ino(ino).is_some() {
+                return Err(Refusal::ReadOnly.into());
             }
             self.txn
                 .put(keys::inode(ino).into(), value::encode_inode(&loaded.inode)?);
@@ -360,6 +394,8 @@ impl<'a, 'b> Step<'a, 'b> {
                 ChangedPart::None | ChangedPart::Silent => {}
             }
         }
+        self.save_replaced_rows(&owners)?;
+        self.put_saved_bytes()?;
         let totals_change = self.inodes_delta != 0 || self.allocated_delta != 0;
         if totals_change && !self.context.speculative {
             let mut usage = tables::usage(self.txn)?;

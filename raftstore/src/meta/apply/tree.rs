@@ -6,10 +6,10 @@ use crate::kv::{Pair, Scan, prefix_range};
 use crate::meta::keys::{self, Counter};
 use crate::meta::tables::{self, ExtentValue, NamedEntry};
 use crate::meta::types::*;
-use crate::meta::{NO_PROJECT, ProjectId, TREE_BYTES_MAX, TREE_ROWS_MAX, VolumeError, value};
+use crate::meta::{NO_PROJECT, ProjectId, TREE_BYTES_MAX, TREE_ROWS_MAX, VolumeError, history, value};
 
 use super::namespace::FIRST_INO;
-use super::step::{Context, Fail, Step, add, signed, unfit};
+use super::step::{Context, Fail, Step, add, malformed, signed, unfit};
 use super::tree_page::TreePage;
 
 /// Directory entries that are read at once.
@@ -67,6 +67,11 @@ fn missing(ino: Ino) -> Fail {
 /// Copies the directory `root` and all that it contains, with new inodes in `project`. The copy shares the
 /// chunks of the original. It has no name yet: the caller adds it to `parent`.
 pub(super) fn copy(step: &mut Step<'_, '_>, root: Ino, parent: Ino, project: ProjectId) -> Result<Ino, Fail> {
+    if history::split_ino(root).is_some() {
+        return Err(malformed(
+            "a snapshot without rows of its own must be copied in steps",
+        ));
+    }
     let first = tables::counter(step.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
     let budget = Budget::new(&step.context);
     let mut copier = Copier {
@@ -291,6 +296,8 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                     step.charge_xattrs(&given)?;
                     step.txn
                         .put(keys::inode(ino).into(), value::encode_inode(&given)?);
+                } else if inode.project != project {
+                    step.note_foreign_file(project)?;
                 }
             }
             if complete {

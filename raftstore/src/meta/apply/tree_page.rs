@@ -4,14 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use crate::kv::{KvError, Pair};
+use crate::kv::{KvError, Pair, Read};
+use crate::meta::history::{self, SnapshotView};
 use crate::meta::types::*;
-use crate::meta::{Txn, keys, value};
+use crate::meta::{keys, value};
 
 /// Largest difference between neighbouring inode numbers in one scan.
 const GAP_MAX: u64 = 4;
 /// Extents that a scan reads, on average for each requested inode.
 const EXTENTS_EACH: usize = 4;
+
+/// The number in the keys of an inode's rows.
+fn row_ino(ino: Ino) -> Ino {
+    history::split_ino(ino).map_or(ino, |(_, ino)| ino)
+}
 
 /// The inodes and extents that were read.
 #[derive(Default)]
@@ -22,21 +28,27 @@ pub(super) struct TreePage {
 
 impl TreePage {
     /// Reads the `wanted` inodes. Includes extents only of files with few of them.
-    pub(super) fn read(txn: &Txn<'_>, wanted: &BTreeSet<Ino>) -> Result<Self, KvError> {
+    /// They must be all in one snapshot, or all in none.
+    pub(super) fn read(kv: &dyn Read, wanted: &BTreeSet<Ino>) -> Result<Self, KvError> {
+        if let Some(first) = wanted.first().filter(|ino| history::split_ino(**ino).is_some()) {
+            let wanted = wanted.iter().map(|ino| row_ino(*ino)).collect();
+            let page = SnapshotView::read(kv, *first, |view, _| Self::read(view, &wanted))?;
+            return Ok(page.unwrap_or_default());
+        }
         let mut page = Self::default();
         let mut run: Vec<Ino> = Vec::new();
         for ino in wanted {
             if run.last().is_some_and(|last| ino - last > GAP_MAX) {
-                page.read_run(txn, &run)?;
+                page.read_run(kv, &run)?;
                 run.clear();
             }
             run.push(*ino);
         }
-        page.read_run(txn, &run)?;
+        page.read_run(kv, &run)?;
         Ok(page)
     }
 
-    fn read_run(&mut self, txn: &Txn<'_>, run: &[Ino]) -> Result<(), KvError> {
+    fn read_run(&mut self, kv: &dyn Read, run: &[Ino]) -> Result<(), KvError> {
         let (Some(first), Some(last)) = (run.first(), run.last()) else {
             return Ok(());
         };
@@ -45,7 +57,7 @@ impl TreePage {
             Bound::Included(keys::inode(*first)),
             Bound::Included(keys::inode(*last)),
         );
-        for pair in txn.scan(range, false) {
+        for pair in kv.scan(range, false) {
             let (key, coded) = pair?;
             if let Some(ino) = keys::u64_at(&key, 1).filter(|ino| wanted.contains(ino)) {
                 self.inodes.insert(ino, value::decode_inode(&coded)?);
@@ -56,7 +68,7 @@ impl TreePage {
             Bound::Included(keys::extent(*last, u64::MAX)),
         );
         let rows_max = run.len() * EXTENTS_EACH;
-        let rows: Result<Vec<Pair>, KvError> = txn.scan(range, false).take(rows_max).collect();
+        let rows: Result<Vec<Pair>, KvError> = kv.scan(range, false).take(rows_max).collect();
         let rows = rows?;
         // The scan may have stopped in the middle of the last file's extents.
         let cut_at = rows.last().filter(|_| rows.len() == rows_max);
@@ -73,13 +85,15 @@ impl TreePage {
         Ok(())
     }
 
-    /// Returns an inode once, if it was read.
+    /// Returns an inode once, if it was read. Its parent and project are those in its row.
     pub(super) fn take_inode(&mut self, ino: Ino) -> Option<Inode> {
-        self.inodes.remove(&ino)
+        self.inodes
+            .remove(&row_ino(ino))
+            .map(|inode| Inode { ino, ..inode })
     }
 
     /// Returns all extents of a file once, if they were read.
     pub(super) fn take_extents(&mut self, ino: Ino) -> Option<Vec<Pair>> {
-        self.extents.remove(&ino)
+        self.extents.remove(&row_ino(ino))
     }
 }

@@ -1,4 +1,4 @@
-//! Volumes and snapshots.
+//! Volumes, and their holds.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::meta::*;
 
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
-use super::step::{Fail, Step};
-use super::{prune, row_charges, tree};
+use super::step::{Fail, Step, malformed};
+use super::{copies, prune, row_charges, snapshots, sweeps, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
@@ -31,13 +31,19 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
         }
         VolumeOp::Change { name, change } => set(step, name, change),
         VolumeOp::Remove { name, keep, force } => remove(step, name, *keep, *force),
-        VolumeOp::Snapshot { volume, name } => snapshot(step, volume, name),
-        VolumeOp::RemoveSnapshot { volume, name } => remove_snapshot(step, volume, name),
+        VolumeOp::Snapshot { volume, name } => snapshots::create(step, volume, name),
+        VolumeOp::RemoveSnapshot { volume, name } => snapshots::remove(step, volume, name),
         VolumeOp::Restore {
             volume,
             snapshot,
             force,
-        } => restore(step, volume, snapshot, *force),
+        } => {
+            let source = TreeSource::Snapshot {
+                volume: volume.clone(),
+                name: snapshot.clone(),
+            };
+            restore(step, volume, &source, *force)
+        }
         VolumeOp::Hold { volume, node, id } => hold(step, volume, *node, id),
         VolumeOp::Release {
             volume,
@@ -52,10 +58,20 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
         VolumeOp::SetQuota { directory, limits } => quota::set(step, *directory, *limits),
         VolumeOp::Prune { entries_max } => prune::prune(step, *entries_max),
         VolumeOp::Recount { rows_max } => row_charges::recount(step, *rows_max),
+        _ if step.context.level < SAVED_ROWS_LEVEL => {
+            Err(malformed("the operation needs a higher feature level"))
+        }
+        VolumeOp::BeginCopy { source } => copies::begin(step, source),
+        VolumeOp::ContinueCopy { copy, rows_max } => copies::proceed(step, *copy, *rows_max),
+        VolumeOp::DropCopy { copy } => copies::discard(step, *copy),
+        VolumeOp::RestoreCopy { volume, copy, force } => {
+            restore(step, volume, &TreeSource::Copy(*copy), *force)
+        }
+        VolumeOp::Sweep { rows_max } => sweeps::sweep(step, *rows_max),
     }
 }
 
-fn check_volume_name(name: &str) -> Result<(), Fail> {
+pub(super) fn check_volume_name(name: &str) -> Result<(), Fail> {
     if is_volume_name(name) {
         Ok(())
     } else {
@@ -91,7 +107,7 @@ fn check_options(step: &Step<'_, '_>, options: &VolumeOptions) -> Result<(), Fai
 }
 
 impl Step<'_, '_> {
-    fn volume(&self, name: &str) -> Result<Volume, Fail> {
+    pub(super) fn volume(&self, name: &str) -> Result<Volume, Fail> {
         let found = volume_tables::volume(self.txn, name)?;
         found.ok_or_else(|| VolumeError::Unknown(name.into()).into())
     }
@@ -102,7 +118,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Fail> {
+    pub(super) fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Fail> {
         let unknown = || VolumeError::UnknownSnapshot {
             volume: volume.into(),
             name: name.into(),
@@ -125,16 +141,25 @@ impl Step<'_, '_> {
         }
     }
 
-    /// The top directory of the tree to copy.
-    fn source(&self, source: &TreeSource) -> Result<Ino, Fail> {
-        match source {
-            TreeSource::Volume(name) => Ok(self.volume(name)?.root),
-            TreeSource::Snapshot { volume, name } => Ok(self.snapshot(volume, name)?.root),
-        }
+    /// Makes the project of a volume from a copy of `source`. Returns its top directory, which the caller adds to
+    /// `parent`, and its number.
+    fn copy_of(
+        &mut self,
+        source: &TreeSource,
+        parent: Ino,
+        limits: ProjectLimits,
+    ) -> Result<(Ino, ProjectId), Fail> {
+        let original = match source {
+            TreeSource::Volume(name) => self.volume(name)?.root,
+            TreeSource::Snapshot { volume, name } => self.snapshot(volume, name)?.root,
+            TreeSource::Copy(project) => return Ok((self.take_copy(*project, parent, limits)?, *project)),
+        };
+        let project = self.new_project(ProjectKind::Volume, limits)?;
+        Ok((tree::copy(self, original, parent, project)?, project))
     }
 
     /// Creates the top directory of a project.
-    fn make_directory(
+    pub(super) fn make_directory(
         &mut self,
         parent: &Inode,
         name: &Bytes,
@@ -163,7 +188,7 @@ impl Step<'_, '_> {
     }
 
     /// Adds an entry for a directory that has none.
-    fn name_directory(&mut self, parent: Ino, name: &Bytes, ino: Ino) -> Result<(), Fail> {
+    pub(super) fn name_directory(&mut self, parent: Ino, name: &Bytes, ino: Ino) -> Result<(), Fail> {
         if self.directory(parent)?.nlink >= LINKS_MAX {
             return Err(Refusal::TooManyLinks.into());
         }
@@ -172,12 +197,12 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Removes a directory's entry, and schedules the directory for removal with all that it contains.
-    fn detach(&mut self, parent: Ino, name: &Bytes) -> Result<(), Fail> {
+    /// Removes a directory's entry, and returns the directory.
+    pub(super) fn detach(&mut self, parent: Ino, name: &Bytes) -> Result<Ino, Fail> {
         let entry = self.entry(parent, name)?.ok_or(Refusal::NotFound)?;
         self.remove_entry(parent, name, entry)?;
         self.count_link(parent, -1)?;
-        self.doom(entry.ino)
+        Ok(entry.ino)
     }
 
     /// Gives all holds of one node to another, which has none.
@@ -265,9 +290,7 @@ fn create(
             (step.make_directory(&directory, entry, project, options)?, project)
         }
         (None, Some(source)) => {
-            let source = step.source(source)?;
-            let project = step.new_project(ProjectKind::Volume, options.limits)?;
-            let root = tree::copy(step, source, parent, project)?;
+            let (root, project) = step.copy_of(source, parent, options.limits)?;
             step.name_directory(parent, entry, root)?;
             let inode = step.edit(root)?;
             inode.mode = options.mode.unwrap_or(inode.mode);
@@ -341,7 +364,8 @@ fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) 
         });
     } else {
         let parent = step.inode(volume.root)?.parent;
-        step.detach(parent, &volume.entry)?;
+        let root = step.detach(parent, &volume.entry)?;
+        step.doom(root)?;
     }
     step.delete_all(&keys::holds(name))?;
     step.txn.delete(keys::volume(name).into());
@@ -367,86 +391,12 @@ pub(super) fn hide_directories(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     Ok(())
 }
 
-/// The directory of a volume's snapshots. Creates it and its parent if they do not exist.
-fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fail> {
-    let root = step.directory(ROOT_INO)?;
-    let options = VolumeOptions::default();
-    let top = match step.entry(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
-        Some(entry) => entry.ino,
-        None => {
-            let project = step.new_project(ProjectKind::Snapshots, ProjectLimits::default())?;
-            let name = Bytes::from_static(SNAPSHOTS_DIRECTORY);
-            let is_hidden = tables::feature_level(step.txn)? >= 1;
-            let options = VolumeOptions {
-                mode: is_hidden.then_some(HIDDEN_MODE),
-                ..options.clone()
-            };
-            let ino = step.make_directory(&root, &name, project, &options)?;
-            step.set_root(project, ino)?;
-            ino
-        }
-    };
-    let top = step.inode(top)?;
-    let ours = top.project != NO_PROJECT && step.project(top.project)?.kind == ProjectKind::Snapshots;
-    if !ours {
-        return Err(bad_place(
-            "the root directory has a .snapshots that is not Bramble's: give it another name",
-        ));
-    }
-    let name = Bytes::copy_from_slice(volume.as_bytes());
-    match step.entry(top.ino, &name)? {
-        Some(entry) => Ok(entry.ino),
-        None => step.make_directory(&top, &name, top.project, &options),
-    }
-}
-
-fn snapshot(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
-    check_volume_name(name)?;
-    let source = step.volume(volume)?;
-    if volume_tables::snapshot(step.txn, volume, name)?.is_some() {
-        return Err(VolumeError::Exists(format!("snapshot {name} of volume {volume}")).into());
-    }
-    if volume_tables::snapshots(step.txn, Some(volume))?.len() >= SNAPSHOTS_MAX {
-        return Err(VolumeError::TooMany("snapshots of the volume".into()).into());
-    }
-    let parent = snapshots_directory(step, volume)?;
-    let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
-    let root = tree::copy(step, source.root, parent, project)?;
-    step.set_root(project, root)?;
-    step.name_directory(parent, &Bytes::copy_from_slice(name.as_bytes()), root)?;
-    let snapshot = Snapshot {
-        volume: volume.into(),
-        name: name.into(),
-        root,
-        project,
-        created: step.time(),
-        log_index: step.context.log_index,
-    };
-    step.txn
-        .put(keys::snapshot(volume, name).into(), value::encode(&snapshot)?);
-    Ok(Reply::Snapshot(snapshot))
-}
-
-fn remove_snapshot(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
-    let snapshot = step.snapshot(volume, name)?;
-    let directory = step.inode(snapshot.root)?.parent;
-    step.detach(directory, &Bytes::copy_from_slice(name.as_bytes()))?;
-    step.txn.delete(keys::snapshot(volume, name).into());
-    let directory = step.inode(directory)?;
-    if directory.size == 0 {
-        let name = Bytes::copy_from_slice(volume.as_bytes());
-        if let Some(entry) = step.entry(directory.parent, &name)? {
-            step.remove_entry(directory.parent, &name, entry)?;
-            step.drop_directory(entry.ino)?;
-            step.count_link(directory.parent, -1)?;
-        }
-    }
-    Ok(Reply::Done)
-}
-
-fn restore(step: &mut Step<'_, '_>, name: &str, snapshot: &str, force: bool) -> Result<Reply, Fail> {
+fn restore(step: &mut Step<'_, '_>, name: &str, source: &TreeSource, force: bool) -> Result<Reply, Fail> {
     let mut volume = step.volume(name)?;
-    let snapshot = step.snapshot(name, snapshot)?;
+    if let TreeSource::Snapshot { volume, name } = source {
+        // Answers are stored, so this error must come before the next one on nodes of all versions.
+        step.snapshot(volume, name)?;
+    }
     step.check_not_in_use(name, force)?;
     let parent = step.inode(volume.root)?.parent;
     let old = step.entry(parent, &volume.entry)?.ok_or(Refusal::NotFound)?;
@@ -455,8 +405,7 @@ fn restore(step: &mut Step<'_, '_>, name: &str, snapshot: &str, force: bool) -> 
         step.context.enforced = false;
     }
     // The copy needs its own project, since the old contents are counted until they are removed.
-    let project = step.new_project(ProjectKind::Volume, volume.options.limits)?;
-    let root = tree::copy(step, snapshot.root, parent, project)?;
+    let (root, project) = step.copy_of(source, parent, volume.options.limits)?;
     step.set_root(project, root)?;
     let new = Dirent { ino: root, ..old };
     step.replace_entry(parent, &volume.entry, old, new)?;

@@ -136,6 +136,10 @@ impl Read for Layers {
             page: Box::new(std::iter::empty()),
         })
     }
+
+    fn pin_committed(&self) -> Result<Option<std::sync::Arc<dyn Read>>, KvError> {
+        self.base.kv().pin_committed()
+    }
 }
 
 /// A scan that works in pages, because it copies a limited number of changes at once. Each page ends at the

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::kv::{KvError, Read, prefix_range};
+use crate::meta::history;
 use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
@@ -21,9 +22,12 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
     let mut check = Check {
         kv,
         inodes: BTreeMap::new(),
-        doomed: volume_tables::doomed(kv, 0, usize::MAX)?.into_iter().collect(),
-        broken: Vec::new(),
+        unnamed: volume_tables::doomed(kv, 0, usize::MAX)?.into_iter().collect(),
+        broken: super::check_history::broken_rules(kv)?,
     };
+    check
+        .unnamed
+        .extend(history::copies(kv)?.iter().map(|copy| copy.root));
     for pair in kv.scan(prefix_range(&keys::table(Table::Inode)), false) {
         let (key, coded) = pair?;
         let inode = value::decode_inode(&coded)?;
@@ -65,7 +69,7 @@ pub(crate) fn row_charges(kv: &dyn Read) -> Result<BTreeMap<ProjectId, u64>, KvE
     Ok(charges)
 }
 
-fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<Vec<(Bytes, T)>, KvError> {
+pub(super) fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<Vec<(Bytes, T)>, KvError> {
     let row = |pair: Result<(Bytes, Bytes), KvError>| {
         let (key, coded) = pair?;
         let decoded = value::decode(&format!("a row of {table:?}"), &coded)?;
@@ -83,8 +87,8 @@ fn part(key: &[u8], at: usize) -> u64 {
 struct Check<'a> {
     kv: &'a dyn Read,
     inodes: BTreeMap<Ino, Inode>,
-    /// Directories that have lost their names and are being removed with their contents.
-    doomed: BTreeSet<Ino>,
+    /// Directories with contents and without a name: they are being removed or copied.
+    unnamed: BTreeSet<Ino>,
     broken: Vec<String>,
 }
 
@@ -92,6 +96,14 @@ impl Check<'_> {
     fn rule(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
             self.broken.push(what());
+        }
+    }
+
+    /// Also finds the inodes that snapshots show.
+    fn find(&self, ino: Ino) -> Result<Option<Inode>, KvError> {
+        match history::split_ino(ino) {
+            Some(_) => tables::inode(self.kv, ino),
+            None => Ok(self.inodes.get(&ino).cloned()),
         }
     }
 
@@ -122,13 +134,13 @@ impl Check<'_> {
             });
             *links.entry(entry.ino).or_default() += 1;
             *sizes.entry(parent).or_default() += 1;
-            let kind = self.inodes.get(&entry.ino).map(|inode| inode.kind);
+            let kind = self.find(entry.ino)?.map(|inode| inode.kind);
             self.rule(kind == Some(entry.kind), || {
                 format!("entry {name:?} of {parent} is a {kind:?}")
             });
             if entry.kind == FileKind::Directory {
                 *subdirectories.entry(parent).or_default() += 1;
-                let up = self.inodes.get(&entry.ino).map(|inode| inode.parent);
+                let up = self.find(entry.ino)?.map(|inode| inode.parent);
                 self.rule(up == Some(parent), || {
                     format!("directory {} has the parent {up:?}", entry.ino)
                 });
@@ -146,7 +158,7 @@ impl Check<'_> {
             let found = links.get(&ino).copied().unwrap_or(0);
             if inode.kind == FileKind::Directory {
                 let below = subdirectories.get(&ino).copied().unwrap_or(0);
-                let named = found == 1 || ino == ROOT_INO || self.doomed.contains(&ino);
+                let named = found == 1 || ino == ROOT_INO || self.unnamed.contains(&ino);
                 let expected = if named { 2 + below } else { 0 };
                 self.rule(inode.nlink == expected, || {
                     format!("directory {ino} has {} links", inode.nlink)
@@ -173,7 +185,7 @@ impl Check<'_> {
             match self.inodes.get(&at) {
                 Some(inode) if inode.nlink == 0 => return at == ino && inode.parent == 0,
                 Some(_) if at == ROOT_INO => return true,
-                Some(inode) if self.doomed.contains(&at) => return inode.parent == 0,
+                Some(inode) if self.unnamed.contains(&at) => return inode.parent == 0,
                 Some(inode) => at = inode.parent,
                 None => return false,
             }
@@ -201,7 +213,7 @@ impl Check<'_> {
     /// Checks extents, the totals of their bytes, and chunk references.
     fn extents(&mut self) -> Result<(), KvError> {
         let mut allocated: BTreeMap<Ino, u64> = BTreeMap::new();
-        let mut refs: BTreeMap<(ChunkId, Ino), u64> = BTreeMap::new();
+        let mut refs = super::check_history::chunk_refs(self.kv)?;
         let mut last = (0, 0);
         for (key, row) in rows::<tables::ExtentValue>(self.kv, Table::Extent)? {
             let (ino, end) = (part(&key, 1), part(&key, 9));
@@ -289,9 +301,11 @@ impl Check<'_> {
             let ino = part(&key, 1);
             locked.insert((lock.owner.session, ino));
             self.rule(lock.start <= lock.end, || format!("lock on {ino} is upside down"));
-            self.rule(self.inodes.contains_key(&ino), || {
-                format!("lock on {ino}, which is gone")
-            });
+            // A lock in a snapshot stays until its file is closed, also if the snapshot is removed.
+            self.rule(
+                self.inodes.contains_key(&ino) || history::split_ino(ino).is_some(),
+                || format!("lock on {ino}, which is gone"),
+            );
             self.rule(sessions.contains(&lock.owner.session), || {
                 format!("lock on {ino} of no session")
             });
@@ -341,7 +355,10 @@ impl Check<'_> {
             .map(|project| (project.id, project.root))
             .collect();
         for project in projects {
-            let counted = used.remove(&project.id).unwrap_or_default();
+            let counted = match history::split_ino(project.root) {
+                Some(_) => project.usage,
+                None => used.remove(&project.id).unwrap_or_default(),
+            };
             self.rule(project.usage == counted, || {
                 format!(
                     "project {} uses {counted:?}, but says {:?}",
@@ -349,7 +366,7 @@ impl Check<'_> {
                 )
             });
             self.rule(counted.inodes > 0, || format!("project {} is empty", project.id));
-            let root = self.inodes.get(&project.root).cloned();
+            let root = self.find(project.root)?;
             let of_root = root
                 .as_ref()
                 .map(|inode| (inode.project, inode.kind, inode.nlink > 0));
@@ -361,7 +378,7 @@ impl Check<'_> {
         self.rule(used.is_empty(), || format!("projects are missing: {used:?}"));
         for (ino, inode) in self.inodes.clone() {
             let above = self.inodes.get(&inode.parent).map(|parent| parent.project);
-            let is_root = roots.get(&inode.project) == Some(&ino) || self.doomed.contains(&ino);
+            let is_root = roots.get(&inode.project) == Some(&ino) || self.unnamed.contains(&ino);
             let alike = above == Some(inode.project);
             let checked = inode.kind == FileKind::Directory && inode.nlink > 0;
             self.rule(!checked || alike || is_root, || {
@@ -397,7 +414,7 @@ impl Check<'_> {
             self.rule(found == Some((kind, root)), || {
                 format!("{name} has the project {found:?}, not {kind:?} of {root}")
             });
-            let parent = self.inodes.get(&root).map_or(0, |inode| inode.parent);
+            let parent = self.find(root)?.map_or(0, |inode| inode.parent);
             let named = tables::entry(self.kv, parent, &entry)?.map(|entry| entry.ino);
             self.rule(named == Some(root), || {
                 format!("{name} is {root}, but {entry:?} of {parent} is {named:?}")

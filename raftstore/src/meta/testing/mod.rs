@@ -1,6 +1,7 @@
 //! The state machine without Raft, for tests of the code that uses it.
 
 mod check;
+mod check_history;
 
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use crate::meta::*;
 
 /// A state with at least one row in every table except that of answers.
 pub(super) fn full() -> Bench {
-    let bench = Bench::new();
+    let bench = Bench::at_level(SAVED_ROWS_LEVEL - 1);
     let file = bench.mkfile(ROOT_INO, "file");
     bench.write(file, WriteAt::Append, b"bytes").1.unwrap();
     bench.submit(set_xattr(file, "user.x", b"y")).unwrap();
@@ -67,7 +67,24 @@ pub(super) fn full() -> Bench {
     let name = "removed".to_owned();
     let (keep, force) = (None, false);
     bench.volume(VolumeOp::Remove { name, keep, force }).unwrap();
+    add_history(&bench);
     bench
+}
+
+/// Adds the rows of snapshots that copy nothing, and of a copy in steps.
+fn add_history(bench: &Bench) {
+    bench.upgrade();
+    bench.sweep_all();
+    let volume = bench.mkvolume("saved", ProjectLimits::default());
+    let file = bench.mkfile(volume.root, "file");
+    bench.write(file, WriteAt::Append, b"old").1.unwrap();
+    for name in ["kept", "removed"] {
+        bench.snapshot("saved", name);
+        bench.write(file, WriteAt::Offset(1), b"new").1.unwrap();
+    }
+    let (volume, name) = ("saved".into(), "removed".into());
+    bench.volume(VolumeOp::RemoveSnapshot { volume, name }).unwrap();
+    bench.begin_copy(of_snapshot("saved", "kept")).unwrap();
 }
 
 /// Calls everything that reads. Each error must report a damaged store.
@@ -100,6 +117,13 @@ fn ask(reader: &Reader) -> Vec<KvError> {
     note(reader.snapshots(None).err());
     note(reader.holds("volume").err());
     note(reader.has_doomed().err());
+    note(reader.has_sweeps().err());
+    note(reader.copies().err());
+    if let Ok(Some(kept)) = reader.snapshot("saved", "kept") {
+        note(reader.inode(kept.root).err());
+        note(reader.list(kept.root, 0, 9).err());
+        note(reader.own_extents(kept.root.saturating_add(1), 0, 9).err());
+    }
     errors
 }
 
@@ -186,6 +210,9 @@ proptest! {
             Op::CopyRange { source: 2, source_offset: 1, target: 2, target_offset: 100, len: u64::MAX },
             set_xattr(2, "user.x", b"z"),
             Op::Volume(VolumeOp::Prune { entries_max: 9 }),
+            Op::Volume(VolumeOp::Sweep { rows_max: 9 }),
+            Op::Volume(VolumeOp::ContinueCopy { copy: 8, rows_max: 9 }),
+            Op::Volume(VolumeOp::DropCopy { copy: 8 }),
             Op::Volume(VolumeOp::Snapshot { volume: "volume".into(), name: "x".into() }),
             Op::Volume(VolumeOp::RemoveSnapshot { volume: "volume".into(), name: "snapshot".into() }),
             Op::Volume(VolumeOp::Restore { volume: "volume".into(), snapshot: "snapshot".into(), force: true }),

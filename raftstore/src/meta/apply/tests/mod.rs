@@ -19,6 +19,8 @@ mod records;
 mod rename;
 mod row_charges;
 mod sessions;
+mod snapshots;
+mod snapshots_random;
 mod support;
 mod temporary;
 mod unfit;

@@ -142,8 +142,67 @@ impl Bench {
         self.local.submit(op, Bytes::new()).unwrap().1
     }
 
-    pub(super) fn volume(&self, op: VolumeOp) -> Answer {
-        self.submit(Op::Volume(op))
+    /// Submits an operation. A clone or a restore takes the steps that a node takes at this feature level.
+    pub(super) fn volume(&self, mut op: VolumeOp) -> Answer {
+        let reader = self.reader();
+        let source = match &op {
+            VolumeOp::Create { source, .. } => source.clone(),
+            VolumeOp::Restore { volume, snapshot, .. } => Some(of_snapshot(volume, snapshot)),
+            _ => None,
+        };
+        let has_steps = |source: &TreeSource| match source {
+            TreeSource::Volume(name) => {
+                let volume = reader.volume(name).unwrap();
+                volume.is_some_and(|volume| reader.has_instant_snapshots(&volume).unwrap())
+            }
+            TreeSource::Snapshot { .. } => reader.feature_level().unwrap() >= SAVED_ROWS_LEVEL,
+            TreeSource::Copy(_) => false,
+        };
+        let Some(source) = source.filter(has_steps) else {
+            return self.submit(Op::Volume(op));
+        };
+        let copy = self.begin_copy(source)?;
+        while !self.continue_copy(copy, 100) {}
+        match op {
+            VolumeOp::Create { ref mut source, .. } => *source = Some(TreeSource::Copy(copy)),
+            VolumeOp::Restore { volume, force, .. } => op = VolumeOp::RestoreCopy { volume, copy, force },
+            _ => {}
+        }
+        let answer = self.submit(Op::Volume(op));
+        self.volume(VolumeOp::DropCopy { copy }).unwrap();
+        answer
+    }
+
+    pub(super) fn begin_copy(&self, source: TreeSource) -> Result<ProjectId, MetaError> {
+        match self.volume(VolumeOp::BeginCopy { source })? {
+            Reply::Project(project) => Ok(project.id),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns whether the copy is complete.
+    pub(super) fn continue_copy(&self, copy: ProjectId, rows_max: u32) -> bool {
+        self.volume(VolumeOp::ContinueCopy { copy, rows_max }).unwrap() == Reply::Done
+    }
+
+    pub(super) fn snapshot(&self, volume: &str, name: &str) -> Snapshot {
+        let (volume, name) = (volume.to_owned(), name.to_owned());
+        match self.volume(VolumeOp::Snapshot { volume, name }) {
+            Ok(Reply::Snapshot(snapshot)) => snapshot,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Finishes all sweeps, as the leader does.
+    pub(super) fn sweep_all(&self) {
+        while self.reader().has_sweeps().unwrap() {
+            self.volume(VolumeOp::Sweep { rows_max: 50 }).unwrap();
+        }
+    }
+
+    /// The number of rows in a table.
+    pub(super) fn rows_in(&self, table: keys::Table) -> usize {
+        tables::prefixed(self.reader().kv(), &keys::table(table)).count()
     }
 
     /// Makes a volume in the root directory.
@@ -172,6 +231,7 @@ impl Bench {
         }
         let inodes = self.reader().orphans(0, usize::MAX).unwrap();
         self.local.system(Op::Reap { inodes }).unwrap().1.unwrap();
+        self.sweep_all();
         self.check();
     }
 
@@ -299,6 +359,11 @@ impl Bench {
 }
 
 /// Creates a volume whose directory is in the root directory and has the volume's name.
+pub(super) fn of_snapshot(volume: &str, name: &str) -> TreeSource {
+    let (volume, name) = (volume.to_owned(), name.to_owned());
+    TreeSource::Snapshot { volume, name }
+}
+
 pub(super) fn create_volume(name: &str, options: VolumeOptions, source: Option<TreeSource>) -> VolumeOp {
     VolumeOp::Create {
         name: name.into(),

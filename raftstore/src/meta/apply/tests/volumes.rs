@@ -30,14 +30,6 @@ fn error(answer: Answer) -> VolumeError {
     }
 }
 
-fn snapshot(bench: &Bench, volume: &str, name: &str) -> Snapshot {
-    let (volume, name) = (volume.to_owned(), name.to_owned());
-    match bench.volume(VolumeOp::Snapshot { volume, name }) {
-        Ok(Reply::Snapshot(snapshot)) => snapshot,
-        other => panic!("{other:?}"),
-    }
-}
-
 fn remove(name: &str) -> VolumeOp {
     VolumeOp::Remove {
         name: name.into(),
@@ -298,8 +290,9 @@ fn a_snapshot_shares_all_and_changes_no_more() {
     bench.link(file, volume.root, "second").unwrap();
     bench.submit(set_xattr(file, "user.a", b"1")).unwrap();
     bench.try_make(volume.root, "link", FileKind::Symlink).unwrap();
-    let (taken, events) = bench.listen(|| snapshot(&bench, "v", "s1"));
+    let (taken, events) = bench.listen(|| bench.snapshot("v", "s1"));
     assert!(events.len() < 12, "{events:?}");
+    let usage = bench.project(volume.root).usage;
     bench.check();
     write(&bench, file, 0, 3).unwrap();
     bench.unlink(volume.root, "link").unwrap();
@@ -328,8 +321,7 @@ fn a_snapshot_shares_all_and_changes_no_more() {
         (bench.inode(copied).nlink, bench.inode(copied_dir).parent),
         (2, taken.root)
     );
-    // Includes the attribute and the target of the link.
-    assert_eq!(used(&bench, taken.root), (4, 10 + 9 + 6));
+    assert_eq!(bench.project(taken.root).usage, usage);
 
     let read_only = refused(Refusal::ReadOnly);
     assert_eq!(write(&bench, copied, 0, 1), read_only);
@@ -381,7 +373,7 @@ fn clones_are_volumes_of_their_own() {
     let volume = bench.mkvolume("v", bytes(0));
     let file = bench.mkfile(volume.root, "file");
     write(&bench, file, 0, 100).unwrap();
-    snapshot(&bench, "v", "s");
+    bench.snapshot("v", "s");
     write(&bench, file, 100, 100).unwrap();
     let of_snapshot = Some(TreeSource::Snapshot {
         volume: "v".into(),
@@ -424,7 +416,7 @@ fn a_snapshot_takes_the_place_of_the_volume() {
     let volume = bench.mkvolume("v", bytes(1200));
     let file = bench.mkfile(volume.root, "file");
     write(&bench, file, 0, 600).unwrap();
-    let taken = snapshot(&bench, "v", "s");
+    let taken = bench.snapshot("v", "s");
     let dir = bench.mkdir(volume.root, "later");
     bench.mkdir(dir, "deep");
     let restore = |force| VolumeOp::Restore {
@@ -457,7 +449,10 @@ fn a_snapshot_takes_the_place_of_the_volume() {
     assert_eq!(deep, refused(Refusal::ReadOnly));
     bench.prune_all();
     assert_eq!(bench.reader().inode(file).unwrap(), None);
-    assert_eq!(used(&bench, taken.root), (2, 600));
+    assert_eq!(
+        bench.project(taken.root).usage,
+        bench.project(restored.root).usage
+    );
 }
 
 #[test]
@@ -540,7 +535,7 @@ fn a_removed_tree_can_be_stood_in() {
 
 #[test]
 fn trees_that_are_too_large_are_refused_whole() {
-    let bench = Bench::new();
+    let bench = Bench::at_level(SAVED_ROWS_LEVEL - 1);
     let volume = bench.mkvolume("v", bytes(0));
     let file = bench.mkfile(volume.root, "file");
     bench.scatter(file, TREE_ROWS_MAX as u64);
@@ -608,7 +603,11 @@ fn attributes_and_link_targets_count_until_they_are_gone() {
     );
     bench.check();
     // Copied attributes count for the copy's project.
-    let copy = snapshot(&bench, "v", "s");
+    let source = Some(TreeSource::Volume("v".into()));
+    let Ok(Reply::Volume(copy)) = bench.volume(create_volume("copy", VolumeOptions::default(), source))
+    else {
+        panic!("no clone");
+    };
     assert_eq!(used(&bench, copy.root).1, used_bytes());
     bench.check();
     set(10).unwrap();
@@ -639,7 +638,7 @@ fn a_directory_that_gets_a_quota_is_charged_for_the_attributes_in_it() {
 /// Files from before the limit on attributes may have hundreds of megabytes of them.
 #[test]
 fn a_snapshot_of_too_many_bytes_of_attributes_is_refused() {
-    let bench = Bench::new();
+    let bench = Bench::at_level(SAVED_ROWS_LEVEL - 1);
     let volume = bench.mkvolume("v", bytes(0));
     let file = bench.mkfile(volume.root, "file");
     bench.submit(set_xattr(file, "user.first", b"")).unwrap();

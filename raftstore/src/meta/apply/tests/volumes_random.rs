@@ -188,6 +188,13 @@ impl Random {
         if self.rng.random_ratio(1, 4) {
             let rows_max = self.rng.random_range(0..3);
             self.bench.volume(VolumeOp::Recount { rows_max }).unwrap();
+            if self.bench.reader().has_sweeps().unwrap() {
+                self.bench
+                    .volume(VolumeOp::Sweep {
+                        rows_max: 4 * rows_max,
+                    })
+                    .unwrap();
+            }
         }
         if self.rng.random_ratio(1, 20) {
             let entries_max = self.rng.random_range(0..4);
@@ -198,7 +205,11 @@ impl Random {
             return;
         }
         let (op, payload) = self.op();
-        match self.bench.local.submit(op.clone(), payload).unwrap().1 {
+        let answer = match op.clone() {
+            Op::Volume(op) => self.bench.volume(op),
+            op => self.bench.local.submit(op, payload).unwrap().1,
+        };
+        match answer {
             Ok(Reply::Inode(inode)) => self.inodes.push(inode.ino),
             Ok(Reply::Volume(volume)) => {
                 self.inodes.push(volume.root);
@@ -243,7 +254,7 @@ impl Random {
     }
 }
 
-struct Seed(u64);
+pub(super) struct Seed(pub(super) u64);
 
 impl Drop for Seed {
     fn drop(&mut self) {

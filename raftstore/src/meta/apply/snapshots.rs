@@ -1,0 +1,107 @@
+//! Creates and removes named snapshots.
+
+use bytes::Bytes;
+
+use crate::meta::*;
+
+use super::quota::bad_place;
+use super::step::{Fail, Step};
+use super::tree;
+use super::volumes::check_volume_name;
+
+/// The directory of a volume's snapshots. Creates it and its parent if they do not exist.
+fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fail> {
+    let root = step.directory(ROOT_INO)?;
+    let options = VolumeOptions::default();
+    let top = match step.entry(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
+        Some(entry) => entry.ino,
+        None => {
+            let project = step.new_project(ProjectKind::Snapshots, ProjectLimits::default())?;
+            let name = Bytes::from_static(SNAPSHOTS_DIRECTORY);
+            let is_hidden = tables::feature_level(step.txn)? >= 1;
+            let options = VolumeOptions {
+                mode: is_hidden.then_some(HIDDEN_MODE),
+                ..options.clone()
+            };
+            let ino = step.make_directory(&root, &name, project, &options)?;
+            step.set_root(project, ino)?;
+            ino
+        }
+    };
+    let top = step.inode(top)?;
+    let ours = top.project != NO_PROJECT && step.project(top.project)?.kind == ProjectKind::Snapshots;
+    if !ours {
+        return Err(bad_place(
+            "the root directory has a .snapshots that is not Bramble's: give it another name",
+        ));
+    }
+    let name = Bytes::copy_from_slice(volume.as_bytes());
+    match step.entry(top.ino, &name)? {
+        Some(entry) => Ok(entry.ino),
+        None => step.make_directory(&top, &name, top.project, &options),
+    }
+}
+
+pub(super) fn create(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
+    check_volume_name(name)?;
+    let source = step.volume(volume)?;
+    if volume_tables::snapshot(step.txn, volume, name)?.is_some() {
+        return Err(VolumeError::Exists(format!("snapshot {name} of volume {volume}")).into());
+    }
+    if volume_tables::snapshots(step.txn, Some(volume))?.len() >= SNAPSHOTS_MAX {
+        return Err(VolumeError::TooMany("snapshots of the volume".into()).into());
+    }
+    let parent = snapshots_directory(step, volume)?;
+    let is_instant = history::is_available(step.txn, source.project)?;
+    let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
+    let root = if is_instant {
+        let (usage, record) = (step.project(source.project)?.usage, step.project(project)?);
+        step.put_project(Project { usage, ..record });
+        step.begin_snapshot(project, &source, parent)?
+    } else {
+        tree::copy(step, source.root, parent, project)?
+    };
+    step.set_root(project, root)?;
+    step.name_directory(parent, &Bytes::copy_from_slice(name.as_bytes()), root)?;
+    let snapshot = Snapshot {
+        volume: volume.into(),
+        name: name.into(),
+        root,
+        project,
+        created: step.time(),
+        log_index: step.context.log_index,
+    };
+    step.txn
+        .put(keys::snapshot(volume, name).into(), value::encode(&snapshot)?);
+    Ok(Reply::Snapshot(snapshot))
+}
+
+pub(super) fn remove(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
+    let snapshot = step.snapshot(volume, name)?;
+    let directory = step.inode(snapshot.root)?.parent;
+    if history::copies(step.txn)?
+        .iter()
+        .any(|copy| copy.source == snapshot.project)
+    {
+        let (volume, name) = (volume.into(), name.into());
+        return Err(VolumeError::BeingCopied { volume, name }.into());
+    }
+    let root = step.detach(directory, &Bytes::copy_from_slice(name.as_bytes()))?;
+    if history::split_ino(root).is_some() {
+        step.end_snapshot(snapshot.project)?;
+        step.txn.delete(keys::project(snapshot.project).into());
+    } else {
+        step.doom(root)?;
+    }
+    step.txn.delete(keys::snapshot(volume, name).into());
+    let directory = step.inode(directory)?;
+    if directory.size == 0 {
+        let name = Bytes::copy_from_slice(volume.as_bytes());
+        if let Some(entry) = step.entry(directory.parent, &name)? {
+            step.remove_entry(directory.parent, &name, entry)?;
+            step.drop_directory(entry.ino)?;
+            step.count_link(directory.parent, -1)?;
+        }
+    }
+    Ok(Reply::Done)
+}

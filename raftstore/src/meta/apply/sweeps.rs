@@ -1,0 +1,113 @@
+//! Cleans up after removed snapshots and ended copies. Each log entry handles a limited number of rows.
+
+use std::ops::Bound;
+
+use crate::kv::{Pair, prefix_range};
+use crate::meta::history::{self, HistoryPoint, Sweep, SweepKind};
+use crate::meta::keys::{self, Table};
+use crate::meta::*;
+
+use super::step::{Fail, Step, unfit};
+
+/// The prefix of the rows that a sweep reads.
+fn prefix_of(id: ProjectId, kind: SweepKind) -> Vec<u8> {
+    match kind {
+        SweepKind::ForeignFiles => keys::table(Table::EntryByName),
+        SweepKind::Snapshot { .. } => keys::saved_key(id, b""),
+        SweepKind::Copy => keys::of_project(Table::CopyWork, id),
+    }
+}
+
+impl Step<'_, '_> {
+    pub(super) fn begin_sweep(&mut self, id: ProjectId, kind: SweepKind) -> Result<(), Fail> {
+        self.put_sweep(id, kind, prefix_of(id, kind))
+    }
+
+    fn put_sweep(&mut self, id: ProjectId, kind: SweepKind, next_key: Vec<u8>) -> Result<(), Fail> {
+        let key = keys::of_project(Table::Sweep, id);
+        self.txn
+            .put(key.into(), value::encode(&Sweep { kind, next_key })?);
+        Ok(())
+    }
+
+    /// Records that a project has a name for a file of another project.
+    pub(super) fn note_foreign_file(&mut self, project: ProjectId) -> Result<(), Fail> {
+        if self.context.level >= SAVED_ROWS_LEVEL {
+            let key = keys::of_project(Table::ForeignFiles, project);
+            self.txn.put(key.into(), value::encode(&())?);
+        }
+        Ok(())
+    }
+
+    fn check_for_foreign_file(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
+        let entry: Dirent = value::decode("a directory entry", coded)?;
+        let directory = self.find(tables::number("a directory entry", key, 1)?)?;
+        let project = directory.map_or(NO_PROJECT, |directory| directory.project);
+        if project != NO_PROJECT
+            && entry.kind != FileKind::Directory
+            && tables::inode(self.txn, entry.ino)?.is_some_and(|file| file.project != project)
+        {
+            self.note_foreign_file(project)?;
+        }
+        Ok(())
+    }
+
+    /// Takes a saved row from a removed snapshot. `heir` gets it if it shows that version.
+    fn pass_on(&mut self, row: &[u8], snapshot: ProjectId, heir: Option<HistoryPoint>) -> Result<(), Fail> {
+        let saved = history::saved(self.txn, row, snapshot)?;
+        let saved = saved.ok_or_else(|| unfit(format!("a saved row of snapshot {snapshot} is gone")))?;
+        self.spend_for_value(saved.as_ref().map_or(0, |value| value.len()));
+        self.delete_saved(row, snapshot, &saved)?;
+        if let Some(heir) = heir
+            && keys::owner_of(row).is_some_and(|ino| ino < heir.next_ino)
+            && history::saved(self.txn, row, heir.snapshot)?.is_none()
+        {
+            self.put_saved(row, heir.snapshot, &saved)?;
+        }
+        Ok(())
+    }
+}
+
+/// Begins the search for foreign files, when the cluster reaches [`SAVED_ROWS_LEVEL`].
+pub(super) fn find_foreign_files(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    if volume_tables::projects(step.txn)?.len() > 1 {
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)?;
+    }
+    Ok(())
+}
+
+/// Continues the sweep with the lowest number. So no removed snapshot is older than the one that is being swept.
+pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
+    let Some((id, Sweep { kind, next_key })) = history::first_sweep(step.txn)? else {
+        return Ok(Reply::Done);
+    };
+    step.budget = step.budget.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
+    let mut points = match kind {
+        SweepKind::Snapshot { source } => history::points(step.txn, source)?,
+        SweepKind::ForeignFiles | SweepKind::Copy => Vec::new(),
+    };
+    let heir = points.iter().rfind(|point| point.snapshot < id).copied();
+    let (_, end) = prefix_range(&prefix_of(id, kind));
+    let scan = step.txn.scan((Bound::Included(next_key), end), false);
+    let rows: Vec<Pair> = scan
+        .take(step.budget.saturating_add(1))
+        .collect::<Result<_, _>>()?;
+    for pair @ (key, _) in &rows {
+        if !step.has_budget() {
+            step.put_sweep(id, kind, key.to_vec())?;
+            return Ok(Reply::Done);
+        }
+        step.spend(1);
+        match kind {
+            SweepKind::ForeignFiles => step.check_for_foreign_file(pair)?,
+            SweepKind::Snapshot { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
+            SweepKind::Copy => step.txn.delete(key.clone()),
+        }
+    }
+    if let SweepKind::Snapshot { source } = kind {
+        points.retain(|point| point.snapshot != id);
+        step.put_history(source, &points)?;
+    }
+    step.txn.delete(keys::of_project(Table::Sweep, id).into());
+    Ok(Reply::Done)
+}

@@ -1,0 +1,360 @@
+//! Random changes of one volume between snapshots, merges, sweeps and copies. Each snapshot and each copy must show
+//! the bytes and attributes that the volume had.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
+
+use super::support::*;
+use super::volumes_random::Seed;
+use crate::meta::keys::Table;
+use crate::meta::*;
+
+/// What a program can see of each path: the inode without its numbers, its attributes, and its bytes.
+type Contents = BTreeMap<String, (Inode, Vec<(Bytes, Option<Bytes>)>, Vec<u8>)>;
+
+struct RandomHistory {
+    rng: StdRng,
+    bench: Bench,
+    chunks: BTreeMap<ChunkId, Vec<u8>>,
+    snapshots: BTreeMap<String, Contents>,
+    copy: Option<(ProjectId, Contents)>,
+    /// Inode numbers that were reserved before most snapshots.
+    reserved: std::ops::Range<Ino>,
+    /// Merges of saved extents, and copies that became a volume.
+    counts: (u32, u32),
+}
+
+impl RandomHistory {
+    fn new(seed: u64) -> Self {
+        let bench = Bench::new();
+        bench.mkvolume("v", ProjectLimits::default());
+        let Ok(Reply::Reserved { first }) = bench.submit(Op::ReserveInodes { count: 1000 }) else {
+            panic!("no inode numbers");
+        };
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            bench,
+            chunks: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            copy: None,
+            reserved: first..first + 1000,
+            counts: (0, 0),
+        }
+    }
+
+    fn root(&self) -> Ino {
+        self.bench.reader().volume("v").unwrap().unwrap().root
+    }
+
+    fn bytes_of(&self, extent: &Extent) -> Vec<u8> {
+        match extent.source {
+            Source::Zero => vec![0; extent.len as usize],
+            Source::Chunk { id, offset } => {
+                assert!(self.bench.reader().chunk_is_live(id).unwrap());
+                self.chunks[&id][offset as usize..][..extent.len as usize].to_vec()
+            }
+        }
+    }
+
+    fn paths(&self, root: Ino) -> Vec<(String, Ino)> {
+        let (mut paths, mut next) = (vec![(String::new(), root)], 0);
+        while let Some((path, directory)) = paths.get(next).cloned() {
+            for item in self.bench.reader().list(directory, 0, usize::MAX).unwrap() {
+                assert_eq!(
+                    self.bench.reader().lookup(directory, &item.name).unwrap(),
+                    Some(item.entry)
+                );
+                paths.push((format!("{path}/{}", item.name.escape_ascii()), item.entry.ino));
+            }
+            next += 1;
+        }
+        paths
+    }
+
+    fn contents(&self, root: Ino) -> Contents {
+        let reader = self.bench.reader();
+        let show = |(path, ino)| {
+            let mut inode = self.bench.inode(ino);
+            (inode.ino, inode.parent, inode.project) = (0, 0, 0);
+            let names = reader.xattr_names(ino).unwrap().into_iter();
+            let xattrs = names.map(|name| (name.clone(), reader.xattr(ino, &name).unwrap()));
+            let mut bytes = Vec::new();
+            for extent in self.bench.extents(ino) {
+                assert!(extent.offset >= bytes.len() as u64, "extents of {path} overlap");
+                bytes.resize(extent.offset as usize, 0);
+                bytes.extend(self.bytes_of(&extent));
+            }
+            (path, (inode, xattrs.collect(), bytes))
+        };
+        self.paths(root).into_iter().map(show).collect()
+    }
+
+    fn pick(&mut self, kind: FileKind) -> Ino {
+        let inodes = self.paths(self.root()).into_iter().map(|(_, ino)| ino);
+        let fitting: Vec<Ino> = inodes.filter(|ino| self.bench.inode(*ino).kind == kind).collect();
+        fitting.into_iter().choose(&mut self.rng).unwrap_or(self.root())
+    }
+
+    fn name(&mut self) -> Bytes {
+        // One name is a prefix of another, as in the keys of saved rows.
+        ["a", "ab", "b", "c"][self.rng.random_range(0..4)].into()
+    }
+
+    fn change(&mut self) {
+        let (ino, parent, name) = (
+            self.pick(FileKind::Regular),
+            self.pick(FileKind::Directory),
+            self.name(),
+        );
+        let (offset, len) = (self.rng.random_range(0..12) * 4, self.rng.random_range(1..4) * 4);
+        let mut payload = Vec::new();
+        let op = match self.rng.random_range(0..24) {
+            0..4 => {
+                let kind =
+                    [FileKind::Regular, FileKind::Regular, FileKind::Directory][self.rng.random_range(0..3)];
+                let new = NewInode {
+                    kind,
+                    mode: 0o755,
+                    umask: 0,
+                    uid: 0,
+                    gid: 0,
+                    rdev: 0,
+                    target: Bytes::new(),
+                };
+                let ino = self.reserved.next().filter(|_| self.rng.random());
+                Op::Create {
+                    parent,
+                    name,
+                    new,
+                    exclusive: true,
+                    ino,
+                }
+            }
+            4..15 => {
+                payload = (0..len).map(|_| self.rng.random()).collect();
+                Op::Write {
+                    ino,
+                    at: WriteAt::Offset(offset),
+                    data: Data::Inline,
+                    kill_suid_sgid: false,
+                }
+            }
+            15 => Op::SetAttr {
+                ino,
+                change: AttrChange {
+                    size: Some(offset),
+                    ..AttrChange::default()
+                },
+            },
+            16 => Op::Fallocate {
+                ino,
+                what: Fallocate::PunchHole,
+                offset,
+                len,
+            },
+            17 => Op::Link { ino, parent, name },
+            18 => Op::Unlink { parent, name },
+            19 => Op::Rmdir { parent, name },
+            20 => Op::Rename {
+                parent,
+                name,
+                new_parent: self.pick(FileKind::Directory),
+                new_name: self.name(),
+                mode: RenameMode::Replace,
+            },
+            21 => set_xattr(
+                ino,
+                &format!("user.{}", name.escape_ascii()),
+                &[self.rng.random()],
+            ),
+            22 => Op::RemoveXattr {
+                ino,
+                name: format!("user.{}", name.escape_ascii()).into(),
+            },
+            _ => Op::CopyRange {
+                source: self.pick(FileKind::Regular),
+                source_offset: 0,
+                target: ino,
+                target_offset: offset,
+                len,
+            },
+        };
+        let (index, answer) = self.bench.local.submit(op, payload.clone().into()).unwrap();
+        assert!(matches!(answer, Ok(_) | Err(MetaError::Refused(_))), "{answer:?}");
+        self.chunks.insert(ChunkId::payload(index), payload);
+    }
+
+    /// Moves the payloads of one file into a chunk, as the leader does. Returns whether there was such a file.
+    fn merge(&mut self, changes_meanwhile: u32) -> bool {
+        let payloads = self.bench.reader().live_payloads(0, usize::MAX).unwrap();
+        let Some(LivePayload { ino, .. }) = payloads.into_iter().choose(&mut self.rng) else {
+            return false;
+        };
+        let mut expected = self.bench.reader().own_extents(ino, 0, usize::MAX).unwrap();
+        expected.retain(
+            |extent| matches!(extent.source, Source::Chunk { id, .. } if id.payload_index().is_some()),
+        );
+        assert!(!expected.is_empty());
+        let chunk = ChunkId {
+            session: self.bench.local.session().0,
+            seq: self.chunks.len() as u64,
+        };
+        let bytes = expected.iter().flat_map(|extent| self.bytes_of(extent)).collect();
+        self.chunks.insert(chunk, bytes);
+        for _ in 0..changes_meanwhile {
+            self.change();
+        }
+        let saved_before = self.bench.rows_in(Table::SavedRow);
+        let runs = vec![Merge { expected, chunk }];
+        self.bench.submit(Op::Merge { ino, runs }).unwrap();
+        assert!(
+            self.bench.rows_in(Table::SavedRow) <= saved_before,
+            "a merge has saved rows"
+        );
+        self.counts.0 += u32::from(history::split_ino(ino).is_some());
+        true
+    }
+
+    fn copy(&mut self) {
+        let Some((copy, expected)) = self.copy.take() else {
+            let (source, expected) = match self.snapshots.iter().choose(&mut self.rng) {
+                Some((name, contents)) if self.rng.random() => (of_snapshot("v", name), contents.clone()),
+                _ => (TreeSource::Volume("v".into()), self.contents(self.root())),
+            };
+            self.copy = Some((self.bench.begin_copy(source).unwrap(), expected));
+            return;
+        };
+        if self.rng.random_ratio(1, 20) {
+            self.bench.volume(VolumeOp::DropCopy { copy }).unwrap();
+        } else if self.bench.continue_copy(copy, self.rng.random_range(0..12)) {
+            let (volume, force) = ("v".into(), false);
+            let is_restore = self.rng.random_ratio(1, 4);
+            let clone = create_volume("clone", VolumeOptions::default(), Some(TreeSource::Copy(copy)));
+            let op = if is_restore {
+                VolumeOp::RestoreCopy { volume, copy, force }
+            } else {
+                clone
+            };
+            let Ok(Reply::Volume(made)) = self.bench.volume(op) else {
+                panic!("the copy did not become a volume");
+            };
+            assert_eq!(self.contents(made.root), expected);
+            if !is_restore {
+                self.remove_volume("clone");
+            }
+            self.counts.1 += 1;
+        } else {
+            self.copy = Some((copy, expected));
+        }
+    }
+
+    fn remove_volume(&self, name: &str) {
+        let (name, keep, force) = (name.into(), None, false);
+        self.bench.volume(VolumeOp::Remove { name, keep, force }).unwrap();
+    }
+
+    fn remove_snapshot(&mut self, name: String) {
+        let op = VolumeOp::RemoveSnapshot {
+            volume: "v".into(),
+            name: name.clone(),
+        };
+        match self.bench.volume(op) {
+            Ok(_) => drop(self.snapshots.remove(&name)),
+            Err(MetaError::Volume(VolumeError::BeingCopied { .. })) => assert!(self.copy.is_some()),
+            Err(other) => panic!("{other}"),
+        }
+    }
+
+    fn step(&mut self, number: u32) {
+        match self.rng.random_range(0..40) {
+            0..3 => {
+                let name = format!("s{number}");
+                self.bench.snapshot("v", &name);
+                self.snapshots.insert(name, self.contents(self.root()));
+            }
+            3..5 => {
+                if let Some(name) = self.snapshots.keys().choose(&mut self.rng).cloned() {
+                    self.remove_snapshot(name);
+                }
+            }
+            5..9 => drop(
+                self.bench
+                    .volume(VolumeOp::Sweep {
+                        rows_max: self.rng.random_range(0..16),
+                    })
+                    .unwrap(),
+            ),
+            9..13 => _ = self.merge(number % 2),
+            13..17 => self.copy(),
+            17 => {
+                self.bench.volume(VolumeOp::Prune { entries_max: 5 }).unwrap();
+                let inodes = self.bench.reader().orphans(0, 5).unwrap();
+                self.bench.local.system(Op::Reap { inodes }).unwrap().1.unwrap();
+            }
+            _ => self.change(),
+        }
+    }
+
+    fn check(&self) {
+        self.bench.check();
+        for (name, expected) in &self.snapshots {
+            let snapshot = self.bench.reader().snapshot("v", name).unwrap().unwrap();
+            assert_eq!(self.contents(snapshot.root), *expected, "{name}");
+        }
+    }
+
+    /// Removes everything. No row and no chunk may stay.
+    fn finish(&mut self) {
+        while self.merge(0) {}
+        if let Some((copy, _)) = self.copy.take() {
+            self.bench.volume(VolumeOp::DropCopy { copy }).unwrap();
+        }
+        self.remove_volume("v");
+        self.bench.prune_all();
+        self.check();
+        for name in self.snapshots.keys().cloned().collect::<Vec<_>>() {
+            self.remove_snapshot(name);
+        }
+        self.bench.prune_all();
+        for table in [
+            Table::ChunkRef,
+            Table::SavedRow,
+            Table::History,
+            Table::CopyWork,
+            Table::Extent,
+        ] {
+            assert_eq!(self.bench.rows_in(table), 0, "{table:?}");
+        }
+    }
+}
+
+#[test]
+fn snapshots_and_copies_show_what_the_volume_had() {
+    let seeds = if std::env::var_os("BRAMBLE_TEST_FULL").is_some() {
+        2000
+    } else {
+        60
+    };
+    let (mut merges, mut copies) = (0, 0);
+    for seed in 0..seeds {
+        let _seed = Seed(seed);
+        let mut random = RandomHistory::new(seed);
+        for number in 0..400 {
+            random.step(number);
+            if number % 10 == 0 {
+                random.check();
+            }
+        }
+        random.finish();
+        merges += random.counts.0;
+        copies += random.counts.1;
+    }
+    assert!(
+        merges > 100 && copies > 100,
+        "{merges} merges of saved extents, {copies} copies"
+    );
+}

@@ -1,0 +1,179 @@
+//! Snapshots that copy nothing. `apply` saves a row before the first change after a snapshot.
+//!
+//! A snapshot shows the first saved version of a row whose snapshot number is at least its own. If there is none, the
+//! row has not changed since, and the snapshot shows the volume's row. docs/design/volumes.md gives the reasons.
+
+mod view;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::keys::{self, Table};
+use super::tables::{self, get, prefixed};
+use super::types::*;
+use super::volume::*;
+use super::{Reader, value};
+use crate::kv::{KvError, Read};
+pub(super) use view::SnapshotView;
+
+/// The number of an inode in a snapshot has the volume's inode number in these low bits.
+const INO_BITS: u32 = 39;
+/// Highest inode number outside of snapshots.
+pub(super) const LIVE_INO_MAX: Ino = (1 << INO_BITS) - 1;
+/// Highest number of a snapshot that copies nothing. Leases need the highest bit of an inode number.
+const SNAPSHOT_NUMBER_MAX: u64 = (1 << (63 - INO_BITS)) - 1;
+
+/// The number under which a snapshot shows the inode `ino` of its volume.
+pub(super) fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
+    u64::from(snapshot) << INO_BITS | ino
+}
+
+/// The snapshot and the volume's inode number. `None` for an inode that has rows of its own.
+pub(super) fn split_ino(ino: Ino) -> Option<(ProjectId, Ino)> {
+    let snapshot = ProjectId::try_from(ino >> INO_BITS).ok()?;
+    (snapshot != NO_PROJECT).then_some((snapshot, ino & LIVE_INO_MAX))
+}
+
+/// One snapshot in the history of a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HistoryPoint {
+    pub(super) snapshot: ProjectId,
+    /// The snapshot contains no inode from this number on, so their rows are not saved.
+    pub(super) next_ino: Ino,
+    /// The snapshot is removed. Older ones may still need its rows, until a [`Sweep`] has moved them.
+    pub(super) is_removed: bool,
+}
+
+/// The snapshots of a project, oldest first.
+pub(super) fn points(kv: &dyn Read, project: ProjectId) -> Result<Vec<HistoryPoint>, KvError> {
+    Ok(get(kv, "a history", &keys::of_project(Table::History, project))?.unwrap_or_default())
+}
+
+/// A snapshot that can be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SnapshotTree {
+    /// The project whose history contains the snapshot.
+    pub(super) source: ProjectId,
+    /// The top directory of that project.
+    pub(super) root: Ino,
+    /// The directory that contains the snapshot. 0 if the snapshot is only the source of a [`TreeCopy`].
+    pub(super) parent: Ino,
+    /// Size of the rows that are saved under its number, with the file data that they refer to.
+    pub(super) saved_bytes: u64,
+}
+
+pub(super) fn tree(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<SnapshotTree>, KvError> {
+    let key = keys::of_project(Table::SnapshotTree, snapshot);
+    get(kv, "a snapshot's tree", &key)
+}
+
+/// The value that a row had at the time of a snapshot. `None` if the row did not exist.
+pub(super) type SavedValue = Option<Bytes>;
+
+/// The version of a row that is saved under exactly this snapshot's number.
+pub(super) fn saved(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<Option<SavedValue>, KvError> {
+    get(kv, "a saved row", &keys::saved_row(row, snapshot))
+}
+
+/// The extent in a saved row. `None` for the rows of other tables.
+pub(super) fn extent_in(row: &[u8], saved: &SavedValue) -> Result<Option<Extent>, KvError> {
+    let coded = saved
+        .clone()
+        .filter(|_| row.first() == Some(&(Table::Extent as u8)));
+    coded.map(|coded| tables::extent(row, &coded)).transpose()
+}
+
+/// Work that the leader does in steps, with [`VolumeOp::Sweep`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sweep {
+    pub(super) kind: SweepKind,
+    /// The first key that is left. A scan from the start would pass all deleted rows again.
+    pub(super) next_key: Vec<u8>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum SweepKind {
+    /// Finds the projects that have names for files of other projects. Stored under [`NO_PROJECT`].
+    ForeignFiles,
+    /// Moves or deletes the saved rows of a removed snapshot of the project `source`.
+    Snapshot { source: ProjectId },
+    /// Deletes the working rows of a [`TreeCopy`] that has ended.
+    Copy,
+}
+
+/// The sweep with the lowest number, and that number.
+pub(super) fn first_sweep(kv: &dyn Read) -> Result<Option<(ProjectId, Sweep)>, KvError> {
+    let Some((key, coded)) = prefixed(kv, &keys::table(Table::Sweep)).next().transpose()? else {
+        return Ok(None);
+    };
+    Ok(Some((last_project(&key)?, value::decode("a sweep", &coded)?)))
+}
+
+/// The number at the end of a key.
+pub(super) fn last_project(key: &[u8]) -> Result<ProjectId, KvError> {
+    let number = key.last_chunk().map(|bytes| ProjectId::from_be_bytes(*bytes));
+    number.ok_or_else(|| KvError::Damaged(format!("a key of a snapshot has {} bytes", key.len())))
+}
+
+/// Whether a snapshot of the project would copy nothing.
+///
+/// `apply` saves a row for the snapshots of its inode's project. So a project with a name for a file of another
+/// project needs copies.
+pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
+    let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
+    Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
+        && next < SNAPSHOT_NUMBER_MAX
+        && kv.get(&keys::of_project(Table::Sweep, NO_PROJECT))?.is_none()
+        && kv.get(&keys::of_project(Table::ForeignFiles, project))?.is_none())
+}
+
+/// The copies that have neither become a volume nor been dropped.
+pub(super) fn copies(kv: &dyn Read) -> Result<Vec<TreeCopy>, KvError> {
+    prefixed(kv, &keys::table(Table::TreeCopy))
+        .map(|pair| value::decode("a copy", &pair?.1))
+        .collect()
+}
+
+impl Reader {
+    /// Whether a snapshot of the volume would copy nothing. If not, [`TREE_ROWS_MAX`] limits its size.
+    pub fn has_instant_snapshots(&self, volume: &Volume) -> Result<bool, KvError> {
+        is_available(self.kv(), volume.project)
+    }
+
+    /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most this.
+    /// `None` for a snapshot that is a copy.
+    pub fn snapshot_saved_bytes(&self, snapshot: &Snapshot) -> Result<Option<u64>, KvError> {
+        Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.saved_bytes))
+    }
+
+    /// Whether [`VolumeOp::Sweep`] has work to do.
+    pub fn has_sweeps(&self) -> Result<bool, KvError> {
+        Ok(first_sweep(self.kv())?.is_some())
+    }
+
+    /// The copies that have neither become a volume nor been dropped.
+    pub fn copies(&self) -> Result<Vec<TreeCopy>, KvError> {
+        copies(self.kv())
+    }
+
+    /// Up to `extents_max` extents that end after `offset`, and whose chunk references name `ino`. For a file in a
+    /// snapshot, these are only the extents that are saved under the snapshot's number.
+    pub fn own_extents(&self, ino: Ino, offset: u64, extents_max: usize) -> Result<Vec<Extent>, KvError> {
+        let Some((snapshot, ino)) = split_ino(ino) else {
+            return self.extents(ino, offset, u64::MAX, extents_max);
+        };
+        let (start, end) = keys::extents_ending_after(ino, offset);
+        let listed = |row: Vec<u8>| keys::saved_key(snapshot, &row);
+        let mut found = Vec::new();
+        for pair in self.kv().scan((start.map(listed), end.map(listed)), false) {
+            if found.len() >= extents_max {
+                break;
+            }
+            let (key, _) = pair?;
+            let row = keys::row_of_saved_key(&key);
+            // A sweep may have moved the row meanwhile.
+            found.extend(extent_in(row, &saved(self.kv(), row, snapshot)?.flatten())?);
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,142 @@
+//! Reads the rows of a volume as they were at the time of a snapshot.
+
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{SavedValue, SnapshotTree, last_project, snapshot_ino, split_ino, tree};
+use crate::kv::{KeyRange, KvError, Pair, Read, Scan};
+use crate::meta::types::*;
+use crate::meta::{ProjectId, keys, value};
+
+/// One snapshot. Its keys and values have the inode numbers of the volume.
+pub(in crate::meta) struct SnapshotView<'a> {
+    kv: &'a dyn Read,
+    /// A row and its saved versions must be read at the same moment, and without uncommitted changes.
+    pinned: Option<Arc<dyn Read>>,
+    snapshot: ProjectId,
+    tree: SnapshotTree,
+}
+
+impl<'a> SnapshotView<'a> {
+    /// Runs `read` on the snapshot that contains `ino`, with the volume's number for that inode. `None` if there is
+    /// no such snapshot.
+    pub(in crate::meta) fn read<T>(
+        kv: &'a dyn Read,
+        ino: Ino,
+        read: impl FnOnce(&Self, Ino) -> Result<T, KvError>,
+    ) -> Result<Option<T>, KvError> {
+        let Some((snapshot, ino)) = split_ino(ino) else {
+            return Ok(None);
+        };
+        let pinned = kv.pin_committed()?;
+        let Some(tree) = tree(pinned.as_deref().unwrap_or(kv), snapshot)? else {
+            return Ok(None);
+        };
+        let view = Self {
+            kv,
+            pinned,
+            snapshot,
+            tree,
+        };
+        read(&view, ino).map(Some)
+    }
+
+    /// Gives an inode the numbers that it has in the snapshot.
+    pub(in crate::meta) fn show_inode(&self, inode: Inode) -> Inode {
+        let parent = match inode.parent {
+            _ if inode.ino == self.tree.root => self.tree.parent,
+            0 => 0,
+            parent => snapshot_ino(self.snapshot, parent),
+        };
+        Inode {
+            ino: snapshot_ino(self.snapshot, inode.ino),
+            parent,
+            project: self.snapshot,
+            ..inode
+        }
+    }
+
+    /// Gives an entry the inode number that it has in the snapshot.
+    pub(in crate::meta) fn show_entry(&self, entry: Dirent) -> Dirent {
+        let ino = snapshot_ino(self.snapshot, entry.ino);
+        Dirent { ino, ..entry }
+    }
+
+    fn state(&self) -> &dyn Read {
+        self.pinned.as_deref().unwrap_or(self.kv)
+    }
+}
+
+impl Read for SnapshotView<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
+        let versions = keys::saved_since(key, self.snapshot);
+        match self.state().scan(versions, false).next().transpose()? {
+            Some((_, coded)) => value::decode("a saved row", &coded),
+            None => self.state().get(key),
+        }
+    }
+
+    fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
+        let mut scan = SnapshotScan {
+            saved: self.state().scan(keys::saved_rows(&range), reverse).peekable(),
+            live: self.state().scan(range, reverse).peekable(),
+            snapshot: self.snapshot,
+            reverse,
+        };
+        Box::new(std::iter::from_fn(move || scan.next_row().transpose()))
+    }
+}
+
+/// Merges the rows of a volume with their saved versions.
+struct SnapshotScan<'a> {
+    live: Peekable<Scan<'a>>,
+    saved: Peekable<Scan<'a>>,
+    snapshot: ProjectId,
+    reverse: bool,
+}
+
+impl SnapshotScan<'_> {
+    fn next_row(&mut self) -> Result<Option<Pair>, KvError> {
+        loop {
+            let live = next_key(&mut self.live)?;
+            let saved = next_key(&mut self.saved)?.map(|key| key.slice_ref(keys::row_of_saved_row(&key)));
+            let keys = live.iter().chain(&saved);
+            let Some(row) = if self.reverse { keys.max() } else { keys.min() }.cloned() else {
+                return Ok(None);
+            };
+            let mut current = None;
+            if live.as_ref() == Some(&row) {
+                current = self.live.next().transpose()?.map(|(_, value)| value);
+            }
+            if let Some(value) = self.take_versions(&row)?.unwrap_or(current) {
+                return Ok(Some((row, value)));
+            }
+        }
+    }
+
+    /// Passes the saved versions of a row. Returns the one that the snapshot shows.
+    fn take_versions(&mut self, row: &[u8]) -> Result<Option<SavedValue>, KvError> {
+        let is_version = |pair: &Result<Pair, KvError>| match pair {
+            Ok((key, _)) => keys::row_of_saved_row(key) == row,
+            // The scan must end with the error, since the lost row may be the right version.
+            Err(_) => true,
+        };
+        let mut shown = None;
+        while let Some(pair) = self.saved.next_if(is_version) {
+            let (key, coded) = pair?;
+            if last_project(&key)? >= self.snapshot && (self.reverse || shown.is_none()) {
+                shown = Some(coded);
+            }
+        }
+        shown
+            .map(|coded| value::decode("a saved row", &coded))
+            .transpose()
+    }
+}
+
+fn next_key(scan: &mut Peekable<Scan<'_>>) -> Result<Option<Bytes>, KvError> {
+    scan.next_if(Result::is_err).transpose()?;
+    Ok(scan.peek().and_then(|pair| Some(pair.as_ref().ok()?.0.clone())))
+}

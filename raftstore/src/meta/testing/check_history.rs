@@ -1,0 +1,99 @@
+//! Checks the saved rows of snapshots, and the records that lead to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::check::rows;
+use crate::kv::{KvError, Read};
+use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, Sweep, SweepKind, last_project};
+use crate::meta::keys::{self, Table};
+use crate::meta::{ChunkId, Ino, Source, tables, volume_tables};
+
+/// The chunk references that the saved extents need.
+pub(super) fn chunk_refs(kv: &dyn Read) -> Result<BTreeMap<(ChunkId, Ino), u64>, KvError> {
+    let mut refs = BTreeMap::new();
+    for (key, saved) in rows::<SavedValue>(kv, Table::SavedRow)? {
+        let row = keys::row_of_saved_row(&key);
+        if let Some(extent) = history::extent_in(row, &saved)?
+            && let Source::Chunk { id, .. } = extent.source
+        {
+            let ino = history::snapshot_ino(last_project(&key)?, keys::owner_of(row).unwrap_or(0));
+            *refs.entry((id, ino)).or_default() += extent.len;
+        }
+    }
+    Ok(refs)
+}
+
+pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
+    let mut broken = Vec::new();
+    let mut rule = |holds: bool, what: &str| broken.extend((!holds).then(|| what.to_owned()));
+
+    let (mut readable, mut removed) = (BTreeSet::new(), BTreeSet::new());
+    for (key, points) in rows::<Vec<HistoryPoint>>(kv, Table::History)? {
+        rule(
+            points.is_sorted_by_key(|point| point.snapshot),
+            "a history is out of order",
+        );
+        for point in points {
+            let set = if point.is_removed {
+                &mut removed
+            } else {
+                &mut readable
+            };
+            set.insert((point.snapshot, last_project(&key)?));
+        }
+    }
+    let mut trees = BTreeSet::new();
+    for (key, tree) in rows::<SnapshotTree>(kv, Table::SnapshotTree)? {
+        trees.insert((last_project(&key)?, tree.source));
+    }
+    rule(
+        trees == readable,
+        "the trees of snapshots differ from the histories",
+    );
+
+    let copies = history::copies(kv)?;
+    let named = volume_tables::snapshots(kv, None)?;
+    let named = named
+        .iter()
+        .filter_map(|snapshot| Some(history::split_ino(snapshot.root)?.0));
+    let hidden = copies
+        .iter()
+        .filter(|copy| copy.owns_source)
+        .map(|copy| copy.source);
+    let used: BTreeSet<_> = named.chain(hidden).collect();
+    rule(
+        trees.iter().map(|(id, _)| id).eq(&used),
+        "the trees of snapshots differ from those in use",
+    );
+
+    let mut swept = BTreeSet::new();
+    let mut working: BTreeSet<_> = copies.iter().map(|copy| copy.project).collect();
+    for (key, sweep) in rows::<Sweep>(kv, Table::Sweep)? {
+        match sweep.kind {
+            SweepKind::Snapshot { source } => _ = swept.insert((last_project(&key)?, source)),
+            SweepKind::Copy => _ = working.insert(last_project(&key)?),
+            SweepKind::ForeignFiles => {}
+        }
+    }
+    rule(swept == removed, "the sweeps differ from the removed snapshots");
+    for pair in tables::prefixed(kv, &keys::table(Table::CopyWork)) {
+        let copy = last_project(pair?.0.get(..5).unwrap_or_default())?;
+        rule(working.contains(&copy), "a working row belongs to no copy");
+    }
+
+    let known: BTreeSet<_> = readable.union(&removed).map(|(id, _)| *id).collect();
+    let mut expected = BTreeSet::new();
+    for (key, _) in rows::<SavedValue>(kv, Table::SavedRow)? {
+        rule(
+            known.contains(&last_project(&key)?),
+            "a saved row belongs to no snapshot",
+        );
+        expected.insert(keys::saved_key(last_project(&key)?, keys::row_of_saved_row(&key)));
+    }
+    let listed = rows::<()>(kv, Table::SavedKey)?;
+    rule(
+        listed.iter().map(|(key, ())| key).eq(&expected),
+        "the list of saved rows differs from them",
+    );
+    Ok(broken)
+}
