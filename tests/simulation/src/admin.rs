@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_proto::admin_client::AdminClient;
-use bramble_proto::{CreateTokenRequest, RemoveNodeRequest, StatusRequest};
+use bramble_proto::{CreateTokenRequest, RemoveNodeRequest, StatusRequest, VolumeRequest, volume_request};
 use bramble_tests::status::Status;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -78,6 +78,14 @@ pub fn remove_node(on: &Node, node: String) -> CommandResult<()> {
             .await?
             .remove_node(RemoveNodeRequest { node, force: false })
             .await?;
+        Ok(())
+    })
+}
+
+pub fn volume(on: &Node, action: volume_request::Action) -> CommandResult<()> {
+    run(on, || async {
+        let action = Some(action);
+        client().await?.volume(VolumeRequest { action }).await?;
         Ok(())
     })
 }

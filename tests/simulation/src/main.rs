@@ -8,6 +8,7 @@
 )]
 
 mod admin;
+mod archivist;
 mod cluster;
 mod device;
 mod faults;
@@ -139,11 +140,12 @@ fn simulate(seed: u64, options: &Options) -> Report {
     let (mut rng, mut report) = (StdRng::seed_from_u64(seed), Report::default());
     let cluster = Cluster::found(&mut rng);
     for _ in 0..options.rounds {
-        Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
+        let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
         // Idle nodes move payloads out of the journal, free chunks and return leases.
         std::thread::sleep(Duration::from_secs(
             rng.random_range(0..300) >> rng.random_range(0..4),
         ));
+        report.snapshots += archive.map_or(0, |archive| archive.verify());
     }
     Report {
         simulated_s: os::now().as_secs(),

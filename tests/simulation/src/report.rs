@@ -15,6 +15,8 @@ pub struct Report {
     /// Objects with too many possible histories.
     pub undecided_objects: u64,
     pub compared_checksums: u64,
+    /// Snapshots and clones that were read after their round.
+    pub snapshots: u64,
     /// Faults that have met a call, a packet or a process, by their kind.
     pub faults: BTreeMap<String, u64>,
     /// The longest call on a healthy node during a single fault, by its kind.
@@ -28,6 +30,7 @@ impl Report {
         self.calls += run.calls;
         self.undecided_objects += run.undecided_objects;
         self.compared_checksums += run.compared_checksums;
+        self.snapshots += run.snapshots;
         self.traffic.messages += run.traffic.messages;
         for (kind, count) in run.faults {
             *self.faults.entry(kind).or_default() += count;
@@ -55,12 +58,14 @@ impl fmt::Display for Report {
         }
         write!(
             f,
-            "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared",
+            "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared, \
+             {} snapshots read",
             self.hours(),
             self.traffic.messages,
             self.calls,
             self.undecided_objects,
-            self.compared_checksums
+            self.compared_checksums,
+            self.snapshots
         )
     }
 }

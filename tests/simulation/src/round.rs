@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rustix::fs::OFlags;
 
+use crate::archivist::Archive;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
 use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
@@ -176,7 +177,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    pub fn play(mut self, report: &mut Report) {
+    /// Returns the snapshots, if the round has taken some.
+    pub fn play(mut self, report: &mut Report) -> Option<Archive> {
         trace::line(None, format_args!("a round begins"));
         if self.faults[0].kind == FaultKind::FailedUpgrade {
             self.upgrade_others(self.faults[0]);
@@ -187,7 +189,7 @@ impl<'a> Round<'a> {
         self.run_part(Part::Prepare, 1);
         let (cluster, hosts, dir) = (self.cluster, self.hosts.clone(), self.job(0, Part::Work).dir());
         let (stop, end) = (AtomicBool::new(false), parking_lot::RwLock::new(()));
-        let (consequences, testimonies) = scope(|scope| {
+        let (consequences, testimonies, archive) = scope(|scope| {
             let (stop, end, dir, working) = (&stop, &end, &dir, end.write());
             let (mut programs, mut witnesses) = (Vec::new(), Vec::new());
             for (node, host) in hosts.iter().enumerate() {
@@ -195,6 +197,11 @@ impl<'a> Round<'a> {
                 programs.push(scope.spawn(move || job.run(host.clone(), || drop(end.read()))));
                 witnesses.push(scope.spawn(move || Testimony::collect(cluster, &**host, dir, node, stop)));
             }
+            let archivist = self.rng.random_ratio(1, 3).then(|| {
+                let archive = Archive::new(format!("v{}", self.seed), hosts.clone());
+                let node = cluster.nodes.choose(self.rng).unwrap();
+                scope.spawn(move || archive.fill(node, stop))
+            });
             let consequences = self.inject(report);
             stop.store(true, Ordering::Relaxed);
             drop(working);
@@ -203,6 +210,12 @@ impl<'a> Round<'a> {
             (
                 consequences,
                 join_within(RECOVERY_TIME_MAX, "the witness's calls", witnesses),
+                join_within(
+                    LOOK_TIME_MAX,
+                    "the commands for snapshots",
+                    Vec::from_iter(archivist),
+                )
+                .pop(),
             )
         });
         self.run_part(Part::Look, hosts.len());
@@ -217,6 +230,7 @@ impl<'a> Round<'a> {
             join_within(LOOK_TIME_MAX, "the witness's listings", vec![thread]);
         });
         self.check_calls(&consequences, report);
+        archive
     }
 
     /// Plays the faults, and waits until the cluster has recovered.

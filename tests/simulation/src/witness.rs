@@ -54,6 +54,25 @@ fn open_dirs(
     (0..2).map(open).collect()
 }
 
+/// Syncs a file that the model does not know.
+pub fn sync(host: &dyn ProgramHost, node: usize, file: &dyn OpenFile, opened_us: u64) -> io::Result<()> {
+    let start_us = now_us();
+    file.sync().inspect_err(|error| {
+        // This fsync may have reported a loss. Files that are opened later then do not, so the model must know.
+        if error.raw_os_error() == Some(libc::EIO) {
+            host.note(&Call {
+                object: OBJECT,
+                node,
+                start_us,
+                end_us: now_us(),
+                act: Act::Sync,
+                outcome: Outcome::Failed(libc::EIO),
+                opened_us,
+            });
+        }
+    })
+}
+
 impl Testimony {
     /// Works until `stop` is set, or until the first error.
     pub fn collect(
@@ -100,21 +119,7 @@ impl Testimony {
         // A large record is stored as a chunk, and a small one in the journal.
         bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
         file.write_all(&bytes)?;
-        let start_us = now_us();
-        file.sync().inspect_err(|error| {
-            // This fsync may have reported a loss. Files that are opened later then do not, so the model must know.
-            if error.raw_os_error() == Some(libc::EIO) {
-                host.note(&Call {
-                    object: OBJECT,
-                    node,
-                    start_us,
-                    end_us: now_us(),
-                    act: Act::Sync,
-                    outcome: Outcome::Failed(libc::EIO),
-                    opened_us,
-                });
-            }
-        })?;
+        sync(host, node, &*file, opened_us)?;
         self.synced = self.created;
         let copies = cluster
             .nodes
