@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod consistency;
 pub mod corrupt;
 pub mod docker;
+pub mod gluster;
 pub mod half_joins;
 pub mod hosts;
 pub mod images;

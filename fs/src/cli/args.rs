@@ -10,6 +10,7 @@ use raftstore::kv::EngineKind;
 use super::alert::AlertArgs;
 use super::bootstrap::BootstrapArgs;
 use super::bootstrap::card::CardArgs;
+use super::import::ImportArgs;
 use super::token::{TokenCommand, TokenSource};
 use super::vip::VipArgs;
 use super::vip_check::DockerArgs;
@@ -101,6 +102,7 @@ pub(super) enum Command {
     /// Replace a dead node with this machine. A spare card runs this command.
     #[command(hide = true)]
     CardBoot,
+    Import(ImportArgs),
     /// Run this node in the foreground and mount the filesystem, until SIGTERM.
     ///
     /// If you have installed the package, use `systemctl start bramble` instead.

@@ -10,6 +10,7 @@ mod demo;
 mod documented;
 mod drain;
 mod generate;
+mod import;
 mod parent;
 mod recover;
 mod runtime;
@@ -149,6 +150,7 @@ fn dispatch(command: Command) -> CommandResult {
             Ok(())
         }
         Command::Wait { store, limit, .. } => admin::wait(&store, limit),
+        Command::Import(args) => import::run(&args),
         Command::Demo { dir } => demo::demo(dir.as_deref()),
     }
 }

@@ -22,6 +22,7 @@ mod databases;
 mod docker;
 mod files;
 mod growth;
+mod import;
 mod kernel_cache;
 mod limits;
 mod links;

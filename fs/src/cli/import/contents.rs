@@ -1,0 +1,161 @@
+//! Makes the bytes of a copy equal to those of its original. Writes only what differs.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+
+use rustix::fs::{Advice, FallocateFlags, SeekFrom};
+use rustix::io::Errno;
+
+use super::listing::FileStamp;
+
+const READ_BYTES_MAX: usize = 1 << 20;
+/// The unit that is compared and written. A smaller one would split the copy into more extents.
+const PIECE_BYTES: usize = 64 << 10;
+static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
+
+/// Which of the two files has failed.
+#[derive(Debug)]
+pub(super) enum ContentsError {
+    Original(io::Error),
+    Copy(io::Error),
+}
+
+/// What [`update`] has done.
+#[derive(Debug, Default)]
+pub(super) struct ContentsUpdate {
+    pub(super) read_bytes: u64,
+    pub(super) written_bytes: u64,
+    pub(super) has_changed: bool,
+    /// The ranges that were written or punched, and the CRC-32 of the original's bytes in all of them.
+    ranges: Vec<Range<u64>>,
+    checksum: crc32fast::Hasher,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PieceAction {
+    Keep,
+    Punch,
+    Write,
+}
+
+/// Gives `copy` the size in `stamp`, and the bytes of `original`.
+pub(super) fn update(
+    original: &File,
+    stamp: &FileStamp,
+    copy: &File,
+) -> Result<ContentsUpdate, ContentsError> {
+    let size = stamp.size_bytes;
+    let old_size = copy.metadata().map_err(ContentsError::Copy)?.len();
+    let mut done = ContentsUpdate {
+        has_changed: old_size != size,
+        ..ContentsUpdate::default()
+    };
+    let length_at = |offset: u64| (size - offset).min(READ_BYTES_MAX as u64) as usize;
+    let (mut wanted, mut present) = (vec![0; length_at(0)], vec![0; length_at(0)]);
+    let mut offset = 0;
+    while offset < size {
+        if stamp.stored_bytes < size {
+            // Skips what is a hole in both files.
+            let data = next_data(original, offset).min(next_data(copy, offset));
+            if data >= size {
+                break;
+            }
+            offset = offset.max(data - data % PIECE_BYTES as u64);
+        }
+        let length = length_at(offset);
+        let (wanted, present) = (&mut wanted[..length], &mut present[..length]);
+        original.read_exact_at(wanted, offset).map_err(|error| {
+            // A program has truncated the original since the listing.
+            let is_short = error.kind() == ErrorKind::UnexpectedEof;
+            ContentsError::Original(if is_short { Errno::STALE.into() } else { error })
+        })?;
+        let old_length = old_size.saturating_sub(offset).min(length as u64) as usize;
+        let (old, beyond) = present.split_at_mut(old_length);
+        copy.read_exact_at(old, offset).map_err(ContentsError::Copy)?;
+        beyond
+            .chunks_mut(PIECE_BYTES)
+            .for_each(|piece| piece.copy_from_slice(&ZEROS[..piece.len()]));
+        done.write_differences(copy, offset, wanted, present)
+            .map_err(ContentsError::Copy)?;
+        done.read_bytes += length as u64;
+        offset += length as u64;
+    }
+    if copy.metadata().map_err(ContentsError::Copy)?.len() != size {
+        copy.set_len(size).map_err(ContentsError::Copy)?;
+    }
+    Ok(done)
+}
+
+fn next_data(file: &File, offset: u64) -> u64 {
+    match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+        Err(Errno::NXIO) => u64::MAX,
+        // A GlusterFS volume with shards cannot find holes.
+        found => found.unwrap_or(offset),
+    }
+}
+
+impl ContentsUpdate {
+    fn write_differences(
+        &mut self,
+        copy: &File,
+        offset: u64,
+        wanted: &[u8],
+        present: &[u8],
+    ) -> io::Result<()> {
+        let pieces = wanted.chunks(PIECE_BYTES).zip(present.chunks(PIECE_BYTES));
+        let action = |(wanted, present): (&[u8], &[u8])| {
+            if wanted == present {
+                PieceAction::Keep
+            } else if wanted == &ZEROS[..wanted.len()] {
+                PieceAction::Punch
+            } else {
+                PieceAction::Write
+            }
+        };
+        let actions: Vec<_> = pieces.map(action).collect();
+        let mut start = 0;
+        for run in actions.chunk_by(|a, b| a == b) {
+            let end = wanted.len().min(start + run.len() * PIECE_BYTES);
+            let (bytes, range) = (&wanted[start..end], offset + start as u64..offset + end as u64);
+            start = end;
+            match run.first() {
+                Some(PieceAction::Write) => {
+                    copy.write_all_at(bytes, range.start)?;
+                    self.written_bytes += bytes.len() as u64;
+                }
+                Some(PieceAction::Punch) => {
+                    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                    rustix::fs::fallocate(copy, flags, range.start, bytes.len() as u64)?;
+                }
+                _ => continue,
+            }
+            self.has_changed = true;
+            self.checksum.update(bytes);
+            match self.ranges.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => self.ranges.push(range),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the changed ranges of `copy` again. [`update`] has compared all others.
+    pub(super) fn is_in(&self, copy: &File) -> io::Result<bool> {
+        // Otherwise the kernel could answer from its cache.
+        rustix::fs::fadvise(copy, 0, None, Advice::DontNeed)?;
+        let (mut checksum, mut buffer) = (crc32fast::Hasher::new(), Vec::new());
+        for range in &self.ranges {
+            for offset in range.clone().step_by(READ_BYTES_MAX) {
+                let length = (range.end - offset).min(READ_BYTES_MAX as u64) as usize;
+                if buffer.len() < length {
+                    buffer = vec![0; length];
+                }
+                copy.read_exact_at(&mut buffer[..length], offset)?;
+                checksum.update(&buffer[..length]);
+            }
+        }
+        Ok(checksum.finalize() == self.checksum.clone().finalize())
+    }
+}

@@ -1,0 +1,69 @@
+//! Checks the source once more, while the stack starts on the copy.
+
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+
+use super::attributes::XattrSet;
+use super::error::{ImportError, ImportResult};
+use super::listing::FileStamp;
+use super::parallel;
+use super::record::CopyStates;
+use super::source::SourceView;
+use super::target::ImportTarget;
+
+/// Fails if a program has changed the source after the last pass.
+pub(super) fn check_unchanged(
+    view: &SourceView,
+    target: &ImportTarget,
+    copies: &CopyStates,
+) -> ImportResult<()> {
+    let differs = |(path, stamp): &(&PathBuf, &FileStamp)| match copies.get(*path) {
+        Some(state) => {
+            !state.source.looks_like(stamp) || (stamp.is_file() && state.source.ctime != stamp.ctime)
+        }
+        None => !target.is_shared(path),
+    };
+    let changed = view.listing.iter().filter(differs).map(|(path, _)| path);
+    let removed = copies.keys().filter(|path| !view.listing.contains_key(*path));
+    let late: Vec<_> = changed.chain(removed).collect();
+    // A file says more than its directory, which precedes it.
+    match late.last() {
+        Some(example) => Err(ImportError::LateChanges {
+            count: late.len(),
+            example: view.tree.show(example),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Copies the ACLs and extended attributes that have changed since their file was copied, and returns the number of
+/// these files. GlusterFS changes no time for them, so only a request for each file finds them. That would take
+/// longer than all else that happens while the stack is stopped.
+pub(super) fn copy_xattrs(
+    view: &SourceView,
+    target: &ImportTarget,
+    copies: &CopyStates,
+) -> ImportResult<usize> {
+    let copy_one = |path: &Path, recorded: u64| {
+        let original = view.tree.open(path, OFlags::PATH).and_then(XattrSet::read);
+        let wanted = original.map_err(|error| ImportError::io("read", &view.tree.show(path), error))?;
+        if wanted.digest() == recorded {
+            return Ok(false);
+        }
+        // What the stack has done to the copy since its start is newer.
+        let Ok(copy) = target.tree.open(path, OFlags::PATH) else {
+            return Ok(false);
+        };
+        let failed = |error| ImportError::io("write", &target.tree.show(path), error);
+        Ok(XattrSet::read(&copy).map_err(failed)?.digest() == recorded
+            && wanted.write(&copy).map_err(failed)?)
+    };
+    let names: Vec<_> = copies
+        .iter()
+        .filter(|(path, _)| view.listing.contains_key(*path))
+        .collect();
+    let copied = parallel::map(&names, |(path, state)| copy_one(path, state.xattrs_digest))?;
+    target.sync()?;
+    Ok(copied.into_iter().filter(|was_copied| *was_copied).count())
+}

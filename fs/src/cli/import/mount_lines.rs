@@ -1,0 +1,64 @@
+//! Tells the administrator how a stack finds its files after the import.
+
+use std::path::Path;
+
+use super::target::ImportTarget;
+
+pub(super) fn for_volume(name: &str) -> String {
+    format!(
+        "In the stack file, give the service the volume in place of the old directory:
+
+    services:
+      SERVICE:
+        volumes:
+          - {name}:/PATH/IN/THE/CONTAINER
+    volumes:
+      {name}:
+        name: {name}
+        driver: bramble
+"
+    )
+}
+
+/// `source` is a directory of this machine, or `SERVER:/VOLUME`.
+pub(super) fn for_directory(source: &Path, target: &ImportTarget) -> String {
+    let (new, mount) = (target.tree.name.display(), target.filesystem.name.display());
+    let mut text = format!(
+        "In the stack file, bind mounts need this directory, or one below it:
+
+    volumes:
+      - {new}:/PATH/IN/THE/CONTAINER
+"
+    );
+    if let Some(old_mount) = mount_point_for(source, &target.path) {
+        text += &format!(
+            "
+Or keep the stack file, and mount Bramble at {} in place of {mount}. GLUSTERFS.md has the steps.
+",
+            old_mount.display()
+        );
+    }
+    text
+}
+
+/// The mount point with which `target`, a path in the filesystem, gets the path of `source`.
+fn mount_point_for<'a>(source: &'a Path, target: &Path) -> Option<&'a Path> {
+    let mount = source.ancestors().nth(target.components().count())?;
+    (source.is_absolute() && mount.parent().is_some() && mount.join(target) == source).then_some(mount)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_paths_can_stay_if_they_end_like_the_new_ones() {
+        let mount = |source, target| mount_point_for(Path::new(source), Path::new(target));
+        assert_eq!(mount("/mnt/cluster", ""), Some(Path::new("/mnt/cluster")));
+        assert_eq!(mount("/mnt/cluster/a/b", "a/b"), Some(Path::new("/mnt/cluster")));
+        assert_eq!(
+            (mount("/mnt/old/a", "b"), mount("/a", "a"), mount("pi-1:/gv0", "")),
+            (None, None, None)
+        );
+    }
+}
