@@ -30,7 +30,6 @@ echo linked >one; ln one plain/two; ln one plain/deep/three; echo pair >left; ln
 ln -s plain/text relative; ln -s /etc absolute; ln -s nowhere dangling; chown -h 33:44 dangling
 mkfifo pipe; mknod null c 1 3
 echo program >setuid; chown 1000:1000 setuid; chmod 6755 setuid
-setfattr -n security.capability -v 0sAQAAAgAgAAAAAAAAAAAAAAAAAAA= setuid
 echo secret >closed; chmod 0 closed; chmod 3775 shared
 echo older >shared/without-acl; setfacl -m u:33:rwx,d:g:44:rx shared; echo newer >shared/with-acl
 setfattr -n user.binary -v 0x00ff00 plain/text; setfattr -n user.empty plain; setfattr -n trusted.own -v 1 one
@@ -135,6 +134,10 @@ fn all_kinds_of_file_arrive_and_the_source_stays_as_it_is() {
     let cluster = Cluster::shared("import-kinds");
     let (node, source) = (cluster.node(0), cluster.local_dir("import-kinds"));
     sh(&source, ALL_KINDS);
+    sh(
+        &source,
+        "setfattr -n security.capability -v 0sAQAAAgAgAAAAAAAAAAAAAAAAAAA= setuid",
+    );
     drop(UnixListener::bind(source.join("socket")).unwrap());
     sh(
         &source,

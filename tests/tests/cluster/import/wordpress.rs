@@ -210,6 +210,14 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
          select 100000 + seq, 'filler', repeat(md5(seq), 50) from seq_1_to_{rows}"
     ));
     site.wait_for_page();
+    let stopped_at = Instant::now();
+    drop(site);
+    let site = Site::start(&cluster, &old);
+    site.wait_for_page();
+    println!(
+        "a restart on GlusterFS: {:.1} s without the site",
+        stopped_at.elapsed().as_secs_f64()
+    );
     let contents = sh(&old, "find . | wc -l; du -sm --apparent-size html db");
     println!(
         "names, and MiB: {}",
@@ -240,13 +248,14 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
     moving.read_until("Start the stack now");
     let import_s = stopped_at.elapsed().as_secs_f64() - stop_s;
     let site = Site::start(&cluster, &new);
+    let start_s = stopped_at.elapsed().as_secs_f64() - stop_s - import_s;
     site.wait_for_page();
     let away_s = stopped_at.elapsed().as_secs_f64();
     println!("{}", moving.finish());
     println!(
-        "{away_s:.1} s without the site: stop {stop_s:.1} s, import {import_s:.1} s, start and first page {:.1} s; \
+        "{away_s:.1} s without the site: stop {stop_s:.1} s, import {import_s:.1} s, start {start_s:.1} s, first page {:.1} s; \
          {} posts during the passes",
-        away_s - stop_s - import_s,
+        away_s - stop_s - import_s - start_s,
         posts.len()
     );
     assert!(!posts.is_empty());
