@@ -295,7 +295,9 @@ fn a_stack_that_has_not_stopped_is_reported() {
     ]);
     program.kill().unwrap();
     program.wait().unwrap();
-    assert!(!output.status.success(), "{}", describe(&output));
+    let why = String::from_utf8_lossy(&output.stderr);
+    let is_reported = why.contains("has not stopped") || why.contains("after the last pass");
+    assert!(!output.status.success() && is_reported, "{}", describe(&output));
 
     let late = format!("echo 2 >{}/late", source.display());
     let args = ["--to", "import-running/again", "--stopped", "--start", &late];

@@ -19,6 +19,8 @@ const GLUSTER_TYPE: &str = "fuse.glusterfs";
 /// A mount serves one pass, so the kernel may keep what the listing has fetched.
 const GLUSTER_OPTIONS: &str =
     "ro,acl,nosuid,nodev,attribute-timeout=86400,entry-timeout=86400,log-level=ERROR";
+/// Without `features.ctime`, each brick has its own times. With this, all mounts read a file from the same brick.
+const SAME_BRICK_OPTION: &str = "xlator-option=*replicate*.choose-local=off";
 
 /// A directory of a GlusterFS volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -111,7 +113,7 @@ impl GlusterDirectory {
             volume: self.volume.clone(),
             why,
         };
-        let options = format!("{GLUSTER_OPTIONS},log-file={}", log.display());
+        let options = format!("{GLUSTER_OPTIONS},{SAME_BRICK_OPTION},log-file={}", log.display());
         let output = Command::new("mount")
             .args(["-t", "glusterfs", "-o", &options, &self.volume])
             .arg(point)

@@ -12,6 +12,9 @@ use super::record::CopyStates;
 use super::source::SourceView;
 use super::target::ImportTarget;
 
+/// The starting stack needs the same processors and devices as the bricks.
+const XATTR_THREADS_MAX: usize = 2;
+
 /// Fails if a program has changed the source after the last pass.
 pub(super) fn check_unchanged(
     view: &SourceView,
@@ -20,7 +23,9 @@ pub(super) fn check_unchanged(
 ) -> ImportResult<()> {
     let differs = |(path, stamp): &(&PathBuf, &FileStamp)| match copies.get(*path) {
         Some(state) => {
-            !state.source.looks_like(stamp) || (stamp.is_file() && state.source.ctime != stamp.ctime)
+            // Each brick can have its own ctime, and two hard links can be listed by different bricks.
+            let has_one_ctime = stamp.is_file() && stamp.links == 1;
+            !state.source.looks_like(stamp) || (has_one_ctime && state.source.ctime != stamp.ctime)
         }
         None => !target.is_shared(path),
     };
@@ -63,7 +68,9 @@ pub(super) fn copy_xattrs(
         .iter()
         .filter(|(path, _)| view.listing.contains_key(*path))
         .collect();
-    let copied = parallel::map(&names, |(path, state)| copy_one(path, state.xattrs_digest))?;
+    let copied = parallel::map_on(XATTR_THREADS_MAX, &names, |(path, state)| {
+        copy_one(path, state.xattrs_digest)
+    })?;
     target.sync()?;
     Ok(copied.into_iter().filter(|was_copied| *was_copied).count())
 }

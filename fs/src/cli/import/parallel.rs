@@ -13,6 +13,15 @@ pub(super) fn map<T: Sync, R: Send>(
     items: &[T],
     work: impl Fn(&T) -> ImportResult<R> + Sync,
 ) -> ImportResult<Vec<R>> {
+    map_on(THREADS_MAX, items, work)
+}
+
+/// Like [`map`], with at most this many threads.
+pub(super) fn map_on<T: Sync, R: Send>(
+    threads: usize,
+    items: &[T],
+    work: impl Fn(&T) -> ImportResult<R> + Sync,
+) -> ImportResult<Vec<R>> {
     let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let worker = || {
         loop {
@@ -26,7 +35,7 @@ pub(super) fn map<T: Sync, R: Send>(
         }
     };
     std::thread::scope(|scope| {
-        for _ in 1..THREADS_MAX.min(items.len()) {
+        for _ in 1..threads.min(items.len()) {
             // Fewer threads do the same work.
             let _ = std::thread::Builder::new().spawn_scoped(scope, worker);
         }

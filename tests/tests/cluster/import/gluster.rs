@@ -113,3 +113,36 @@ fn no_cache_of_glusterfs_hides_a_change() {
         .then_some(())
     });
 }
+
+#[test]
+#[ignore = "needs glusterfs-server"]
+fn a_volume_with_shards_and_the_times_of_its_bricks_arrives() {
+    let cluster = cluster_for_gluster("import-shards");
+    let (node, mut pool) = (cluster.node(0), GlusterPool::start(&cluster));
+    pool.create("gv0", "replica 3");
+    pool.gluster("volume set gv0 features.ctime off");
+    pool.gluster("volume set gv0 features.shard on");
+    let source = pool.mount("gv0", 0, true).join("site");
+    fs::create_dir(&source).unwrap();
+    sh(&source, ALL_KINDS);
+    assert!(pool.brick("gv0", 0).join(".shard").exists());
+    import(node, &source, &["--volume", "site", "--prepare"]);
+    let stop = format!(
+        "echo later | dd of={}/sparse bs=1M seek=140 conv=notrunc",
+        source.display()
+    );
+    import(node, &source, &["--volume", "site", "--stop", &stop]);
+    // With shards, the mount that wrote a file can show a wrong mtime.
+    let source = pool.mount("gv0", 1, true).join("site");
+    // The bricks disagree about the fractions of a second.
+    let (from, to) = (format!("{}/", source.display()), node.path("volumes/site/"));
+    let options = [
+        "-naHAXi",
+        "--checksum",
+        "--delete",
+        "--modify-window=5",
+        &from,
+        text(&to),
+    ];
+    assert_eq!(run("rsync", options), "");
+}
