@@ -106,6 +106,19 @@ impl<'a> Site<'a> {
         site
     }
 
+    /// Prints how long the site is away without any import.
+    fn restart(self, filesystem: &str) -> Self {
+        let (cluster, root, stopped_at) = (self.cluster, self.root.clone(), Instant::now());
+        drop(self);
+        let site = Self::start(cluster, &root);
+        site.wait_for_page();
+        println!(
+            "a restart on {filesystem}: {:.1} s without the site",
+            stopped_at.elapsed().as_secs_f64()
+        );
+        site
+    }
+
     fn sql(&self, statement: &str) -> String {
         sh(&self.dir, &format!("{CLIENT} test -e \"{statement}\""))
     }
@@ -210,14 +223,7 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
          select 100000 + seq, 'filler', repeat(md5(seq), 50) from seq_1_to_{rows}"
     ));
     site.wait_for_page();
-    let stopped_at = Instant::now();
-    drop(site);
-    let site = Site::start(&cluster, &old);
-    site.wait_for_page();
-    println!(
-        "a restart on GlusterFS: {:.1} s without the site",
-        stopped_at.elapsed().as_secs_f64()
-    );
+    let site = site.restart("GlusterFS");
     let contents = sh(&old, "find . | wc -l; du -sm --apparent-size html db");
     println!(
         "names, and MiB: {}",
@@ -258,6 +264,7 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
         away_s - stop_s - import_s - start_s,
         posts.len()
     );
+    let site = site.restart("Bramble");
     assert!(!posts.is_empty());
     site.assert_has(&posts);
     let rsync_at = Instant::now();
