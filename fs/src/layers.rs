@@ -7,8 +7,9 @@ use std::path::Path;
 const TOOLS: [&str; 2] = ["human", "task"];
 
 /// Each folder, with all others that its production code may import. `cli` may import everything.
-const MAY_IMPORT: [(&str, &[&str]); 15] = [
+const MAY_IMPORT: [(&str, &[&str]); 16] = [
     ("backend", &["mount_log"]),
+    ("backup", &["cluster", "data_dir", "fuse", "volumes"]),
     ("chunk", &["backend", "device"]),
     (
         "cluster",
@@ -18,6 +19,7 @@ const MAY_IMPORT: [(&str, &[&str]); 15] = [
         "daemon",
         &[
             "backend",
+            "backup",
             "chunk",
             "cluster",
             "data_dir",
@@ -42,7 +44,9 @@ const MAY_IMPORT: [(&str, &[&str]); 15] = [
     ("posix", &["backend", "mount_log"]),
     (
         "status",
-        &["chunk", "cluster", "data_dir", "device", "fuse", "lease"],
+        &[
+            "backup", "chunk", "cluster", "data_dir", "device", "fuse", "lease",
+        ],
     ),
     ("swarm", &[]),
     ("volumes", &["backend", "posix"]),

@@ -8,6 +8,7 @@ mod fuzz;
 mod layers;
 
 mod backend;
+mod backup;
 mod chunk;
 pub mod cli;
 mod cluster;

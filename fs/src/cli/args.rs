@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use raftstore::kv::EngineKind;
 
 use super::alert::AlertArgs;
+use super::backup::BackupArgs;
 use super::bootstrap::BootstrapArgs;
 use super::bootstrap::card::CardArgs;
 use super::import::ImportArgs;
@@ -99,6 +100,17 @@ pub(super) enum Command {
     /// First flash Raspberry Pi OS to the card, and put it into a card reader of this node. The card works once, for
     /// any node, and does not expire.
     Card(CardArgs),
+    Backup(BackupArgs),
+    /// Do the backup run that this node has claimed. The daemon runs this command.
+    #[command(hide = true)]
+    BackupWorker {
+        #[command(flatten)]
+        store: StoreArg,
+        #[arg(long)]
+        run: u64,
+        #[arg(long)]
+        start: u32,
+    },
     /// Replace a dead node with this machine. A spare card runs this command.
     #[command(hide = true)]
     CardBoot,

@@ -3,6 +3,7 @@
 mod admin;
 mod alert;
 mod args;
+mod backup;
 mod bootstrap;
 mod daemon_error;
 mod demo;
@@ -73,6 +74,8 @@ fn dispatch(command: Command) -> CommandResult {
     match command {
         Command::Init { make, token_valid } => init(make, token_valid),
         Command::Join { make, peer, token } => join(make, &peer, &token),
+        Command::Backup(args) => backup::run(args),
+        Command::BackupWorker { store, run, start } => backup::work(&store, run, start),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
         Command::Card(args) => bootstrap::card::prepare(&args),
         Command::CardBoot => bootstrap::card::boot(),

@@ -15,6 +15,7 @@ pub mod raft;
 pub mod sequence;
 pub mod server;
 pub mod session;
+pub mod shared_records;
 pub mod silent_peers;
 pub mod system_changes;
 pub mod view;

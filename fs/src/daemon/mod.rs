@@ -1,6 +1,7 @@
 //! Starts a node, hands it over to the next daemon, and ends it.
 
 pub mod background;
+mod backup_host;
 pub mod control;
 mod device_check;
 pub mod embedded;

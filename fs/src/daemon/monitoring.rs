@@ -13,6 +13,7 @@ use super::upkeep::drain::Drain;
 use super::upkeep::leftovers::Leftovers;
 use super::upkeep::repairs::Repairs;
 use super::upkeep::storage::Storage;
+use crate::backup::BackupService;
 use crate::chunk::ChunkMaintenance;
 use crate::data_dir::layout::Store;
 use crate::data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
@@ -64,6 +65,7 @@ impl DaemonState for ThisDaemon {
 pub(super) struct Monitoring {
     pub(super) inspector: Arc<Inspector>,
     pub(super) alerts: Arc<AlertCommands>,
+    pub(super) backups: Arc<BackupService>,
     wear: Arc<WearRecorder>,
 }
 
@@ -92,6 +94,13 @@ impl Monitoring {
             let alerts = AlertState::load(Arc::new(shared.system_changes()), layout.clone());
             (Arc::new(wear), Arc::new(alerts))
         });
+        let backups = Arc::new(BackupService {
+            records: Arc::new(shared.system_changes()),
+            meta: Arc::clone(&shared.meta),
+            clock: Arc::clone(&shared.clock),
+            node: store.config.name.clone(),
+            mount: store.config.mount.clone(),
+        });
         let start_warnings = environment.device_warning.iter().chain(&storage.warnings);
         let inspector = Arc::new(Inspector::new(InspectorParts {
             id: shared.id,
@@ -114,6 +123,7 @@ impl Monitoring {
             checksums: Arc::clone(&shared.checksums),
             wear: Arc::clone(&wear),
             alerts: Arc::clone(&alerts),
+            backups: Arc::clone(&backups),
             daemon: Box::new(ThisDaemon {
                 mount: mount.clone(),
                 drain: Arc::clone(&shared.drain),
@@ -132,6 +142,7 @@ impl Monitoring {
         Self {
             inspector,
             alerts,
+            backups,
             wear,
         }
     }

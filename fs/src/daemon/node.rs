@@ -18,7 +18,7 @@ use super::start_error::StartError;
 use super::upkeep::storage::{Storage, StorageError};
 use super::upkeep::{drain, stall};
 use super::volume_host::VolumeHost;
-use super::{background, failure, found, parts, serving};
+use super::{background, backup_host, failure, found, parts, serving};
 use crate::cluster::backend::NodeBackend;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{JournalCheck, KnownJournals};
@@ -123,6 +123,7 @@ impl RunningNode {
                 open_files: Arc::clone(&mount.open_files),
                 inspector: Arc::clone(&monitoring.inspector),
                 alerts: Arc::clone(&monitoring.alerts),
+                backups: Arc::clone(&monitoring.backups),
                 commands: Arc::clone(&commands),
                 volumes: Arc::clone(&mount.volumes),
                 swarm: SwarmHost::new(environment.docker.clone()),
@@ -165,6 +166,7 @@ impl RunningNode {
         tasks.spawn_boxed(stall::watch(Arc::clone(&shared.stall), transfer.clone()));
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);
         monitoring.start(&mut tasks, Arc::clone(&shared.clock));
+        backup_host::start(&mut tasks, &shared, &store, &mount, &monitoring.backups);
         failure::watch_failures(&mut tasks, &shared, &failure);
         Ok(Self {
             id,

@@ -15,6 +15,7 @@ use super::control::volumes::VolumesSlot;
 use super::mount_slots::OpenFilesSlot;
 use super::parts::NodeParts;
 use super::start_error::StartError;
+use crate::backup::BackupService;
 use crate::cluster::client::commit_reports::CommitWaiters;
 use crate::cluster::journal_check::KnownJournals;
 use crate::cluster::server::auth::MemberAuth;
@@ -39,6 +40,7 @@ pub(crate) struct ServerParts {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) commands: Arc<AdminCommands>,
     pub(crate) alerts: Arc<AlertCommands>,
+    pub(crate) backups: Arc<BackupService>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) swarm: SwarmHost,
     pub(crate) known_journals: Arc<KnownJournals>,
@@ -99,6 +101,7 @@ pub(crate) fn serve(
         inspector: parts.inspector,
         commands: parts.commands,
         alerts: parts.alerts,
+        backups: parts.backups,
         volumes: parts.volumes,
     };
     let path: PathBuf = store.layout.control_socket();

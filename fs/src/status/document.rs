@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use raftstore::latency::Latencies;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupsStatus;
 use crate::chunk::ScrubProgress;
 use crate::data_dir::config::Config;
 use crate::human::{human_bytes, human_time};
@@ -34,6 +35,8 @@ pub struct Status {
     pub volumes: Vec<VolumeUse>,
     #[serde(default)]
     pub alerts: AlertsStatus,
+    #[serde(default)]
+    pub backups: BackupsStatus,
     #[serde(default)]
     pub web: WebStatus,
     /// When this status was collected: seconds since 1970, by this node's wall clock.

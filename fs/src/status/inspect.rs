@@ -24,6 +24,7 @@ use super::document::{
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
 use super::wear::{DaemonCounters, WearRecorder};
+use crate::backup::BackupService;
 use crate::chunk::{ChunkMaintenance, ChunkReplicator};
 use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::client::directory::Directory;
@@ -78,6 +79,7 @@ pub struct InspectorParts {
     pub device: Option<DeviceSpeed>,
     pub wear: Arc<WearRecorder>,
     pub alerts: Arc<AlertState>,
+    pub backups: Arc<BackupService>,
     pub write_rate: Arc<WriteRate>,
     /// Number of snapshots installed since the start.
     pub installed: Arc<AtomicU64>,
@@ -154,6 +156,7 @@ impl Inspector {
             volume_warnings,
             volumes,
             alerts: parts.alerts.status(),
+            backups: parts.backups.status(),
             web: self.web.lock().clone(),
             at_s: parts.clock.wall().sec,
             config: Some(parts.config.clone()),

@@ -9,6 +9,7 @@
 
 mod alerts;
 mod ansible;
+mod backups;
 mod bad_input;
 mod blackout;
 mod bootstrap;

@@ -4,16 +4,18 @@ use std::sync::Arc;
 
 use bramble_proto::admin_server::Admin;
 use bramble_proto::{
-    AlertRequest, AlertResponse, CommitChangesRequest, CommitChangesResponse, CreateTokenRequest,
-    CreateTokenResponse, DrainRequest, DrainResponse, HealthRequest, HealthResponse, KeepNodeRequest,
-    KeepNodeResponse, ListTokensRequest, ListTokensResponse, ListedToken, ReloadAddressesRequest,
-    ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTokenRequest, RemoveTokenResponse,
-    ScrubRequest, ScrubResponse, StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
+    AlertRequest, AlertResponse, BackupRequest, BackupResponse, CommitChangesRequest, CommitChangesResponse,
+    CreateTokenRequest, CreateTokenResponse, DrainRequest, DrainResponse, HealthRequest, HealthResponse,
+    KeepNodeRequest, KeepNodeResponse, ListTokensRequest, ListTokensResponse, ListedToken,
+    ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse,
+    RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, StatusRequest, StatusResponse,
+    VolumeRequest, VolumeResponse,
 };
 use tonic::{Request, Response, Status};
 
 use super::commands::AdminCommands;
 use super::volumes::VolumesSlot;
+use crate::backup::BackupService;
 use crate::cluster::client::wire::WireError;
 use crate::data_dir::token::{CARD_VALID_S, token_id};
 use crate::status::Inspector;
@@ -24,6 +26,7 @@ pub struct AdminService {
     pub inspector: Arc<Inspector>,
     pub commands: Arc<AdminCommands>,
     pub alerts: Arc<AlertCommands>,
+    pub backups: Arc<BackupService>,
     pub volumes: Arc<VolumesSlot>,
 }
 
@@ -133,6 +136,13 @@ impl Admin for AdminService {
         let done = self.alerts.run(command, &self.inspector.status().await).await;
         let text = done.map_err(|error| WireError::Refused(error.to_string()))?;
         Ok(Response::new(AlertResponse { text }))
+    }
+
+    async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<BackupResponse>, Status> {
+        let malformed = |error: serde_json::Error| WireError::Malformed(error.to_string());
+        let call = serde_json::from_str(&request.get_ref().json).map_err(malformed)?;
+        let json = serde_json::to_string(&self.backups.answer(call).await?).map_err(malformed)?;
+        Ok(Response::new(BackupResponse { json }))
     }
 
     async fn scrub(&self, _request: Request<ScrubRequest>) -> Result<Response<ScrubResponse>, Status> {

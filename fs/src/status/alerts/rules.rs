@@ -16,7 +16,7 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 13] = [
+pub(super) const RULES: [AlertRule; 17] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
@@ -30,6 +30,10 @@ pub(super) const RULES: [AlertRule; 13] = [
     rule(FindingKind::ChunksDamaged,  600,   "{} has no damaged chunks now."),
     rule(FindingKind::FilesDamaged,   600,   "{} knows of no damaged files now."),
     rule(FindingKind::AlertsFailing,  DAY_S, "No message waits for {} now."),
+    rule(FindingKind::BackupFailing,  7200,  "No backup fails now."),
+    rule(FindingKind::BackupOverdue,  7200,  "No backup is overdue now."),
+    rule(FindingKind::BackupUnproven, 7200,  "No trial restore fails or is overdue now."),
+    rule(FindingKind::FilesNotSaved,  DAY_S, "No files outside of volumes need a backup now."),
 ];
 
 impl AlertRule {
@@ -38,8 +42,15 @@ impl AlertRule {
     }
 
     pub(super) fn is_about_node(&self) -> bool {
-        use FindingKind::{AlertsFailing, NoQuorum, SecondCluster, VolumeFull};
-        !matches!(self.kind, NoQuorum | SecondCluster | VolumeFull | AlertsFailing)
+        use FindingKind::{
+            AlertsFailing, BackupFailing, BackupOverdue, BackupUnproven, FilesNotSaved, NoQuorum,
+            SecondCluster, VolumeFull,
+        };
+        let is_about_backups = matches!(
+            self.kind,
+            BackupFailing | BackupOverdue | BackupUnproven | FilesNotSaved
+        );
+        !is_about_backups && !matches!(self.kind, NoQuorum | SecondCluster | VolumeFull | AlertsFailing)
     }
 
     /// Whether the finding compares a measured value with a threshold, which the value can cross each day.

@@ -26,6 +26,10 @@ pub enum FindingKind {
     FilesDamaged,
     VolumeFull,
     AlertsFailing,
+    BackupFailing,
+    BackupOverdue,
+    BackupUnproven,
+    FilesNotSaved,
 }
 
 impl FindingKind {
@@ -53,6 +57,10 @@ impl FindingKind {
             Self::FilesDamaged => "files_damaged",
             Self::VolumeFull => "volume_full",
             Self::AlertsFailing => "alerts_failing",
+            Self::BackupFailing => "backup_failing",
+            Self::BackupOverdue => "backup_overdue",
+            Self::BackupUnproven => "backup_unproven",
+            Self::FilesNotSaved => "files_not_saved",
         }
     }
 }

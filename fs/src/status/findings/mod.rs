@@ -1,5 +1,6 @@
 //! Judges the status. Every view shows these findings, and judges nothing itself.
 
+mod backups;
 mod cluster;
 mod devices;
 mod finding;
@@ -44,6 +45,7 @@ impl Status {
         ));
         findings.extend(self.volumes.iter().filter_map(volumes::full));
         findings.extend(self.alerts.targets.iter().filter_map(cluster::failing_target));
+        findings.extend(backups::all(self));
         findings.sort_by_key(|finding| Reverse(finding.urgency));
         findings
     }

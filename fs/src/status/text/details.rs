@@ -128,6 +128,10 @@ impl Status {
             [] => writeln!(text, "alerts    go nowhere: see `bramble alert --help`"),
             _ => writeln!(text, "alerts    {}", targets.join(", ")),
         };
+        match self.backups.repository {
+            Some(_) => text.push_str(&self.backup_lines()),
+            None => text.push_str("backups   are off: see `bramble backup --help`\n"),
+        }
         if self.node.draining {
             text.push_str("DRAINING  this node gives leadership and the virtual address away; `bramble drain --undo` ends that\n");
         }

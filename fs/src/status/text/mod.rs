@@ -1,5 +1,6 @@
 //! The status as text, for the command line.
 
+mod backups;
 mod details;
 mod scrubbing;
 mod summary;

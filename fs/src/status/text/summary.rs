@@ -44,6 +44,9 @@ impl Status {
             let line = format!("{:<name$}   {:<state$}   {}", row[0], row[1], row[2]);
             let _ = writeln!(text, "{}", line.trim_end());
         }
+        if self.backups.repository.is_some() {
+            let _ = write!(text, "\n{}", self.backup_lines());
+        }
         text
     }
 }

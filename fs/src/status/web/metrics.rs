@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 
 use raftstore::latency::{BUCKET_BOUNDS_US, Latencies};
 
+use crate::backup::VolumeBackupStatus;
 use crate::human::DAY_S;
 use crate::status::outlook::FaultTolerance;
 use crate::status::{MemberStatus, NodeVitals, Status, VolumeUse};
@@ -32,6 +33,9 @@ const OF_CLUSTER: &[Metric<Status>] = &[
     }),
     ("data_bytes", "File data, without replicas.", |status| {
         Some(status.cluster.data_bytes)
+    }),
+    ("backups_on", "1 if nightly backups are switched on.", |status| {
+        Some(status.backups.repository.is_some().into())
     }),
 ];
 
@@ -110,6 +114,19 @@ const OF_VOLUME: &[Metric<VolumeUse>] = &[
     ),
 ];
 
+const OF_BACKUP: &[Metric<VolumeBackupStatus, i64>] = &[
+    (
+        "volume_saved_timestamp_seconds",
+        "Time of the last complete backup.",
+        |volume| volume.saved_at_s,
+    ),
+    (
+        "volume_proven_timestamp_seconds",
+        "Time of the last trial restore that passed.",
+        |volume| volume.proven_at_s,
+    ),
+];
+
 pub(super) fn render(status: &Status) -> String {
     let mut out = Exposition::default();
     out.table(OF_CLUSTER, &[(String::new(), status)]);
@@ -127,6 +144,12 @@ pub(super) fn render(status: &Status) -> String {
         .iter()
         .map(|volume| (labels(&[("volume", &volume.name)]), volume));
     out.table(OF_VOLUME, &volumes.collect::<Vec<_>>());
+    let backups = status
+        .backups
+        .volumes
+        .iter()
+        .map(|volume| (labels(&[("volume", &volume.name)]), volume));
+    out.table(OF_BACKUP, &backups.collect::<Vec<_>>());
     out.family(
         "alert_target_up",
         "gauge",

@@ -198,10 +198,19 @@ impl StatusPage<'_> {
             if let Some(limit) = volume.limit_bytes {
                 chart::gauge(&mut self.html, volume.used_bytes, limit);
             }
+            let backups = &self.status.backups.volumes;
+            if let Some(backup) = backups.iter().find(|backup| backup.name == volume.name) {
+                self.html
+                    .add("<p><small>{}</small></p>", &[&self.status.backup_ages(backup)]);
+            }
             self.html.markup("</div>");
         }
         if volumes.is_empty() {
             self.note("There are no volumes. `bramble volume create NAME` creates one.");
+        } else if self.status.backups.repository.is_none() {
+            self.note("Backups are off. `bramble backup to` switches them on.");
+        } else if let Some(activity) = self.status.backup_activity() {
+            self.note(&format!("Backup: {activity}."));
         }
         self.end_list(volumes.len(), VOLUMES_SHOWN, "`bramble volume ls`");
     }
@@ -210,8 +219,7 @@ impl StatusPage<'_> {
         let alerts = &self.status.alerts;
         self.html.markup("<h2>Last events</h2><div class=card>");
         for event in alerts.events.iter().take(EVENTS_SHOWN) {
-            // The clock of the node that noticed the event can be ahead.
-            let age_s = u64::try_from(self.status.at_s.saturating_sub(event.at_s)).unwrap_or(0);
+            let age_s = self.status.age_s(event.at_s);
             let word = event.urgency.word();
             self.html.add(
                 "<p class='row {}'><small class=right>{} ago</small><span class=tag>{}</span> {}</p>",

@@ -1,0 +1,222 @@
+//! Does one run: saves the volumes, proves some of them, and deletes expired backups.
+
+use std::io;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bramble_proto::volume_request::Action;
+use bramble_proto::{VolumeList as ListRequest, VolumeRemove, VolumeSnapshot};
+use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
+
+use super::BackupDaemon;
+use super::catalog::{BackupCatalog, BackupDescription};
+use super::error::BackupError;
+use super::repository::{ResticRepository, SNAPSHOT_NAME};
+use super::restic::END_TIMEOUT;
+use crate::backup::calls::{BackupCall, BackupOverview, VolumeDefinition};
+use crate::backup::results::{BackupRun, BackupTask, RunClaim, RunEvent};
+use crate::backup::retention::BackupRetention;
+use crate::volumes::VolumeList;
+
+struct BackupWorker<'a> {
+    daemon: &'a dyn BackupDaemon,
+    repository: ResticRepository,
+    run: &'a BackupRun,
+}
+
+/// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
+pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<(), BackupError> {
+    let overview = daemon.call(&BackupCall::Read)?;
+    let run = overview.results.run.as_ref().filter(|run| run.claim == claim);
+    let worker = BackupWorker {
+        daemon,
+        repository: ResticRepository::new(overview.settings.clone(), store),
+        run: run.ok_or(BackupError::Stopped)?,
+    };
+    yield_resources(worker.run.task.is_scheduled());
+    end_with_daemon(Arc::clone(&worker.repository.0.stop));
+
+    let catalog = worker.repository.catalog()?;
+    // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
+    let _ = worker.repository.run(&["unlock"]);
+    worker.step("removing old snapshots")?;
+    remove_snapshots(daemon)?;
+    for volume in &overview.volumes {
+        if overview.results.awaits(&volume.name) {
+            worker.save_and_prove(&volume.name, &catalog)?;
+        }
+    }
+    let outcome = worker.delete_expired(&overview.settings.retention);
+    let is_trial = matches!(worker.run.task, BackupTask::Trial(_));
+    if worker.run.is_weekly || is_trial || overview.results.check_error.is_some() {
+        worker.step("checking the repository")?;
+        match worker.repository.run(&["check", "--quiet", "--with-cache"]) {
+            Err(error) if is_locked(&error) => {}
+            checked => drop(worker.report(RunEvent::Checked(checked.map_err(String::from)))?),
+        }
+    }
+    let outcome = outcome.map_err(|error| format!("cannot delete expired backups: {error}"));
+    worker.report(RunEvent::Finished(outcome)).map(drop)
+}
+
+impl BackupWorker<'_> {
+    /// Fails if this worker has lost its claim.
+    fn report(&self, event: RunEvent) -> Result<BackupOverview, BackupError> {
+        // An error that the stop has caused is no result.
+        if self.repository.0.stop.load(Ordering::Relaxed) {
+            return Err(BackupError::Stopped);
+        }
+        self.daemon.call(&BackupCall::Report(self.run.claim, event))
+    }
+
+    fn step(&self, step: &str) -> Result<BackupOverview, BackupError> {
+        self.report(RunEvent::Step(step.to_owned()))
+    }
+
+    fn save_and_prove(&self, name: &str, catalog: &BackupCatalog) -> Result<(), BackupError> {
+        let overview = self.step(&format!("saving {name}"))?;
+        let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else {
+            return Ok(());
+        };
+        let directory = overview.mount.join(".snapshots").join(name);
+        let saved = self.save(volume, &directory, &overview, catalog);
+        let mut trial = None;
+        if let Ok(id) = &saved
+            && self.run.trials.iter().any(|trial| trial == name)
+        {
+            self.step(&format!("restoring {name} on trial"))?;
+            trial = Some(self.repository.prove(id, &directory).map_err(String::from));
+        }
+        self.report(RunEvent::Volume {
+            name: name.to_owned(),
+            saved: saved.map(|_| overview.now_s).map_err(String::from),
+            trial,
+        })?;
+        remove_snapshots(self.daemon)
+    }
+
+    /// Returns the id of restic's snapshot.
+    fn save(
+        &self,
+        volume: &VolumeDefinition,
+        directory: &Path,
+        overview: &BackupOverview,
+        catalog: &BackupCatalog,
+    ) -> Result<String, BackupError> {
+        let name = &volume.name;
+        self.daemon.volume(Action::Snapshot(VolumeSnapshot {
+            volume: name.clone(),
+            name: SNAPSHOT_NAME.into(),
+        }))?;
+        // After a failed trial, the last backup is no base for the next one.
+        let is_doubted = overview
+            .results
+            .volumes
+            .get(name)
+            .is_some_and(|result| result.trial_error.is_some());
+        let parent = catalog.newest(name, i64::MAX).filter(|_| !is_doubted);
+        let files = self.repository.save_files(name, directory, parent)?;
+        // If another node has taken the run over, it may have replaced the snapshot while restic read it.
+        self.step(&format!("saving {name}"))?;
+        let description = BackupDescription {
+            volume: volume.clone(),
+            cluster_volumes: overview
+                .volumes
+                .iter()
+                .map(|volume| volume.name.clone())
+                .collect(),
+            schedules_base64: BASE64_STANDARD.encode(&overview.schedules),
+        };
+        self.repository.save_description(&files, &description)?;
+        Ok(files.snapshot_id)
+    }
+
+    fn delete_expired(&self, retention: &BackupRetention) -> Result<(), BackupError> {
+        if *retention == BackupRetention::ALL || matches!(self.run.task, BackupTask::Trial(_)) {
+            return Ok(());
+        }
+        let results = self.step("deleting expired backups")?.results;
+        // If the repository is damaged, an old backup may be the only good one.
+        if results.check_error.is_some() {
+            return Ok(());
+        }
+        let mut catalog = self.repository.catalog()?;
+        catalog.volumes.retain(|name, _| {
+            results
+                .volumes
+                .get(name)
+                .is_some_and(|result| result.trial_error.is_none())
+        });
+        let expired = catalog.expired(retention);
+        let deleted = self.repository.forget(&expired).and_then(|()| {
+            // Pruning rewrites packs, so the nightly runs do it only once a week.
+            if self.run.is_weekly || (self.run.task == BackupTask::Save && !expired.is_empty()) {
+                self.repository.run(&["prune", "--quiet"])?;
+            }
+            Ok(())
+        });
+        deleted.or_else(|error| if is_locked(&error) { Ok(()) } else { Err(error) })
+    }
+}
+
+/// Whether another restic uses the repository, or has died within the last half hour. A later run then does the step.
+fn is_locked(error: &BackupError) -> bool {
+    error.restic_says("already locked")
+}
+
+/// Removes the snapshots that runs have made.
+pub fn remove_snapshots(daemon: &dyn BackupDaemon) -> Result<(), BackupError> {
+    let list = daemon.volume(Action::List(ListRequest {}))?;
+    let list: VolumeList =
+        serde_json::from_str(&list).map_err(|error| BackupError::Daemon(error.to_string()))?;
+    let snapshots = list
+        .volumes
+        .into_iter()
+        .flat_map(|volume| volume.snapshots)
+        .chain(list.left_over);
+    for snapshot in snapshots.filter(|snapshot| snapshot.name == SNAPSHOT_NAME) {
+        daemon.volume(Action::Remove(VolumeRemove {
+            name: snapshot.volume,
+            snapshot: snapshot.name,
+            ..VolumeRemove::default()
+        }))?;
+    }
+    Ok(())
+}
+
+/// restic inherits these settings. A backup is worth more than its priority, so failures are ignored.
+fn yield_resources(is_idle: bool) {
+    // The daemon is the last process that the kernel kills for memory. restic must be the first.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a setting of the kernel, not data of a node"
+    )]
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    if is_idle {
+        for (program, arguments) in [
+            ("chrt", ["--idle", "--pid", "0"]),
+            ("ionice", ["--class", "3", "--pid"]),
+        ] {
+            let mut command = Command::new(program);
+            command.args(arguments).arg(std::process::id().to_string());
+            let _ = command.stdin(Stdio::null()).stderr(Stdio::null()).status();
+        }
+    }
+}
+
+/// Stops the run when the daemon closes this process's standard input.
+fn end_with_daemon(stop: Arc<AtomicBool>) {
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        stop.store(true, Ordering::Relaxed);
+        // The main thread may wait for the mount or for the daemon.
+        std::thread::sleep(2 * END_TIMEOUT);
+        if getpgrp() == getpid() {
+            let _ = kill_current_process_group(Signal::KILL);
+        }
+    });
+}

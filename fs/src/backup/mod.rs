@@ -1,0 +1,25 @@
+//! Saves all volumes to a restic repository, proves that they come back, and restores them.
+//!
+//! The daemon must never wait for its own mount. So it only keeps the records (`service`) and decides which node works
+//! (`scheduler`). The code in [`client`] reads the files and runs restic, in processes of the command line.
+
+mod calls;
+pub mod client;
+mod outside;
+mod results;
+mod retention;
+mod scheduler;
+mod service;
+mod settings;
+mod status;
+#[cfg(test)]
+mod tests;
+mod worker_process;
+
+pub use self::calls::{BackupCall, BackupOverview};
+pub use self::results::{BackupTask, RunClaim};
+pub use self::retention::BackupRetention;
+pub use self::scheduler::{BackupHost, BackupScheduler, HostCondition};
+pub use self::service::BackupService;
+pub use self::settings::{BackupSettings, parse_environment, parse_time_of_day};
+pub use self::status::{BackupsStatus, VolumeBackupStatus};
