@@ -105,3 +105,31 @@ groups:
         annotations:
           summary: "Alerts do not arrive"
           description: "Run `bramble alert test`."
+      - alert: BrambleBackupFailing
+        expr: max by (job) (bramble_finding{name="backup_failing"})
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup has failed"
+          description: "`bramble status` says why. `bramble backup now` tries again."
+      - alert: BrambleBackupOverdue
+        expr: max by (job) (bramble_finding{name="backup_overdue"})
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "A volume has had no backup for two days"
+          description: "Run `bramble backup now`."
+      - alert: BrambleBackupUnproven
+        expr: max by (job) (bramble_finding{name="backup_unproven"})
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "A trial restore has failed, or is overdue"
+          description: "Run `bramble backup test`."
+      - alert: BrambleFilesNotSaved
+        expr: max by (job) (bramble_finding{name="files_not_saved"})
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Files outside of volumes have no backup"
+          description: "`bramble status` names them, and says what to do."

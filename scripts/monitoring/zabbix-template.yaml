@@ -145,6 +145,78 @@ zabbix_export:
               priority: WARNING
               description: Run `bramble alert test`.
               manual_close: 'YES'
+        - uuid: '0d0ede5be3774be2b732b9b4c3fb6404'
+          name: 'Bramble: Finding backup_failing'
+          type: DEPENDENT
+          key: bramble.finding.backup_failing
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_failing"}', function, count]
+          triggers:
+            - uuid: 'e26c05878bc84b9eb56116ee2477b6d0'
+              name: 'Bramble: The last backup has failed'
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_failing,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_failing,#1:now-2h)>0'
+              priority: WARNING
+              description: '`bramble status` says why. `bramble backup now` tries again.'
+              manual_close: 'YES'
+        - uuid: '31209f07a09e4c3cbbb8e90c4139a26f'
+          name: 'Bramble: Finding backup_overdue'
+          type: DEPENDENT
+          key: bramble.finding.backup_overdue
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_overdue"}', function, count]
+          triggers:
+            - uuid: 'd457aaf36dcd4fad8c74ac60206ec198'
+              name: 'Bramble: A volume has had no backup for two days'
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_overdue,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_overdue,#1:now-2h)>0'
+              priority: WARNING
+              description: 'Run `bramble backup now`.'
+              manual_close: 'YES'
+        - uuid: 'd7944784529744339f85e418d6a6a0b2'
+          name: 'Bramble: Finding backup_unproven'
+          type: DEPENDENT
+          key: bramble.finding.backup_unproven
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_unproven"}', function, count]
+          triggers:
+            - uuid: '17fe40b6dee64811ab0ffa83d1061d99'
+              name: 'Bramble: A trial restore has failed, or is overdue'
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_unproven,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_unproven,#1:now-2h)>0'
+              priority: WARNING
+              description: 'Run `bramble backup test`.'
+              manual_close: 'YES'
+        - uuid: '1789f1957dd542a6b6f4300f34e4e405'
+          name: 'Bramble: Finding files_not_saved'
+          type: DEPENDENT
+          key: bramble.finding.files_not_saved
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="files_not_saved"}', function, count]
+          triggers:
+            - uuid: 'a5cb01c08ccd47fdb9dfc67b6ec22ca4'
+              name: 'Bramble: Files outside of volumes have no backup'
+              expression: 'min(/Bramble by HTTP/bramble.finding.files_not_saved,1d)>0 and last(/Bramble by HTTP/bramble.finding.files_not_saved,#1:now-1d)>0'
+              priority: WARNING
+              description: '`bramble status` names them, and says what to do.'
+              manual_close: 'YES'
       discovery_rules:
         - uuid: '1e253c8c38f140a8995e2a8b7e414aff'
           name: Nodes

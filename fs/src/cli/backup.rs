@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::admin::{self, ask};
 use super::args::StoreArg;
-use super::token::read_secret;
+use super::token::{SECRET_FILE_BYTES_MAX, read_secret};
 use super::{CommandResult, text, tree};
 use crate::backup::client::{
     self, BackupCatalog, BackupDaemon, BackupError, RepositoryOrigin, ResticRepository, RestoreOutcome,
@@ -193,11 +193,21 @@ pub(super) fn run(args: BackupArgs) -> CommandResult {
 
 impl AccessArgs {
     fn apply(&self, settings: &mut BackupSettings, repository: Option<&str>) -> CommandResult {
-        let read = |path: &Path| {
-            read_secret(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+        let read = |path: &Path| match read_secret(path) {
+            Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(format!(
+                "{} must be shorter than {SECRET_FILE_BYTES_MAX} bytes",
+                path.display()
+            )),
+            read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
         };
         if let Some(repository) = repository {
             parse::trim(repository).clone_into(&mut settings.repository);
+            if settings.local_path().is_some_and(|path| !path.starts_with('/')) {
+                return Err(
+                    "give an absolute path such as /mnt/usb/bramble, or an address such as sftp:nas:/bramble"
+                        .into(),
+                );
+            }
         }
         if let Some(path) = &self.key_file {
             parse::trim(&read(path)?).clone_into(&mut settings.key);
@@ -501,10 +511,7 @@ fn restore_one(
     may_replace: bool,
 ) -> Result<bool, BackupError> {
     let (time, size) = (shown_time(backup.time.sec), human_bytes(backup.bytes));
-    println!(
-        "{name}: the backup of {time} has {} files with {size}.",
-        backup.files
-    );
+    println!("{name}: backup of {time} ({size})");
     let RestoreOutcome::Restored { directory, notes } = restorer.restore(backup, name, may_replace)? else {
         return Ok(false);
     };

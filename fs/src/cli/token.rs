@@ -13,7 +13,7 @@ use crate::data_dir::token::{CARD_VALID_S, JoinToken, token_id};
 use crate::human::{human_time, parse};
 
 /// Far more than a token or a password takes.
-const SECRET_FILE_BYTES_MAX: u64 = 4096;
+pub(super) const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Args)]
 pub(super) struct TokenSource {

@@ -4,7 +4,9 @@ mod faults;
 mod site;
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::second;
@@ -48,6 +50,14 @@ fn expect(node: &Node, command: &str, succeeds: bool, words: &str) -> String {
     let text = admin(node, command, succeeds);
     assert!(text.contains(words), "the output lacks {words:?}");
     text
+}
+
+/// The exit status also depends on how full this machine's disk is.
+#[track_caller]
+fn expect_status(node: &Node, words: &str) {
+    let text = String::from_utf8(node.cli(&["status"]).stdout).unwrap();
+    eprintln!("{}# bramble status\n{text}", node.name);
+    assert!(text.contains(words), "the status lacks {words:?}");
 }
 
 /// Copies the empty repository to `dir/repository`, and writes its key to `dir/key`.
@@ -138,7 +148,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     );
     expect(node, "backup now", true, "NOT SAVED");
     assert_eq!(findings(node), ["files_not_saved"]);
-    expect(node, "status", false, "/data");
+    expect_status(node, "/data");
     admin(node, "volume create photos --path data/photos", true);
     admin(node, "backup to --ignore cache", true);
     assert_eq!(findings(node), [""; 0]);
@@ -149,7 +159,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     expect(node, "backup test web", true, "web is saved and proven");
     let second = listing(&web);
     assert_ne!(first, second);
-    expect(node, "status", false, "web      saved");
+    expect_status(node, "web      saved");
     let status = node.status();
     assert!(
         status.number("/backups/volumes/1/proven_at_s") >= status.number("/backups/volumes/1/saved_at_s")
@@ -205,12 +215,29 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     assert_eq!((listing(&web), definitions(node)), (second, volumes));
 
     admin(node, "backup to --keep last:1", true);
+    // A node that has died leaves such a lock. It must only put the deletion off.
+    let mut command = Command::new("restic");
+    command
+        .args(["--no-cache", "backup", "--quiet", "--stdin", "-r"])
+        .arg(&repository);
+    let mut other = command
+        .env("RESTIC_PASSWORD", KEY)
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_for("the lock", PATIENCE, || {
+        fs::read_dir(repository.join("locks")).ok()?.next().map(drop)
+    });
+    admin(node, "backup now", true);
+    assert_eq!(admin(node, "backup ls web", true).matches("\nweb ").count(), 3);
+    other.stdin.take().unwrap().write_all(b"foreign").unwrap();
+    assert!(other.wait().unwrap().success());
     admin(node, "backup now", true);
     let kept: Value = serde_json::from_str(&restic(&repository, KEY, "snapshots --json")).unwrap();
     assert_eq!(
         kept.as_array().unwrap().len(),
-        4,
-        "files and description of two volumes"
+        5,
+        "files and description of two volumes, and the foreign snapshot"
     );
     restic(&repository, KEY, "check --read-data");
     admin(node, "backup off", true);
@@ -260,6 +287,57 @@ fn a_new_cluster_gets_all_volumes_from_the_repository_alone() {
     expect(node, &restore, true, "Backups of this cluster are off");
     assert_eq!(contents(node), before);
     expect(node, &restore, true, "web: NOT restored");
+}
+
+/// Backups treat the record of the schedules as bytes, so this test gives them one through the repository.
+#[test]
+fn the_record_of_the_schedules_is_restored_and_saved_again() {
+    let cluster = Cluster::own("schedules", one_node());
+    let node = cluster.node(0);
+    let repository = switch_on(&cluster, node);
+    admin(node, "volume create web", true);
+    let last_description = || {
+        admin(node, "backup now", true);
+        restic(&repository, KEY, "dump -q --path /web.json latest /web.json")
+    };
+    let plant = |schedule: &str| {
+        let mut description: Value = serde_json::from_str(&last_description()).unwrap();
+        let record = sh(
+            &repository,
+            &format!(r#"printf '{{"default":"{schedule}"}}' | base64"#),
+        );
+        description["schedules_base64"] = record.trim().into();
+        fs::write(repository.with_file_name("web.json"), description.to_string()).unwrap();
+        let files: Value =
+            serde_json::from_str(&restic(&repository, KEY, "snapshots --json --tag volume:web")).unwrap();
+        let id = files.as_array().unwrap().last().unwrap()["id"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        restic(
+            &repository,
+            KEY,
+            &format!(
+                "backup --host bramble --tag describes:{id} --stdin --stdin-filename web.json <../web.json"
+            ),
+        );
+        record.trim().to_owned()
+    };
+    let record = plant("weekly:4");
+    expect(
+        node,
+        "backup restore --all",
+        true,
+        "The snapshot schedules are restored",
+    );
+    plant("weekly:5");
+    expect(
+        node,
+        "backup restore --all",
+        true,
+        "has its own snapshot schedules",
+    );
+    assert!(last_description().contains(&record));
 }
 
 #[test]

@@ -21,6 +21,8 @@ pub(super) const END_TIMEOUT: Duration = Duration::from_secs(3);
 /// restic reads and writes a few bytes even while it waits.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 const LINE_BYTES_MAX: u64 = 400;
+/// OpenSSH has no error code for a full disk, and answers "Failure".
+const FULL_ERRORS: [&str; 2] = ["no space left on device", "Write: sftp: \"Failure\""];
 /// The other variables of the daemon would let a program speak for it to systemd.
 const PASSED_VARIABLES: [&str; 5] = ["PATH", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE"];
 /// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the device.
@@ -45,7 +47,11 @@ struct ErrorLines {
 impl ErrorLines {
     fn add(&mut self, line: &str) {
         let line = line.replace(char::is_control, " ").trim().to_owned();
-        if line.contains("no space left on device") && !self.is_full {
+        if line.contains("signal interrupt received") {
+            // This is restic's answer to `end`, and no cause.
+            return;
+        }
+        if FULL_ERRORS.iter().any(|words| line.contains(words)) && !self.is_full {
             (self.is_full, self.first) = (true, line);
         } else if let Some(fatal) = line.strip_prefix("Fatal: ").filter(|_| self.fatal.is_empty()) {
             self.fatal = fatal.to_owned();
@@ -56,7 +62,11 @@ impl ErrorLines {
 
     fn text(&self) -> String {
         match (self.first.as_str(), self.fatal.as_str()) {
-            (first, _) if self.is_full => format!("no space left ({first})"),
+            (first, _) if self.is_full => format!("the repository is probably full ({first})"),
+            // restic often loses the words of ssh.
+            ("", fatal) if fatal.contains("unable to start the sftp session") => {
+                format!("{fatal}. Can root on that node log in with ssh, without any question?")
+            }
             ("", line) | (line, "") => line.to_owned(),
             (first, fatal) => format!("{fatal} ({first})"),
         }

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeSet, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet};
 use raftstore::clock::Timestamp;
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
-use super::BackupDaemon;
 use super::catalog::StoredBackup;
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use crate::backup::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::human::human_bytes;
-use crate::volumes::{VolumeList, VolumeStatus, rfc3339};
+use crate::volumes::{VolumeStatus, rfc3339};
 
 const SCRATCH_PREFIX: &str = "restoring-";
 /// Linux allows no longer value of an extended attribute, and no longer list of names.
@@ -37,6 +37,12 @@ pub enum RestoreOutcome {
         /// What the administrator must know, in whole sentences.
         notes: Vec<String>,
     },
+}
+
+/// The volume whose place a restored one takes.
+struct EarlierVolume {
+    snapshot: String,
+    has_files: bool,
 }
 
 /// The caller must make sure that no other restore runs in the cluster.
@@ -121,24 +127,49 @@ impl VolumeRestorer<'_> {
             .take(VOLUME_NAME_BYTES_MAX)
             .collect();
         let source = self.create_scratch(&scratch)?;
-        let notes = self
+        let place = self
             .fill(backup, &source)
-            .and_then(|()| self.publish(&scratch, &source, volume, &directory, may_replace));
-        let removed = self.remove(&scratch, true);
-        let mut notes = notes?;
+            .and_then(|()| self.clear_place(name, &directory, may_replace));
+        let earlier = place.inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
+        let mut notes = Vec::from_iter(
+            earlier
+                .as_ref()
+                .filter(|earlier| earlier.has_files)
+                .map(|earlier| {
+                    format!(
+                        "The snapshot {name}@{} has the files that were replaced.",
+                        earlier.snapshot
+                    )
+                }),
+        );
+        // The download can have taken hours, so its result stays.
+        let warnings = self
+            .publish(&scratch, &source, volume, &directory)
+            .map_err(|error| {
+                let text = format!(
+                    "{error}. The volume {scratch} has the restored files. {}",
+                    notes.concat()
+                );
+                BackupError::Daemon(text.trim_end().to_owned())
+            })?;
+        notes.extend(warnings);
+        let mut cleaned = self.remove_scratch(&scratch);
+        if let Some(earlier) = earlier.filter(|earlier| !earlier.has_files) {
+            cleaned = cleaned.and(remove_snapshot(self.daemon, name, &earlier.snapshot));
+        }
         notes.extend(
-            removed
-                .err()
-                .map(|error| format!("Remove the volume {scratch} yourself: {error}.")),
+            cleaned.err().map(|error| {
+                format!("`bramble volume ls` shows what the restore could not remove: {error}.")
+            }),
         );
         Ok(RestoreOutcome::Restored { directory, notes })
     }
 
     fn find(&self, name: &str) -> Result<Option<VolumeStatus>, BackupError> {
-        let list = self.daemon.volume(Action::List(ListRequest {}))?;
-        let list: VolumeList =
-            serde_json::from_str(&list).map_err(|error| BackupError::Daemon(error.to_string()))?;
-        Ok(list.volumes.into_iter().find(|volume| volume.name == name))
+        Ok(list_volumes(self.daemon)?
+            .volumes
+            .into_iter()
+            .find(|volume| volume.name == name))
     }
 
     fn is_empty(&self, volume: &VolumeStatus) -> bool {
@@ -158,11 +189,24 @@ impl VolumeRestorer<'_> {
         self.daemon.volume(Action::Remove(request)).map(drop)
     }
 
+    fn remove_scratch(&self, scratch: &str) -> Result<(), BackupError> {
+        self.remove(scratch, true)?;
+        // A schedule for all volumes also covers this one.
+        for snapshot in list_volumes(self.daemon)?
+            .left_over
+            .iter()
+            .filter(|snapshot| snapshot.volume == scratch)
+        {
+            remove_snapshot(self.daemon, scratch, &snapshot.name)?;
+        }
+        Ok(())
+    }
+
     fn create_scratch(&self, scratch: &str) -> Result<PathBuf, BackupError> {
         let directory = self.mount.join(VOLUMES_DIRECTORY).join(scratch);
         match self.find(scratch)? {
             // An interrupted restore has left it.
-            Some(found) if found.labels.contains_key(RESTORING_LABEL) => self.remove(scratch, true)?,
+            Some(found) if found.labels.contains_key(RESTORING_LABEL) => self.remove_scratch(scratch)?,
             None if !directory.exists() => {}
             _ => {
                 return Err(BackupError::Refused(format!(
@@ -206,39 +250,25 @@ impl VolumeRestorer<'_> {
         self.daemon.flush()
     }
 
-    /// Clones the volume `scratch`, whose directory is `source`.
+    /// Clones the volume `scratch`, whose directory is `source`. Returns warnings.
     fn publish(
         &self,
         scratch: &str,
         source: &Path,
         mut volume: VolumeDefinition,
         directory: &Path,
-        may_replace: bool,
     ) -> Result<Vec<String>, BackupError> {
         let attributes = source.metadata().map_err(BackupError::at(source))?;
         let (name, mut notes) = (volume.name, Vec::new());
-        // restic may have taken hours, so the first look at the volume is out of date.
-        match self.find(&name)? {
-            Some(existing) if self.is_empty(&existing) => self.remove(&name, false)?,
-            Some(_) if may_replace => notes.push(self.set_aside(&name)?),
-            Some(_) => {
-                return Err(BackupError::Refused(format!(
-                    "volume {name} has got files during the restore"
-                )));
-            }
-            // Docker creates the missing directory of a bind mount. This removes only an empty one.
-            None => drop(fs::remove_dir(directory)),
-        }
         // The new cluster can be smaller than a limit. That must not cost the files.
         let limits = ["size", "inodes"].map(|option| volume.options.remove_entry(option));
-        let cloned = self.daemon.volume(Action::Create(VolumeCreate {
+        self.daemon.volume(Action::Create(VolumeCreate {
             name: name.clone(),
             options: volume.options.into_iter().collect(),
             labels: volume.labels.into_iter().collect(),
             source_volume: scratch.to_owned(),
             source_snapshot: String::new(),
-        }));
-        cloned.map_err(|error| BackupError::Daemon(format!("{error}. {}", notes.join(" "))))?;
+        }))?;
         // The options have the owner at the volume's creation. A program may have changed it since.
         set_attributes(directory, &attributes).map_err(BackupError::at(directory))?;
         for limit in limits.into_iter().flatten() {
@@ -253,24 +283,37 @@ impl VolumeRestorer<'_> {
         Ok(notes)
     }
 
-    /// Removes a volume, and keeps its files in a snapshot. Returns a sentence that says where they are.
-    fn set_aside(&self, name: &str) -> Result<String, BackupError> {
+    /// Removes the volume `name` if it exists, and keeps its files in a snapshot.
+    fn clear_place(
+        &self,
+        name: &str,
+        directory: &Path,
+        may_replace: bool,
+    ) -> Result<Option<EarlierVolume>, BackupError> {
+        // restic may have taken hours, so the first look at the volume is out of date.
+        let Some(existing) = self.find(name)? else {
+            // Docker creates the missing directory of a bind mount. This removes only an empty one.
+            let _ = fs::remove_dir(directory);
+            return Ok(None);
+        };
+        let has_files = !self.is_empty(&existing);
+        if has_files && !may_replace {
+            return Err(BackupError::Refused(format!(
+                "volume {name} has got files during the restore"
+            )));
+        }
         let sec = self.daemon.call(&BackupCall::Read)?.now_s;
         let snapshot = format!(
             "before-restore-{}",
             rfc3339(Timestamp { sec, nsec: 0 }).replace(':', "")
         );
-        self.daemon.volume(Action::Snapshot(VolumeSnapshot {
-            volume: name.to_owned(),
-            name: snapshot.clone(),
-        }))?;
+        // An empty volume gets a snapshot too: without one, its schedule would end with it.
+        take_snapshot(self.daemon, name, &snapshot)?;
         if let Err(error) = self.remove(name, false) {
-            let unneeded = VolumeRemove {
-                name: name.to_owned(),
-                snapshot,
-                ..VolumeRemove::default()
-            };
-            let _ = self.daemon.volume(Action::Remove(unneeded));
+            // Without an answer, the volume may be gone all the same. Then only the snapshot has its files.
+            if self.find(name)?.is_some() {
+                remove_snapshot(self.daemon, name, &snapshot)?;
+            }
             // The refusal advises an option that this command does not have.
             return Err(BackupError::Daemon(
                 error
@@ -278,9 +321,7 @@ impl VolumeRestorer<'_> {
                     .replace("add --force", "restore a copy with --as"),
             ));
         }
-        Ok(format!(
-            "The snapshot {name}@{snapshot} has the files that were replaced."
-        ))
+        Ok(Some(EarlierVolume { snapshot, has_files }))
     }
 }
 

@@ -53,11 +53,7 @@ pub fn prepare_repository(
 
 fn check_place(path: &Path, mount: &Path) -> Result<(), BackupError> {
     let refuse = |why: String| Err(BackupError::Refused(why));
-    let Some(parent) = path.parent().filter(|_| path.is_absolute()) else {
-        return refuse(
-            "give an absolute path such as /mnt/usb/bramble, or an address such as sftp:nas:/bramble".into(),
-        );
-    };
+    let parent = path.parent().unwrap_or(path);
     let Ok(resolved) = path.canonicalize().or_else(|_| parent.canonicalize()) else {
         return refuse(format!(
             "{} does not exist on this node: is the disk mounted?",

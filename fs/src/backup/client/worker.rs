@@ -8,19 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeList as ListRequest, VolumeRemove, VolumeSnapshot};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
-use super::BackupDaemon;
 use super::catalog::{BackupCatalog, BackupDescription};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use super::restic::END_TIMEOUT;
 use crate::backup::calls::{BackupCall, BackupOverview, VolumeDefinition};
 use crate::backup::results::{BackupRun, BackupTask, RunClaim, RunEvent};
 use crate::backup::retention::BackupRetention;
-use crate::volumes::VolumeList;
 
 struct BackupWorker<'a> {
     daemon: &'a dyn BackupDaemon,
@@ -43,7 +40,8 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     let catalog = worker.repository.catalog()?;
     // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
     let _ = worker.repository.run(&["unlock"]);
-    worker.step("removing old snapshots")?;
+    // The snapshots may belong to another node by now, so the report checks the claim first.
+    worker.step("preparing")?;
     remove_snapshots(daemon)?;
     for volume in &overview.volumes {
         if overview.results.awaits(&volume.name) {
@@ -108,10 +106,7 @@ impl BackupWorker<'_> {
         catalog: &BackupCatalog,
     ) -> Result<String, BackupError> {
         let name = &volume.name;
-        self.daemon.volume(Action::Snapshot(VolumeSnapshot {
-            volume: name.clone(),
-            name: SNAPSHOT_NAME.into(),
-        }))?;
+        take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
         // After a failed trial, the last backup is no base for the next one.
         let is_doubted = overview
             .results
@@ -170,20 +165,14 @@ fn is_locked(error: &BackupError) -> bool {
 
 /// Removes the snapshots that runs have made.
 pub fn remove_snapshots(daemon: &dyn BackupDaemon) -> Result<(), BackupError> {
-    let list = daemon.volume(Action::List(ListRequest {}))?;
-    let list: VolumeList =
-        serde_json::from_str(&list).map_err(|error| BackupError::Daemon(error.to_string()))?;
+    let list = list_volumes(daemon)?;
     let snapshots = list
         .volumes
         .into_iter()
         .flat_map(|volume| volume.snapshots)
         .chain(list.left_over);
     for snapshot in snapshots.filter(|snapshot| snapshot.name == SNAPSHOT_NAME) {
-        daemon.volume(Action::Remove(VolumeRemove {
-            name: snapshot.volume,
-            snapshot: snapshot.name,
-            ..VolumeRemove::default()
-        }))?;
+        remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)?;
     }
     Ok(())
 }

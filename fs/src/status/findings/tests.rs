@@ -89,3 +89,54 @@ fn quoted_errors_are_not_public() {
         assert!(finding.text.contains("/secret") && !finding.public_text().contains("/secret"));
     }
 }
+
+#[test]
+fn backups_are_reported_when_they_fail_or_are_overdue() {
+    const DAY: i64 = DAY_S.cast_signed();
+    let found = |change: &dyn Fn(&mut crate::backup::BackupsStatus)| {
+        let mut status = three();
+        status.at_s = 100 * DAY;
+        status.backups.volumes = vec![crate::backup::VolumeBackupStatus {
+            name: "web".into(),
+            saved_at_s: Some(98 * DAY),
+            proven_at_s: Some(85 * DAY),
+            ..Default::default()
+        }];
+        change(&mut status.backups);
+        let is_public = |finding: &super::Finding| {
+            !format!("{} {}", finding.public_text(), finding.advice).contains("/secret")
+        };
+        assert!(status.findings().iter().all(is_public));
+        names(&status).join(" ")
+    };
+    let error = || Some("/secret".to_owned());
+    assert_eq!(found(&|_| {}), "");
+    assert_eq!(
+        found(&|all| all.volumes[0].saved_at_s = Some(97 * DAY)),
+        "backup_overdue"
+    );
+    assert_eq!(found(&|all| all.volumes[0].saved_at_s = None), "backup_overdue");
+    assert_eq!(
+        found(&|all| (all.volumes[0].saved_at_s, all.since_s) = (None, 99 * DAY)),
+        ""
+    );
+    assert_eq!(
+        found(&|all| (all.volumes[0].saved_at_s, all.volumes[0].created_at_s) = (None, 99 * DAY)),
+        ""
+    );
+    assert_eq!(
+        found(&|all| all.volumes[0].proven_at_s = Some(84 * DAY)),
+        "backup_unproven"
+    );
+    assert_eq!(
+        found(&|all| all.volumes[0].trial_error = error()),
+        "backup_unproven"
+    );
+    assert_eq!(found(&|all| all.check_error = error()), "backup_unproven");
+    assert_eq!(
+        found(&|all| all.volumes[0].save_error = error()),
+        "backup_failing"
+    );
+    assert_eq!(found(&|all| all.error = error()), "backup_failing");
+    assert_eq!(found(&|all| all.outside.extend(error())), "files_not_saved");
+}

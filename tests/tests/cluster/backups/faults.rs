@@ -7,7 +7,8 @@ use bramble_tests::inbox::Inbox;
 use bramble_tests::{Cluster, Node, Options, run, sh, wait_for};
 
 use super::{
-    KEY, PATIENCE, admin, definitions, empty_repository, expect, findings, listing, one_node, restic, time_in,
+    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, one_node,
+    restic, time_in,
 };
 
 /// A repository on a small disk behind SFTP. The files `away`, `mute` and `slow` in its directory cause these faults.
@@ -74,7 +75,7 @@ fn the_administrator_learns_of_each_fault_of_the_repository() {
     let saved_at_s = node.status().number("/backups/volumes/0/saved_at_s");
     let fails = |command: &str, words: &str, finding: &str| {
         expect(node, command, false, words);
-        expect(node, "status", false, words);
+        expect_status(node, words);
         assert_eq!(findings(node), [finding]);
     };
 
@@ -82,7 +83,7 @@ fn the_administrator_learns_of_each_fault_of_the_repository() {
     admin(node, &format!("alert to http://{}/", inbox.address()), true);
     admin(node, "alert delay backup_failing 1s", true);
     nas.run("touch away");
-    fails("backup now", "No route to host", "backup_failing");
+    fails("backup now", "unable to start the sftp session", "backup_failing");
 
     nas.run("mv away mute");
     admin(node, "backup to --timeout 2s", true);
@@ -91,7 +92,7 @@ fn the_administrator_learns_of_each_fault_of_the_repository() {
 
     nas.run("rm mute; head -c 20M /dev/zero >disk/other");
     sh(&web, "head -c 6000000 /dev/urandom >second");
-    fails("backup now", "no space left", "backup_failing");
+    fails("backup now", "is probably full", "backup_failing");
     assert_eq!(node.status().number("/backups/volumes/0/saved_at_s"), saved_at_s);
     let alert = wait_for("the alert", PATIENCE, || {
         inbox
@@ -136,7 +137,16 @@ fn another_node_goes_on_when_one_dies() {
         "head -c 8000000 /dev/urandom >large; sync large",
     );
     let nas = SftpServer::start(&cluster, first);
-    nas.run("touch slow");
+    nas.run("touch away");
+    expect(leader, "backup now", false, &format!("on {}: restic", first.name));
+    assert!(
+        cluster
+            .nodes()
+            .iter()
+            .all(|node| node.log_contains("this node cannot make the backup"))
+    );
+
+    nas.run("mv away slow");
     let text = std::thread::scope(|scope| {
         let backup = scope.spawn(|| admin(leader, "backup now", true));
         wait_for("the second volume", PATIENCE, || {
@@ -144,7 +154,7 @@ fn another_node_goes_on_when_one_dies() {
         });
         nas.run("touch pid");
         let process = nas.wait_for_upload();
-        expect(leader, "status", true, &format!("{} is saving web", first.name));
+        expect_status(leader, &format!("{} is saving web", first.name));
         nas.run("rm slow");
         // The machine fails: restic gets no time to remove its lock.
         run(
