@@ -33,6 +33,9 @@ pub struct Status {
     pub config: Option<Config>,
     #[serde(default)]
     pub volumes: Vec<VolumeUse>,
+    /// The few snapshots that hold most, largest first.
+    #[serde(default)]
+    pub largest_snapshots: Vec<SnapshotUse>,
     #[serde(default)]
     pub alerts: AlertsStatus,
     #[serde(default)]
@@ -42,6 +45,14 @@ pub struct Status {
     /// When this status was collected: seconds since 1970, by this node's wall clock.
     #[serde(default)]
     pub at_s: i64,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SnapshotUse {
+    /// As `VOLUME@SNAPSHOT`.
+    pub name: String,
+    /// Removing the snapshot frees at most this.
+    pub saved_bytes: u64,
 }
 
 /// This node's server for the status page and the metrics. Both fields are `null` if it is switched off.

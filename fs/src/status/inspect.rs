@@ -155,6 +155,8 @@ impl Inspector {
             warnings: self.warnings(),
             volume_warnings,
             volumes,
+            // The warning about the volumes covers metadata that cannot be read.
+            largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
             alerts: parts.alerts.status(),
             backups: parts.backups.status(),
             web: self.web.lock().clone(),

@@ -11,6 +11,7 @@ mod json;
 mod outlook;
 mod probe;
 pub mod process;
+mod snapshot_use;
 #[cfg(test)]
 mod testing;
 mod text;

@@ -208,6 +208,10 @@ fn a_removed_site_is_restored_while_other_programs_go_on() {
     };
     sh(&root, "rm -r ./*; sync -f .");
     restore("after rm -r");
+    wait_for("the snapshot to hold the removed files", PATIENCE, || {
+        let largest = nodes[1].status().0["largest_snapshots"][0].clone();
+        (largest["name"] == "site@s" && largest["saved_bytes"].as_u64()? >= large_mb << 20).then_some(())
+    });
     volume(&nodes[0], &["rm", "site", "--force"]);
     restore("after volume rm");
 }

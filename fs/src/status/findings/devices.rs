@@ -4,7 +4,7 @@ use super::finding::{Finding, FindingKind};
 use crate::chunk::ScrubPass;
 use crate::human::{DAY_S, human_bytes};
 use crate::status::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
-use crate::status::document::{MemberStatus, Status};
+use crate::status::document::{MemberStatus, SnapshotUse, Status};
 
 /// Enough time to order a larger device.
 const FORECAST_DAYS: u64 = 14;
@@ -16,7 +16,7 @@ const WORN_PERCENT: u64 = 90;
 /// A repeated repair is reported for this long.
 const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
 
-pub(super) fn full(node: &MemberStatus) -> Option<Finding> {
+pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Finding> {
     let lacks_space = node.full || node.lacks_space;
     let percent = used_percent(node).unwrap_or(0);
     let forecast = node.vitals.as_ref().and_then(|vitals| vitals.wear.full_in_days);
@@ -28,9 +28,17 @@ pub(super) fn full(node: &MemberStatus) -> Option<Finding> {
     };
     let (name, free) = (&node.name, human_bytes(node.available_bytes));
     let text = format!("The device of {name} is {percent} % full, with {free} left{forecast}");
+    let mut advice = "Delete files in the cluster, or what other programs keep on that device".to_owned();
+    if !snapshots.is_empty() {
+        let named = snapshots
+            .iter()
+            .map(|snapshot| format!("{} ({})", snapshot.name, human_bytes(snapshot.saved_bytes)));
+        advice += ". Snapshots keep deleted files. The largest: ";
+        advice += &named.collect::<Vec<_>>().join(", ");
+    }
     let finding = Finding::new(FindingKind::DeviceFull, name, text)
         .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT)
-        .advise("Delete files in the cluster, or what other programs keep on that device");
+        .advise(advice);
     Some(finding.run("bramble volume ls"))
 }
 

@@ -1,7 +1,7 @@
 //! The thresholds of findings. `text/summary/tests.rs` has whole situations.
 
 use crate::human::DAY_S;
-use crate::status::document::{Status, TargetStatus, VolumeUse, WearStatus};
+use crate::status::document::{SnapshotUse, Status, TargetStatus, VolumeUse, WearStatus};
 use crate::status::testing::{three, vitals_of};
 
 fn names(status: &Status) -> Vec<&'static str> {
@@ -70,6 +70,16 @@ fn the_command_for_a_volume_doubles_the_nearer_limit() {
         });
         assert_eq!(found, expected);
     }
+}
+
+#[test]
+fn a_full_device_names_the_largest_snapshots() {
+    let mut status = three();
+    vitals_of(&mut status, 1).wear.full_in_days = Some(3);
+    let (name, saved_bytes) = ("web@old".into(), 2 << 30);
+    status.largest_snapshots.push(SnapshotUse { name, saved_bytes });
+    let found = format!("{:?}", status.findings());
+    assert!(found.contains("The largest: web@old (2"), "{found}");
 }
 
 #[test]

@@ -1,0 +1,25 @@
+//! Finds the snapshots that take most space.
+
+use std::cmp::Reverse;
+
+use raftstore::kv::KvError;
+use raftstore::meta::Reader;
+
+use super::document::SnapshotUse;
+
+const NAMED_SNAPSHOTS_MAX: usize = 3;
+/// Removing a smaller snapshot does not help a full device.
+const NAMED_BYTES_MIN: u64 = 1 << 20;
+
+pub(super) fn largest(reader: &Reader) -> Result<Vec<SnapshotUse>, KvError> {
+    let mut found = Vec::new();
+    for snapshot in reader.snapshots(None)? {
+        if let Some(saved_bytes @ NAMED_BYTES_MIN..) = reader.snapshot_saved_bytes(&snapshot)? {
+            let name = format!("{}@{}", snapshot.volume, snapshot.name);
+            found.push(SnapshotUse { name, saved_bytes });
+        }
+    }
+    found.sort_by_key(|snapshot| Reverse(snapshot.saved_bytes));
+    found.truncate(NAMED_SNAPSHOTS_MAX);
+    Ok(found)
+}
