@@ -116,6 +116,8 @@ fn the_administrator_learns_of_each_fault_of_the_repository() {
     expect(node, "backup restore web --replace", false, "verification failed");
     assert_eq!((listing(&web), definitions(node)), (files, volumes));
 
+    // Only older backups need these packs now, so the trial cannot notice their loss.
+    sh(&web, "rm first second");
     nas.run("find disk/repository/data -type f -size +1000k -delete");
     expect(
         node,
