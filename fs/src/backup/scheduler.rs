@@ -158,6 +158,7 @@ impl BackupScheduler {
 /// How long this node leaves a vacant run to the others.
 pub(super) fn claim_delay(run: &BackupRun, host: &HostCondition, was_last: bool, is_local: bool) -> Duration {
     let rank = match (was_last, host.leads || host.is_last_choice) {
+        _ if host.live_nodes.len() == 1 => 0,
         // The disk is probably still on this node.
         (true, _) if is_local => 0,
         (true, false) => 0,
