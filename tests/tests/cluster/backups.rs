@@ -144,7 +144,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     sh(&web, FILL);
     sh(
         &node.mount,
-        "mkdir -p data/photos cache; echo 1 >data/photos/a; echo 1 >cache/a; sync .; sync -f .",
+        "mkdir -p data/photos cache; echo 1 >data/photos/a; echo 1 >cache/a; sync .",
     );
     expect(node, "backup now", true, "NOT SAVED");
     assert_eq!(findings(node), ["files_not_saved"]);
@@ -395,7 +395,8 @@ fn write_tree(dir: &Path, files: usize, every: usize) {
         rand::fill(&mut bytes[..]);
         fs::write(directory.join(file.to_string()), bytes).unwrap();
     }
-    sh(dir, "sync -f .");
+    // A snapshot on another node has only what this node has committed.
+    sh(dir, "sync $(stat -c %m .)");
 }
 
 #[test]

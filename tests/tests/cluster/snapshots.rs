@@ -40,7 +40,6 @@ fn fill(root: &Path, files: usize) {
         }
         fs::write(path, path_of(number)).unwrap();
     }
-    sh(root, "sync -f .");
 }
 
 /// Runs `work` while a program writes and syncs. Returns the time of `work`, and the longest time of a sync.
@@ -206,7 +205,7 @@ fn a_removed_site_is_restored_while_other_programs_go_on() {
         check_files(&restored, &Changes::new(), 0..files);
         assert_eq!(sh(&restored, "cksum upload"), sum);
     };
-    sh(&root, "rm -r ./*; sync -f .");
+    sh(&root, "rm -r ./*; sync .");
     restore("after rm -r");
     wait_for("the snapshot to hold the removed files", PATIENCE, || {
         let largest = nodes[1].status().0["largest_snapshots"][0].clone();

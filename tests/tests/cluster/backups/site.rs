@@ -141,7 +141,7 @@ fn a_removed_site_comes_back_from_a_snapshot_and_from_the_repository() {
         sh(
             &dir,
             &format!(
-                "cp -a --sparse=always initial/. {0}; ln -s {0} data; sync -f data/",
+                "cp -a --sparse=always initial/. {0}; ln -s {0} data; find data/ -exec sync {{}} +",
                 data.display()
             ),
         );
