@@ -93,8 +93,8 @@ pub type NamerSource = Arc<dyn Fn() -> Arc<ChunkNamer> + Send + Sync>;
 /// Moves live payloads into chunks. Only the leader needs to run it, but it does no harm on other nodes.
 pub struct Merger {
     pub(super) replicator: Arc<ChunkReplicator>,
-    propose: Arc<dyn Propose>,
-    namer: NamerSource,
+    pub(super) propose: Arc<dyn Propose>,
+    pub(super) namer: NamerSource,
     pub(super) options: MergerOptions,
     budget: Budget,
 }

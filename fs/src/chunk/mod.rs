@@ -6,6 +6,7 @@
 //! segments, and live bytes out of sparse chunks.
 
 mod arriving;
+mod floor;
 mod ids;
 mod local_reads;
 mod maintenance;

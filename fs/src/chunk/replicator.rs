@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, Ino, NodeId};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::arriving::Arriving;
 use super::local_reads::LocalReads;
@@ -78,6 +78,8 @@ pub struct ChunkReplicator {
     pub(super) arriving: Arriving,
     pub(super) silent: SilentNodes,
     pub(super) promises: Promises,
+    /// Notified when a chunk without references is not below the floor of its session.
+    pub(super) floor_needed: Notify,
     foreground: AtomicUsize,
     repair_requests: mpsc::Sender<ChunkId>,
     repair_receiver: Mutex<Option<mpsc::Receiver<ChunkId>>>,
@@ -105,6 +107,7 @@ impl ChunkReplicator {
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
             promises: Promises::new(options.promise_time),
+            floor_needed: Notify::new(),
             foreground: AtomicUsize::new(0),
             repair_requests,
             repair_receiver: Mutex::new(Some(repair_receiver)),

@@ -90,7 +90,7 @@ fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, 
     tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
 }
 
-/// Moves payload from the log into chunks while this node leads, and rewrites sparse chunks.
+/// Moves payload from the log into chunks while this node leads, rewrites sparse chunks, and raises the chunk floor.
 fn start_merger(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
@@ -132,7 +132,7 @@ fn start_merger(
         // entry that may keep its payload.
         let payloads = merger.run(|| target().map(|last| last + 1));
         let leader = || raft::leader(&raft).filter(|leader| has_session() && (*leader != id || leads()));
-        tokio::join!(payloads, merger.run_sparse(leader));
+        tokio::join!(payloads, merger.run_sparse(leader), merger.run_floor());
     });
 }
 

@@ -8,7 +8,7 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{MappedFile, fallocate, rename_with};
-use bramble_tests::{Cluster, run, sh, wait_for};
+use bramble_tests::{Cluster, Options, run, sh, wait_for};
 use rustix::fs::{FallocateFlags, RenameFlags, SeekFrom, seek};
 
 #[test]
@@ -467,4 +467,21 @@ fn nodes_that_write_the_same_pages_lose_nothing_and_wait_for_no_timeout() {
     a.set_len(1 << 16).unwrap();
     let slowest = share_pages(&a, &b, 20);
     eprintln!("a round of 16 pages took {slowest:?} at most");
+}
+
+#[test]
+fn the_last_upload_of_an_idle_node_gives_its_space_back() {
+    let cluster = Cluster::own("idle_writer", Options::default());
+    let (writer, remover) = (cluster.node(1), cluster.node(2));
+    let chunk_bytes = || remover.status().number("/chunks/live_bytes");
+    let file = writer.open("upload");
+    file.write_all_at(&vec![7; 1 << 20], 0).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    let patience = Duration::from_secs(150);
+    wait_for("the chunk", patience, || (chunk_bytes() > 0).then_some(()));
+    fs::remove_file(remover.path("upload")).unwrap();
+    wait_for("the space to be free", patience, || {
+        (chunk_bytes() == 0).then_some(())
+    });
 }

@@ -170,8 +170,14 @@ impl Maintainer {
                 Fate::Dead => {
                     self.replicator.store.remove(id);
                 }
-                Fate::Undecided if self.replicator.store.contains(id) => undecided.push(id),
-                Fate::Undecided | Fate::Live => {}
+                Fate::Undecided => {
+                    // The chunk's session can be this node's, even if only other nodes store the chunk.
+                    self.replicator.floor_needed.notify_one();
+                    if self.replicator.store.contains(id) {
+                        undecided.push(id);
+                    }
+                }
+                Fate::Live => {}
             }
         }
         undecided

@@ -41,12 +41,15 @@ async fn deleted_chunks_go_on_every_node() {
     })
     .await;
     cluster.unlink(1, "doomed", doomed);
-    // Node 2's session says with its next proposal that none of its chunks is under way.
-    cluster.create(2, "another");
-    eventually("only the live ones are left", || {
+    // Node 2 has nothing more to propose, so its last chunk is still above its floor.
+    let merger = cluster.merger(2);
+    let are_dropped = eventually("only the live ones are left", || {
         cluster.nodes.iter().all(|node| node.chunks() == live)
-    })
-    .await;
+    });
+    tokio::select! {
+        () = merger.run_floor() => unreachable!(),
+        () = are_dropped => {}
+    }
     drop(maintenance);
 }
 
