@@ -25,6 +25,7 @@ mod guards;
 mod memory_budget;
 mod options;
 mod pending;
+mod preallocation;
 mod queue_limit;
 mod quota;
 mod recall;

@@ -15,6 +15,7 @@ use super::WriteBehindOptions;
 use super::flush_requests::FlushRequests;
 use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
+use super::preallocation;
 use super::queue_limit::QueueLimit;
 use super::removal_runs::RemovalRun;
 use super::required_leases::{self, Route};
@@ -414,6 +415,19 @@ impl WriteBehindState {
         };
         if !self.is_valid(requested.now) {
             return Ok(Attempt::Wait);
+        }
+        if let Some((op, payload)) = &preallocation::as_write(requested.op, &self.reader)? {
+            let write = RequestedChange {
+                op,
+                payload,
+                ..*requested
+            };
+            return Ok(match self.attempt(&write)? {
+                Attempt::Done(Reply::Written { inode, .. }, events) => {
+                    Attempt::Done(Reply::Inode(inode), events)
+                }
+                other => other,
+            });
         }
         let required = required_leases::of(
             requested.op,

@@ -93,6 +93,33 @@ fn fallocate_allocates_punches_and_zeroes() {
 }
 
 #[test]
+fn files_that_are_allocated_first_share_their_commits() {
+    const FILES: u64 = 300;
+    let cluster = Cluster::own("preallocation", Options::default());
+    let (writer, reader) = (cluster.node(0), cluster.node(1));
+    let before = writer.status().applied_index();
+    // restic restores each file in this way.
+    for number in 0..FILES {
+        let file = writer.open(&format!("file{number}"));
+        fallocate(&file, FallocateFlags::empty(), 0, 5000).unwrap();
+        file.write_all_at(&number.to_le_bytes(), 100).unwrap();
+    }
+    for number in 0..FILES {
+        let mut expected = vec![0; 5000];
+        expected[100..108].copy_from_slice(&number.to_le_bytes());
+        assert_eq!(fs::read(reader.path(&format!("file{number}"))).unwrap(), expected);
+        if number == 0 {
+            let entries = writer.status().applied_index() - before;
+            assert!(entries < FILES / 4, "{entries} log entries");
+        }
+    }
+    // Bytes that exist stay as they are.
+    fallocate(writer.open("file1"), FallocateFlags::empty(), 0, 6000).unwrap();
+    let grown = fs::read(reader.path("file1")).unwrap();
+    assert_eq!((grown.len(), grown[100]), (6000, 1));
+}
+
+#[test]
 fn ranges_and_whole_files_are_copied() {
     let cluster = Cluster::shared("copy");
     let [a, b] = [0, 1].map(|node| cluster.dir(node));

@@ -1,0 +1,35 @@
+//! Allocates a small, empty file by writing zeros.
+//!
+//! Only the cluster can decide `fallocate`, so each call waits for two commits. restic and some archivers call it for
+//! each new file, and overwrite the range at once. The zeros then never leave this node's memory.
+
+use bytes::Bytes;
+use raftstore::kv::KvError;
+use raftstore::meta::{Data, Fallocate, Op, Reader, WriteAt};
+
+/// If a program does not overwrite the range, this many zeros take about as long on a USB stick as two commits.
+const ZEROS_BYTES_MAX: usize = 512 << 10;
+
+/// The write that has the effect of `op`, with its payload. The result is reliable only under the file's lease.
+pub(super) fn as_write(op: &Op, reader: &Reader) -> Result<Option<(Op, Bytes)>, KvError> {
+    let &Op::Fallocate {
+        ino,
+        what: Fallocate::Allocate,
+        offset: 0,
+        len,
+    } = op
+    else {
+        return Ok(None);
+    };
+    let Ok(len @ 1..=ZEROS_BYTES_MAX) = usize::try_from(len) else {
+        return Ok(None);
+    };
+    let is_empty = reader.inode(ino)?.is_some_and(|inode| inode.size == 0);
+    let write = Op::Write {
+        ino,
+        at: WriteAt::Offset(0),
+        data: Data::Inline,
+        kill_suid_sgid: false,
+    };
+    Ok(is_empty.then(|| (write, vec![0; len].into())))
+}
