@@ -1,8 +1,10 @@
 //! Formats sizes and times for people, in the same way for every command. [`parse`] reads the values that they type.
 
+pub mod calendar;
 pub mod parse;
 
-pub const DAY_S: u64 = 86_400;
+pub const HOUR_S: u64 = 3600;
+pub const DAY_S: u64 = 24 * HOUR_S;
 
 /// Formats a size in binary units, with one decimal below ten, as `df -h` does: `1.5 GiB`, `58 GiB`.
 #[must_use]

@@ -3,11 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use raftstore::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::human::{DAY_S, parse};
-use crate::volumes::rfc3339;
+use crate::human::{calendar, parse};
 
 /// Each number counts only periods that have a backup. So nothing expires while no new backup arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,9 +43,9 @@ impl BackupRetention {
             .map(|index| is_all || index < self.last)
             .collect();
         for (count, period_of) in [
-            (self.daily, day as fn(i64) -> i64),
-            (self.weekly, week),
-            (self.monthly, month),
+            (self.daily, calendar::day_number as fn(i64) -> i64),
+            (self.weekly, calendar::week_number),
+            (self.monthly, calendar::month_number),
         ] {
             let mut newer = None;
             let last_of_period = (0..times_s.len()).filter(|index| {
@@ -60,22 +58,6 @@ impl BackupRetention {
         }
         stays
     }
-}
-
-fn day(sec: i64) -> i64 {
-    sec.div_euclid(DAY_S.cast_signed())
-}
-
-fn week(sec: i64) -> i64 {
-    // Day 0 was a Thursday, and a week begins on Monday.
-    (day(sec) + 3).div_euclid(7)
-}
-
-/// Returns the first day of the month.
-fn month(sec: i64) -> i64 {
-    let date = rfc3339(Timestamp { sec, nsec: 0 });
-    let day_of_month = date.get(8..10).and_then(|day| day.parse().ok()).unwrap_or(1);
-    day(sec) - day_of_month + 1
 }
 
 impl FromStr for BackupRetention {

@@ -17,12 +17,13 @@ use super::token::{SECRET_FILE_BYTES_MAX, read_secret};
 use super::{CommandResult, text, tree};
 use crate::backup::client::{
     self, BackupCatalog, BackupDaemon, BackupError, RepositoryOrigin, ResticRepository, RestoreOutcome,
-    StoredBackup, VolumeRestorer, shown_time,
+    StoredBackup, VolumeRestorer,
 };
 use crate::backup::{
     BackupCall, BackupOverview, BackupRetention, BackupSettings, BackupTask, RunClaim, parse_environment,
     parse_time_of_day,
 };
+use crate::human::calendar::{self, shown_time};
 use crate::human::{DAY_S, human_bytes, parse};
 
 /// The daemon waits for a quorum, and commits up to two changes.
@@ -137,7 +138,7 @@ struct RestoreArgs {
     #[arg(long)]
     replace: bool,
     /// Take the last backup up to the end of this day in UTC [default: the newest backup].
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = client::parse_end_of_day)]
+    #[arg(long, value_name = "YYYY-MM-DD", value_parser = calendar::parse_end_of_day)]
     date: Option<i64>,
     /// Take the backup with this id from `bramble backup ls`.
     #[arg(long, conflicts_with = "date")]
@@ -264,7 +265,7 @@ fn switch_on(args: &TargetArgs) -> CommandResult {
         return Err("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble".into());
     }
     if let Some(local_s) = args.at.or(old.repository.is_empty().then_some(old.start_s)) {
-        let utc_s = local_s.cast_signed() - client::utc_offset_s();
+        let utc_s = local_s.cast_signed() - calendar::utc_offset_s();
         settings.start_s = utc_s.rem_euclid(DAY_S.cast_signed()).cast_unsigned();
     }
     settings.retention = args.keep.unwrap_or(settings.retention);

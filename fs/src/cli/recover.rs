@@ -12,8 +12,8 @@ use super::runtime::Runtime;
 use super::{CommandResult, text};
 use crate::daemon::offline::recovery::{self, ClosedStore, Survey};
 use crate::data_dir::layout::Store;
+use crate::human::calendar::rfc3339;
 use crate::human::human_bytes;
-use crate::volumes::rfc3339;
 
 /// The word that the administrator types to confirm.
 const CONFIRMATION: &str = "recover";

@@ -17,6 +17,5 @@ pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take
 pub use request::NewVolume;
 pub use schedule::{ScheduleChoice, SnapshotScheduler};
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
-pub(crate) use status::rfc3339;
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};
 pub use users::VolumeContainers;

@@ -17,9 +17,10 @@ use raftstore::meta::{
 use super::copies::RunningCopies;
 use super::request::{NewVolume, below_mount};
 use super::schedule::{ScheduleTable, is_scheduled_name};
-use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus, rfc3339};
+use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
 use super::users::{StoppedContainers, VolumeContainers};
 use crate::backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
+use crate::human::calendar::rfc3339;
 use crate::human::human_bytes;
 use crate::posix::{FsError, Vfs};
 

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use raftstore::clock::Timestamp;
 use raftstore::meta::Ino;
 use serde::{Deserialize, Serialize};
 
@@ -100,29 +99,6 @@ pub struct VolumeList {
     pub default_snapshot_schedule: Option<String>,
 }
 
-/// Formats a time as in RFC 3339: in UTC, to the second.
-pub(crate) fn rfc3339(time: Timestamp) -> String {
-    const DAY_S: i64 = 86_400;
-    let (days, second) = (time.sec.div_euclid(DAY_S), time.sec.rem_euclid(DAY_S));
-    // Years are counted from March, so that the leap day is a year's last, in eras of 400 years.
-    let from_march_0000 = days.saturating_add(719_468);
-    let (era, day_of_era) = (
-        from_march_0000.div_euclid(146_097),
-        from_march_0000.rem_euclid(146_097),
-    );
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = (month_from_march + 2) % 12 + 1;
-    let year = era * 400 + year_of_era + i64::from(month <= 2);
-    let (hour, minute) = (second / 3600, second / 60 % 60);
-    format!(
-        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{:02}Z",
-        second % 60
-    )
-}
-
 const COLUMNS: [&str; 9] = [
     "VOLUME",
     "USED",
@@ -203,20 +179,5 @@ impl VolumeList {
             let _ = writeln!(text, "{}", line.trim_end());
         }
         text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_those_of_the_calendar() {
-        let at = |sec| rfc3339(Timestamp { sec, nsec: 9 });
-        assert_eq!(at(0), "1970-01-01T00:00:00Z");
-        assert_eq!(at(951_782_400), "2000-02-29T00:00:00Z");
-        assert_eq!(at(1_709_251_199), "2024-02-29T23:59:59Z");
-        assert_eq!(at(4_107_542_400), "2100-03-01T00:00:00Z");
-        assert_eq!(at(-1), "1969-12-31T23:59:59Z");
     }
 }

@@ -9,9 +9,9 @@ use raftstore::clock::Timestamp;
 use raftstore::meta::is_volume_name;
 use serde::{Deserialize, Serialize};
 
-use super::time::parse_rfc3339;
 use crate::backup::calls::VolumeDefinition;
 use crate::backup::retention::BackupRetention;
+use crate::human::calendar::parse_rfc3339;
 
 /// One entry of `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]

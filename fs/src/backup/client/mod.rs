@@ -10,7 +10,6 @@ mod setup;
 mod tar;
 #[cfg(test)]
 mod tests;
-mod time;
 mod trial;
 mod worker;
 
@@ -20,5 +19,4 @@ pub use self::error::BackupError;
 pub use self::repository::ResticRepository;
 pub use self::restore::{RestoreOutcome, VolumeRestorer};
 pub use self::setup::{RepositoryOrigin, prepare_repository};
-pub use self::time::{parse_end_of_day, shown_time, utc_offset_s};
 pub use self::worker::{remove_snapshots, work};

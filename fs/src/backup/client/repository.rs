@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use super::catalog::{BackupCatalog, BackupDescription, ResticSnapshot, StoredBackup};
 use super::error::BackupError;
 use super::restic::{self, ResticProgram};
-use super::time::parse_rfc3339;
 use super::trial;
 use crate::backup::settings::BackupSettings;
+use crate::human::calendar::parse_rfc3339;
 
 /// The name of the snapshot that a run makes of each volume, and so of the top directory in each backup. restic
 /// compares files by their paths, so the name is always the same.

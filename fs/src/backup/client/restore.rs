@@ -12,7 +12,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet};
-use raftstore::clock::Timestamp;
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
@@ -21,8 +20,9 @@ use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use crate::backup::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
+use crate::human::calendar::format_time;
 use crate::human::human_bytes;
-use crate::volumes::{VolumeStatus, rfc3339};
+use crate::volumes::VolumeStatus;
 
 const SCRATCH_PREFIX: &str = "restoring-";
 /// Linux allows no longer value of an extended attribute, and no longer list of names.
@@ -302,11 +302,8 @@ impl VolumeRestorer<'_> {
                 "volume {name} has got files during the restore"
             )));
         }
-        let sec = self.daemon.call(&BackupCall::Read)?.now_s;
-        let snapshot = format!(
-            "before-restore-{}",
-            rfc3339(Timestamp { sec, nsec: 0 }).replace(':', "")
-        );
+        let now_s = self.daemon.call(&BackupCall::Read)?.now_s;
+        let snapshot = format_time(now_s, "before-restore-%Y-%m-%dT%H%M%SZ");
         // An empty volume gets a snapshot too: without one, its schedule would end with it.
         take_snapshot(self.daemon, name, &snapshot)?;
         if let Err(error) = self.remove(name, false) {

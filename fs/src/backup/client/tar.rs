@@ -1,4 +1,6 @@
 //! Reads the headers of the tar archive that `restic dump` writes.
+//!
+//! The crate `tar` ends a PAX record at each newline. Names and extended attributes can contain newlines.
 
 use std::ffi::OsString;
 use std::io::{self, Read};

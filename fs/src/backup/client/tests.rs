@@ -5,13 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use proptest::prelude::*;
-use raftstore::clock::Timestamp;
 
 use super::catalog::{BackupCatalog, ResticSnapshot};
-use super::time::parse_rfc3339;
-use super::{ResticRepository, parse_end_of_day, tar, trial};
+use super::{ResticRepository, tar, trial};
 use crate::backup::{BackupRetention, BackupSettings};
-use crate::volumes::rfc3339;
+use crate::human::calendar::parse_end_of_day;
 
 fn shell(dir: &Path, script: &str) -> Vec<u8> {
     let output = Command::new("sh")
@@ -122,24 +120,7 @@ fn restic_is_ended_at_its_limits() {
     );
 }
 
-#[test]
-fn times_have_zones_and_fractions() {
-    let time = parse_rfc3339("1970-01-02T00:00:01.25-01:30").unwrap();
-    assert_eq!((time.sec, time.nsec), (86_400 + 5401, 250_000_000));
-    assert!(
-        ["", "2026-13-01", "yesterday"]
-            .iter()
-            .all(|date| parse_end_of_day(date).is_err())
-    );
-}
-
 proptest! {
-    #[test]
-    fn a_written_time_is_read_again(sec in -1_000_000_000_i64..10_000_000_000) {
-        let time = Timestamp { sec, nsec: 0 };
-        prop_assert_eq!(parse_rfc3339(&rfc3339(time)), Some(time));
-    }
-
     #[test]
     fn damaged_pax_headers_cause_no_panic(records in "([0-9]{0,3} ?[a-z]{0,4}=?.{0,4}\n?){0,6}", has_entry: bool) {
         let header = |kind: u8, size: usize| {

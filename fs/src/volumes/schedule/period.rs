@@ -1,12 +1,8 @@
 //! The periods of a schedule in the calendar (UTC), and the names of their snapshots.
 
-use raftstore::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::volumes::rfc3339;
-
-pub(super) const HOUR_S: u64 = 3600;
-pub(super) const DAY_S: u64 = 24 * HOUR_S;
+use crate::human::{DAY_S, HOUR_S, calendar};
 
 /// Ordered by length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,32 +38,23 @@ impl SnapshotPeriod {
 
     /// Whether two times of the wall clock are in the same hour, day, week or month.
     pub(super) fn contains_both(self, first_s: i64, second_s: i64) -> bool {
-        let day = |wall_s: i64| wall_s.div_euclid(DAY_S.cast_signed());
-        match self {
-            Self::Hourly => {
-                first_s.div_euclid(HOUR_S.cast_signed()) == second_s.div_euclid(HOUR_S.cast_signed())
-            }
-            Self::Daily => day(first_s) == day(second_s),
-            // A week begins on Monday, and 1970 began on a Thursday.
-            Self::Weekly => (day(first_s) + 3).div_euclid(7) == (day(second_s) + 3).div_euclid(7),
-            Self::Monthly => {
-                let (first, second) = (calendar_text(first_s), calendar_text(second_s));
-                first.rsplit_once('-').map(|(month, _)| month)
-                    == second.rsplit_once('-').map(|(month, _)| month)
-            }
-        }
+        let number = |wall_s: i64| match self {
+            Self::Hourly => wall_s.div_euclid(HOUR_S.cast_signed()),
+            Self::Daily => calendar::day_number(wall_s),
+            Self::Weekly => calendar::week_number(wall_s),
+            Self::Monthly => calendar::month_number(wall_s),
+        };
+        number(first_s) == number(second_s)
     }
 
     /// As in `hourly-2026-12-22T1400Z`. The name of a snapshot cannot have a colon.
     pub(super) fn snapshot_name(self, wall_s: i64) -> String {
-        let text = calendar_text(wall_s);
-        let minute = text.rsplit_once(':').map_or(&*text, |(minute, _)| minute);
-        format!("{}-{}Z", self.word(), minute.replace(':', ""))
+        format!(
+            "{}-{}",
+            self.word(),
+            calendar::format_time(wall_s, "%Y-%m-%dT%H%MZ")
+        )
     }
-}
-
-fn calendar_text(sec: i64) -> String {
-    rfc3339(Timestamp { sec, nsec: 0 })
 }
 
 /// Whether a name has the form that schedules use.

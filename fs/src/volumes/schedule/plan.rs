@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftstore::meta::SNAPSHOTS_MAX;
 
 use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger};
-use super::period::{HOUR_S, SnapshotPeriod};
+use super::period::SnapshotPeriod;
 use super::value::SnapshotSchedule;
 use crate::backend::ClusterSpace;
+use crate::human::HOUR_S;
 
 /// Space is short if less than a tenth is free, and less than this.
 const SHORT_BYTES_MAX: u64 = 8 << 30;

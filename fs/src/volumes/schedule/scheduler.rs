@@ -8,11 +8,11 @@ use raftstore::clock::Clock;
 use raftstore::meta::{Reader, VolumeError};
 
 use super::ledger::{RunningClock, SnapshotLedger};
-use super::period::HOUR_S;
 use super::plan::{
     PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, SpacePressure, plan,
 };
 use super::records::{ScheduleRecord as _, ScheduleTable};
+use crate::human::HOUR_S;
 use crate::task;
 use crate::volumes::{Volumes, VolumesError};
 

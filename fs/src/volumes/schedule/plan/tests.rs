@@ -1,8 +1,8 @@
 use raftstore::meta::SHARED_RECORD_BYTES_MAX;
 
 use super::super::ledger::RunningClock;
-use super::super::period::DAY_S;
 use super::*;
+use crate::human::DAY_S;
 
 /// Tuesday, 22 December 2026, 13:37 UTC.
 const START_S: i64 = 1_797_946_620;
