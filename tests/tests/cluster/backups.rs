@@ -2,6 +2,7 @@
 
 mod faults;
 mod site;
+mod wordpress;
 
 use std::fs;
 use std::io::Write as _;

@@ -56,3 +56,4 @@ mod upgrades;
 mod vip;
 mod volumes;
 mod web;
+mod wordpress;
