@@ -20,6 +20,8 @@ pub enum FaultKind {
     Crash,
     /// Several daemons in a row die just before they answer a write.
     CrashInWrite,
+    /// The daemon dies while the cluster takes a batch in parts. Its successor dies at one step of its start.
+    CrashInBatch,
     /// The daemon is killed, and the device hangs while the next one starts.
     StalledStart,
     /// The daemon hands over to the next one, which is the newest program.
@@ -60,7 +62,7 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 32] = [
+const KINDS: [FaultKind; 33] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
@@ -70,6 +72,7 @@ const KINDS: [FaultKind; 32] = [
     Crash,
     Crash,
     CrashInWrite,
+    CrashInBatch,
     StalledStart,
     Upgrade,
     Upgrade,
@@ -163,7 +166,7 @@ impl Fault {
     pub fn hands_over(self) -> bool {
         matches!(
             self.kind,
-            Crash | CrashInWrite | StalledStart | Upgrade | FailedUpgrade | Refusal(_)
+            Crash | CrashInWrite | CrashInBatch | StalledStart | Upgrade | FailedUpgrade | Refusal(_)
         )
     }
 

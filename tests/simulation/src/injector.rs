@@ -8,19 +8,19 @@ use std::time::Duration;
 use bramble::embedded::StopRequest;
 use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::now_us;
+use bramble_tests::consistency::mount::ProgramHost;
 use parking_lot::Mutex;
 use raftstore::disk::{Disk as _, SimDisk};
 use raftstore::meta::FEATURE_LEVEL;
 use rand::Rng as _;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 
-use crate::admin;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
 use crate::device::Trap;
 use crate::faults::{Fault, FaultKind};
 use crate::node::{Node, STORE_PATH};
 use crate::os::{self, Link};
-use crate::trace;
+use crate::{admin, fragments, trace};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A daemon takes at most 10 s for each of three steps of its stop.
@@ -44,6 +44,7 @@ fn poll(limit: Duration, is_done: impl Fn() -> bool) -> bool {
 
 pub struct Injector<'a> {
     pub cluster: &'a Cluster,
+    pub hosts: &'a [Arc<dyn ProgramHost>],
     pub consequences: Mutex<Consequences>,
 }
 
@@ -71,14 +72,23 @@ impl Injector<'_> {
                 // The last planned death may come a few seconds later, if its daemon is idle.
                 sleep(fault.lasts);
                 node.state().fatal_calls.clear();
-                node.daemon()
-                    .inspect(|daemon| os::die_after_calls(*daemon, u32::MAX));
+                node.daemon().into_iter().for_each(os::spare);
             }
             FaultKind::CrashInWrite => {
                 let mount = node.mount().expect("no other fault ends this mount");
                 mount.kill_before_write_replies((0..pick(1..4)).map(|_| pick(0..2)).collect());
                 sleep(fault.lasts);
                 mount.kill_before_write_replies(Vec::new());
+            }
+            FaultKind::CrashInBatch => {
+                // The other programs show whether a fault explains errors on this node.
+                let _ = fragments::overwrite(&*self.hosts[node.host], node.host, || {
+                    node.state().fatal_line = Some(pick(0..3));
+                    node.daemon()
+                        .inspect(|daemon| os::die_after_calls(*daemon, pick(0..30)));
+                });
+                node.state().fatal_line = None;
+                node.daemon().into_iter().for_each(os::spare);
             }
             FaultKind::StalledStart => {
                 node.device.set_stalled(true);

@@ -12,6 +12,7 @@ mod archivist;
 mod cluster;
 mod device;
 mod faults;
+mod fragments;
 mod injector;
 mod kernel;
 mod node;
@@ -141,10 +142,13 @@ fn simulate(seed: u64, options: &Options) -> Report {
     let cluster = Cluster::found(&mut rng);
     for _ in 0..options.rounds {
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
-        // Idle nodes move payloads out of the journal, free chunks and return leases.
-        std::thread::sleep(Duration::from_secs(
-            rng.random_range(0..300) >> rng.random_range(0..4),
-        ));
+        // Idle nodes move payloads out of the journal, free chunks and return leases. Some of their timers run for an hour.
+        let idle_s = if rng.random_ratio(1, 10) {
+            rng.random_range(600..4500)
+        } else {
+            rng.random_range(0..300) >> rng.random_range(0..4)
+        };
+        std::thread::sleep(Duration::from_secs(idle_s));
         report.snapshots += archive.map_or(0, |archive| archive.verify());
     }
     Report {

@@ -35,6 +35,8 @@ pub struct NodeState {
     pub feature_level: u32,
     /// Each of the next daemons dies after this many system calls.
     pub fatal_calls: VecDeque<u32>,
+    /// The next daemon dies after this many lines of its log.
+    pub fatal_line: Option<u32>,
     /// Daemons that have ended.
     pub ended_daemons: u32,
     /// The device has refused a write or a sync before.
@@ -208,6 +210,9 @@ impl Node {
         });
         if let Some(calls) = state.fatal_calls.pop_front() {
             os::die_after_calls(process, calls);
+        }
+        if let Some(lines) = state.fatal_line.take() {
+            os::die_after_lines(process, lines);
         }
         state.daemon = Some((process, sender));
         drop(state);

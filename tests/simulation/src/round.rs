@@ -166,6 +166,7 @@ impl<'a> Round<'a> {
     fn upgrade_others(&self, last: Fault) {
         let injector = Injector {
             cluster: self.cluster,
+            hosts: &self.hosts,
             consequences: Mutex::default(),
         };
         let kind = FaultKind::Upgrade;
@@ -237,6 +238,7 @@ impl<'a> Round<'a> {
     fn inject(&mut self, report: &mut Report) -> Consequences {
         let injector = Injector {
             cluster: self.cluster,
+            hosts: &self.hosts,
             consequences: Mutex::default(),
         };
         let slowness = *SLOWNESS.choose(self.rng).unwrap();

@@ -144,6 +144,9 @@ impl Subscriber for DaemonLog {
         if let Some((_, invariant)) = FORBIDDEN.iter().find(|(message, _)| text.contains(message)) {
             panic!("{invariant}: {text}");
         }
+        if *event.metadata().level() <= Level::INFO && os::current_host().is_some() {
+            os::count_line();
+        }
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

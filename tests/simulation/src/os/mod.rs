@@ -25,8 +25,8 @@ pub use self::hosts::{
 };
 pub use self::network::{Link, reset_connections, set_link};
 pub use self::threads::{
-    ProcessId, ThreadId, current_thread, die_after_calls, exit, kill, note_io, set_paused, set_renaming,
-    spawn_process, wait, wait_for_exit, wake,
+    ProcessId, ThreadId, count_line, current_thread, die_after_calls, die_after_lines, exit, kill, note_io,
+    set_paused, set_renaming, spare, spawn_process, wait, wait_for_exit, wake,
 };
 
 /// An error number of the C library.

@@ -48,6 +48,8 @@ pub(super) struct Process {
     paused_threads: Vec<ThreadId>,
     /// The process dies at its system call with this number, counted from now.
     calls_left: Option<u32>,
+    /// The same for lines of its log.
+    lines_left: Option<u32>,
     exit_waiters: Vec<ThreadId>,
     pub(super) io_bytes: u64,
 }
@@ -320,13 +322,41 @@ pub fn die_after_calls(process: ProcessId, calls: u32) {
     with_world(|world, _| world.threads.processes[process].calls_left = Some(calls));
 }
 
+/// The process dies just after one of its next log lines. These mark short steps, which a count of calls seldom hits.
+pub fn die_after_lines(process: ProcessId, lines: u32) {
+    with_world(|world, _| world.threads.processes[process].lines_left = Some(lines));
+}
+
+/// Cancels the planned deaths of a process.
+pub fn spare(process: ProcessId) {
+    with_world(|world, _| {
+        let process = &mut world.threads.processes[process];
+        (process.calls_left, process.lines_left) = (None, None);
+    });
+}
+
+/// Counts a log line of the current process, which may die here.
+pub fn count_line() {
+    let must_die = with_world(|world, me| {
+        let id = world.process_id(me);
+        count_down(&mut world.threads.processes[id].lines_left)
+    });
+    if must_die {
+        exit();
+    }
+}
+
+/// Returns true if nothing was left.
+fn count_down(left: &mut Option<u32>) -> bool {
+    let before = std::mem::replace(left, left.and_then(|left| left.checked_sub(1)));
+    before == Some(0)
+}
+
 /// Counts a system call that other processes can notice. The process may die here, or lose its turn.
 pub(super) fn count_call() {
     let (must_die, must_yield) = with_world(|world, me| {
         let id = world.process_id(me);
-        let left = &mut world.threads.processes[id].calls_left;
-        let must_die = *left == Some(0);
-        *left = left.and_then(|left| left.checked_sub(1));
+        let must_die = count_down(&mut world.threads.processes[id].calls_left);
         (must_die, world.rng.random_ratio(1, 16))
     });
     if must_die {
