@@ -76,7 +76,7 @@ impl<'a> Database<'a> {
         self.sh(&format!(
             "mariadb-install-db --no-defaults --user=root --datadir={memory} --auth-root-authentication-method=normal \
                --skip-test-db --innodb-log-file-size=8M >/dev/null
-             cp -r {memory} {data}; rm -r {memory}; sync -f {data}",
+             cp -r {memory} {data}; rm -r {memory}; find {data} -exec sync {{}} +",
             memory = "/run/mariadb",
             data = data.display()
         ))?;

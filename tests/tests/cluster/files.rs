@@ -421,7 +421,7 @@ fn large_files_keep_every_byte() {
     let [a, b, c] = [0, 1, 2].map(|node| cluster.dir(node));
     sh(
         &a,
-        "dd if=/dev/urandom of=large bs=1M count=48 status=none; sync -f large",
+        "dd if=/dev/urandom of=large bs=1M count=48 status=none; sync large",
     );
     let sums: Vec<_> = [&a, &b, &c]
         .iter()

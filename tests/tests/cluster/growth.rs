@@ -40,7 +40,7 @@ fn write_files(phases: &Phases<'_>, node: &Node, dirs: Range<usize>, dir_files: 
             fs::write(dir.join(format!("file{file}")), contents).unwrap();
         }
     }
-    sh(&node.mount, "sync -f .");
+    sh(&node.mount, "sync .");
 }
 
 /// Adds the sizes that `script` prints for the directories `$dirs`.
@@ -94,7 +94,7 @@ fn many_files_are_created_listed_and_removed() {
     let changed = away.path(format!("tree/{}/file0", tenth(4).start));
     assert_eq!(fs::read_to_string(changed).unwrap(), second);
 
-    phases.measure("`rm -rf`", || sh(&node.mount, "rm -rf tree; sync -f ."));
+    phases.measure("`rm -rf`", || sh(&node.mount, "rm -rf tree; sync ."));
     assert!(!other.path("tree").exists());
     phases.check_limits();
 }
@@ -185,10 +185,7 @@ fn many_files_are_open() {
     phases.measure("close them", || close_all(holders));
     let holders = phases.measure("open them again", open_all);
     let removed = phases.measure("remove them while they are open", || {
-        sh(
-            &node.mount,
-            "find tree/0 -type f -delete -print | wc -l; sync -f .",
-        )
+        sh(&node.mount, "find tree/0 -type f -delete -print | wc -l; sync .")
     });
     assert_eq!(removed.trim(), files.to_string());
     let used_inodes = || {

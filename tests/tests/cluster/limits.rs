@@ -235,7 +235,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     let full = cluster.leader();
     let (full, other) = (cluster.node(full), cluster.node((full + 1) % 3));
     let make = format!(
-        "mkdir many; cd many; seq -f a-file-with-a-name-of-some-length-%g {FILES} | xargs touch; sync -f ."
+        "mkdir many; cd many; seq -f a-file-with-a-name-of-some-length-%g {FILES} | xargs touch; sync .."
     );
     sh(&other.mount, &make);
     let (pid, medium) = (full.pid(), full.store.parent().unwrap());
@@ -243,7 +243,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     sh(&full.store, "rm -f reserve");
     fill(medium);
     // Removing files frees space, so it must work on a full device.
-    sh(&other.mount, "rm -r many; sync -f .");
+    sh(&other.mount, "rm -r many; sync .");
     wait_for("the node to run out of space", Duration::from_secs(30), || {
         full.log_contains("the metadata stays in memory until there is space")
             .then_some(())
@@ -263,7 +263,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     sh(&other.mount, &make);
     full.kill9();
     fill(medium);
-    sh(&other.mount, "rm -r many; sync -f .");
+    sh(&other.mount, "rm -r many; sync .");
     cluster.start(
         cluster
             .nodes()
@@ -334,7 +334,7 @@ fn a_device_that_is_too_small_for_the_data_is_refused() {
     };
     let cluster = Cluster::own("small_device", options);
     let first = cluster.node(0);
-    sh(&first.mount, "fallocate -l 300M data; sync -f .");
+    sh(&first.mount, "fallocate -l 300M data; sync .");
     let small = cluster.prepare();
     let medium = small.store.parent().unwrap();
     let path = medium.to_str().unwrap();

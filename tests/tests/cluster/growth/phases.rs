@@ -34,7 +34,7 @@ impl<'a> Phases<'a> {
     }
 
     pub fn new(cluster: &'a Cluster) -> Self {
-        sh(&cluster.node(0).mount, "mkdir -p probe tree/0; sync -f .");
+        sh(&cluster.node(0).mount, "mkdir -p probe tree/0; sync .");
         eprintln!(
             "\n{} leads\n| phase | time, s | processor time, s | peak memory, MB | longest write / create / list, s |\n\
              |---|---|---|---|---|",
