@@ -48,15 +48,15 @@ impl Program {
         let Some(token) = u16::try_from(id).ok().filter(|token| *token < 0o1000) else {
             return self.stat_name(object, slot, dir);
         };
-        let (mut created, opened_us) = (None, now_us());
+        let mut created = None;
         self.call(object, Act::Create { slot, token }, || {
             let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY;
             let file = dir.file.open(&slot.to_string(), flags, token.into());
-            done_or_refused(file.map(|file| created = Some(file)), &[Errno::EXIST])
+            done_or_refused(file.map(|file| created = Some((file, now_us()))), &[Errno::EXIST])
         })?;
         // fsync of the new file covers its name, too.
         match created.filter(|_| self.wants_sync()) {
-            Some(file) => self.sync(
+            Some((file, opened_us)) => self.sync(
                 object,
                 &OpenObject {
                     object,

@@ -32,6 +32,7 @@ pub(super) type ProgramStep = fn(&mut Program) -> io::Result<()>;
 pub(super) struct OpenObject {
     pub(super) object: Object,
     pub(super) file: Box<dyn OpenFile>,
+    /// When open returned. A file whose open has waited through a loss counts as opened after it.
     pub(super) opened_us: u64,
 }
 
@@ -166,12 +167,12 @@ impl Program {
         if let Some(open) = self.files.get(path) {
             return Ok(open.clone());
         }
-        let opened_us = now_us();
+        let start_us = now_us();
         let file = self.host.open(&format!("{}/{path}", self.job.dir()), flags);
         let open = Arc::new(OpenObject {
             object,
-            file: file.map_err(|error| self.failed(object, opened_us, error))?,
-            opened_us,
+            file: file.map_err(|error| self.failed(object, start_us, error))?,
+            opened_us: now_us(),
         });
         self.files.insert(path.to_owned(), open.clone());
         Ok(open)
