@@ -396,7 +396,7 @@ pub enum VolumeError {
     /// The operation would touch more rows or bytes than allowed.
     #[error(
         "the tree is too large for one step: its files, names, extents and attributes come to more than {TREE_ROWS_MAX}, or \
-         {} MiB; copy it with cp -a instead",
+         {} MiB; copy it with cp -a instead, or into a new volume with `bramble import`",
         TREE_BYTES_MAX >> 20
     )]
     TooLarge,

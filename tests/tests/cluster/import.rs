@@ -130,6 +130,24 @@ impl Dialogue {
 }
 
 #[test]
+fn a_directory_of_bramble_moves_into_a_new_volume() {
+    let cluster = Cluster::shared("import-inside");
+    let (node, source) = (cluster.node(0), cluster.dir(0));
+    // The stack runs on another node.
+    sh(&cluster.dir(1), ALL_KINDS);
+    for target in [&source, &source.join("plain"), &node.mount] {
+        assert_refused(node, &source, &["--to", text(target), "--stopped"], "overlap");
+    }
+    import(node, &source, &["--volume", "import-inside", "--prepare"]);
+    sh(&cluster.dir(1), ALL_CHANGES);
+    import(node, &source, &["--volume", "import-inside", "--stopped"]);
+    assert_equal(&source, &cluster.node(2).path("volumes/import-inside"));
+    let into_itself = ["--volume", "never", "--stopped"];
+    assert_refused(node, &node.path("volumes"), &into_itself, "overlap");
+    assert!(!node.path("volumes/never").exists());
+}
+
+#[test]
 fn all_kinds_of_file_arrive_and_the_source_stays_as_it_is() {
     let cluster = Cluster::shared("import-kinds");
     let (node, source) = (cluster.node(0), cluster.local_dir("import-kinds"));
@@ -369,7 +387,7 @@ fn bad_input_gets_advice() {
         (source.join("good/file"), "is not a directory"),
         (source.join("brick/dir"), "is a brick"),
         (source.join("nested"), "another filesystem is mounted"),
-        (cluster.dir(0), "in Bramble's filesystem already"),
+        (node.mount.clone(), "in Bramble's filesystem already"),
         (
             node.store.parent().unwrap().to_owned(),
             "contains this node's store",

@@ -33,6 +33,8 @@ pub(super) enum ImportError {
     EmptySource(PathBuf),
     #[error("the source {0} is in Bramble's filesystem already. For a GlusterFS volume, give SERVER:/VOLUME")]
     SourceInTree(PathBuf),
+    #[error("the source {from} and the target {target} overlap: choose a target outside of the source")]
+    Overlap { from: PathBuf, target: PathBuf },
     #[error("the source {0} contains this node's store: import its other directories one by one")]
     SourceHasStore(PathBuf),
     #[error(

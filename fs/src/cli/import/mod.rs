@@ -17,7 +17,7 @@ mod target;
 mod writers;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::disk::RealDisk;
+use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::args::StoreArg;
 use super::{CommandResult, admin, text, tree};
@@ -172,9 +173,13 @@ impl<'a> RunningImport<'a> {
             name: mount.clone(),
         };
         let path = match &args.volume {
-            Some(name) => target::volume_path(name, &args.store, &mount)?,
+            Some(name) => {
+                source.check_apart(&mount, &Path::new(VOLUMES_DIRECTORY).join(name))?;
+                target::volume_path(name, &args.store, &mount)?
+            }
             None => directory.unwrap_or_default(),
         };
+        source.check_apart(&mount, &path)?;
         let target = ImportTarget::open(filesystem, path)?;
         let record = ImportRecord::open(&target, &source.origin())?;
         let import = Self {

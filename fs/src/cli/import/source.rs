@@ -50,7 +50,11 @@ impl ImportSource {
         if !found.is_dir() {
             return Err(ImportError::SourceNotDirectory(path));
         }
-        if fs::metadata(mount).is_ok_and(|tree| tree.dev() == found.dev()) {
+        // Through another mount of the filesystem, the path would not show whether the source contains the target.
+        let is_below = |mount: PathBuf| path.parent().is_some_and(|parent| parent.starts_with(mount));
+        if fs::metadata(mount).is_ok_and(|tree| tree.dev() == found.dev())
+            && !mount.canonicalize().is_ok_and(is_below)
+        {
             return Err(ImportError::SourceInTree(path));
         }
         if store.canonicalize().is_ok_and(|store| store.starts_with(&path)) {
@@ -70,6 +74,23 @@ impl ImportSource {
         }
         let device = found.dev();
         Ok(Self::Directory { path, device })
+    }
+
+    /// Fails if the source contains the target, or the target the source. `target` is relative to `mount`.
+    pub(super) fn check_apart(&self, mount: &Path, target: &Path) -> ImportResult<()> {
+        let target = mount
+            .canonicalize()
+            .unwrap_or_else(|_| mount.to_owned())
+            .join(target);
+        match self {
+            Self::Directory { path, .. } if path.starts_with(&target) || target.starts_with(path) => {
+                Err(ImportError::Overlap {
+                    from: path.clone(),
+                    target,
+                })
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn name(&self) -> &Path {
