@@ -10,7 +10,8 @@ use crate::meta::history::{self, SweepKind};
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
-use super::step::{Fail, Step, malformed, signed, unfit};
+use super::step::{Fail, Step, malformed, signed};
+use super::tree::missing;
 use super::tree_page::TreePage;
 
 /// Inodes, names, extents and attributes that one log entry copies.
@@ -29,9 +30,13 @@ struct CopyTask {
 }
 
 impl Step<'_, '_> {
+    fn find_tree_copy(&self, project: ProjectId) -> Result<Option<TreeCopy>, Fail> {
+        let key = keys::of_project(Table::TreeCopy, project);
+        Ok(tables::get(self.txn, "a copy", &key)?)
+    }
+
     fn tree_copy(&self, project: ProjectId) -> Result<TreeCopy, Fail> {
-        let found = tables::get(self.txn, "a copy", &keys::of_project(Table::TreeCopy, project))?;
-        found.ok_or_else(|| VolumeError::CopyDropped.into())
+        Ok(self.find_tree_copy(project)?.ok_or(VolumeError::CopyDropped)?)
     }
 
     fn put_tree_copy(&mut self, copy: &TreeCopy) -> Result<(), Fail> {
@@ -182,8 +187,7 @@ impl Step<'_, '_> {
             None => tables::inode(self.txn, entry.ino)?,
             found => found,
         };
-        let original =
-            original.ok_or_else(|| unfit(format!("inode {} is gone, but has a name", entry.ino)))?;
+        let original = original.ok_or_else(|| missing(entry.ino))?;
         let is_directory = original.kind == FileKind::Directory;
         let parent = self.edit(directory)?;
         parent.size = parent.size.saturating_add(1);
@@ -307,9 +311,8 @@ pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32
 }
 
 pub(super) fn discard(step: &mut Step<'_, '_>, project: ProjectId) -> Result<Reply, Fail> {
-    let copies = history::copies(step.txn)?;
-    if let Some(copy) = copies.iter().find(|copy| copy.project == project) {
-        step.end_copy(copy)?;
+    if let Some(copy) = step.find_tree_copy(project)? {
+        step.end_copy(&copy)?;
         step.doom(copy.root)?;
     }
     Ok(Reply::Done)

@@ -60,7 +60,7 @@ impl From<VolumeError> for Fail {
     }
 }
 
-fn missing(ino: Ino) -> Fail {
+pub(super) fn missing(ino: Ino) -> Fail {
     unfit(format!("inode {ino} is gone, but has a name"))
 }
 
