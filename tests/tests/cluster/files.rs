@@ -107,7 +107,7 @@ fn files_that_are_allocated_first_share_their_commits() {
     for number in 0..FILES {
         let mut expected = vec![0; 5000];
         expected[100..108].copy_from_slice(&number.to_le_bytes());
-        assert_eq!(fs::read(reader.path(&format!("file{number}"))).unwrap(), expected);
+        assert_eq!(fs::read(reader.path(format!("file{number}"))).unwrap(), expected);
         if number == 0 {
             let entries = writer.status().applied_index() - before;
             assert!(entries < FILES / 4, "{entries} log entries");
