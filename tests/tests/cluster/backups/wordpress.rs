@@ -9,21 +9,23 @@ use super::{PATIENCE, admin, listing, switch_on, time_in, write_tree};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
 
 const PAGE_INTERVAL: Duration = Duration::from_millis(333);
-const NO_BACKUP: &str = "no backup";
+const BEFORE: &str = "before the run";
+const AFTER: &str = "after the run";
+const AFTER_TIME: Duration = Duration::from_secs(60);
 
-/// Requests pages before and during a nightly run, and prints their times for each step of the run.
+/// Requests pages before, during and after a nightly run, and prints their times for each step of the run.
 fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
     let mut steps: BTreeMap<String, (Duration, Vec<Duration>)> = BTreeMap::new();
     let (began, mut resident_bytes) = (Instant::now(), 0);
-    loop {
+    while steps.get(AFTER).is_none_or(|(total, _)| *total < AFTER_TIME) {
         let round = Instant::now();
         let status = cluster.node(0).status().0;
         let step = match status["backups"]["step"].as_str() {
             Some(step) => step.to_owned(),
-            None if steps.len() > 1 => break,
-            None => NO_BACKUP.to_owned(),
+            None if steps.len() > 1 => AFTER.to_owned(),
+            None => BEFORE.to_owned(),
         };
-        assert!(step != NO_BACKUP || began.elapsed() < PATIENCE, "no run begins");
+        assert!(step != BEFORE || began.elapsed() < PATIENCE, "no run begins");
         let asked = Instant::now();
         site.wait_for_page();
         let (total, pages) = steps.entry(step).or_default();
