@@ -103,15 +103,23 @@ impl Program {
         let end_us = now_us();
         for slot in 0..SLOTS {
             let count = names.iter().filter(|name| **name == slot.to_string()).count();
-            self.note(&Call {
-                object,
-                node: self.job.node,
-                start_us,
-                end_us,
-                act: Act::List(slot),
-                outcome: Outcome::Saw(vec![count as u64]),
-                opened_us: 0,
-            });
+            // A name may occur again only if it was removed and created during the listing. So it was also absent.
+            let presences: &[u64] = match count {
+                0 => &[0],
+                1 => &[1],
+                _ => &[1, 0],
+            };
+            for presence in presences {
+                self.note(&Call {
+                    object,
+                    node: self.job.node,
+                    start_us,
+                    end_us,
+                    act: Act::List(slot),
+                    outcome: Outcome::Saw(vec![*presence]),
+                    opened_us: 0,
+                });
+            }
         }
         Ok(())
     }
