@@ -8,6 +8,7 @@
 //! from them.
 
 mod buffers;
+mod cache_budget;
 mod compact;
 mod damage_list;
 mod error;
@@ -119,6 +120,13 @@ struct StoreInner {
 }
 
 impl StoreInner {
+    /// Removes a record from the kernel's page cache.
+    fn drop_cached(&self, at: Location) {
+        if let Ok(file) = self.files.get(at.pack) {
+            file.drop_cached(at_block(at.block), at_block(record_blocks(at.len())));
+        }
+    }
+
     fn index(&self) -> MutexGuard<'_, Index> {
         self.index.lock()
     }
@@ -299,10 +307,8 @@ impl ChunkStore {
 
     fn drop_cached(&self, id: ChunkId) {
         let location = self.shared.index().get(id);
-        if let Some(at) = location
-            && let Ok(file) = self.shared.files.get(at.pack)
-        {
-            file.drop_cached(at_block(at.block), at_block(record_blocks(at.len())));
+        if let Some(location) = location {
+            self.shared.drop_cached(location);
         }
     }
 

@@ -9,8 +9,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use raftstore::disk::DiskFile;
 use raftstore::meta::ChunkId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
 
 use super::StoreInner;
+use super::cache_budget::CacheBudget;
 use super::error::{ChunkStoreError, is_full};
 use super::files::at_block;
 use super::format::{
@@ -141,6 +143,7 @@ pub(super) struct Writer {
     next_pack: u32,
     /// Packs that the current batch has sealed.
     sealed: Vec<Sealed>,
+    cache_budget: CacheBudget,
 }
 
 /// Chunks that become durable with the same sync.
@@ -167,6 +170,7 @@ impl Writer {
             active,
             next_pack,
             sealed: Vec::new(),
+            cache_budget: CacheBudget::default(),
         }
     }
 
@@ -201,7 +205,7 @@ impl Writer {
         }
         let poisoned = self.shared.is_poisoned();
         if !poisoned {
-            self.publish(batch.written);
+            self.publish(&batch.written);
         }
         let mut results: Vec<Result<(), ChunkStoreError>> = Vec::with_capacity(batch.answers.len());
         for (job, outcome) in batch.answers {
@@ -216,6 +220,12 @@ impl Writer {
             drop(data);
             drop(room);
             let _ = done.send(result);
+        }
+        let now = Instant::now();
+        for (_, location, _) in batch.written {
+            if !self.cache_budget.take(location.len().into(), now) {
+                self.shared.drop_cached(location);
+            }
         }
     }
 
@@ -423,9 +433,9 @@ impl Writer {
     }
 
     /// Makes a durable batch visible to readers.
-    fn publish(&mut self, written: Vec<(ChunkId, Location, Purpose)>) {
+    fn publish(&mut self, written: &[(ChunkId, Location, Purpose)]) {
         let mut index = self.shared.index();
-        for (id, location, purpose) in written {
+        for &(id, location, purpose) in written {
             let wanted = match purpose {
                 Purpose::Store => !index.is_good(id),
                 Purpose::Move(from) => index.get(id).is_some_and(|now| now.same_record(from)),

@@ -171,3 +171,20 @@ async fn deleting_one_of_three_interleaved_files_makes_room_on_a_full_device() {
     let wanted = deleted.len() as u64 * CHUNK_BYTES as u64 / 2;
     assert!(freed > wanted, "{freed} bytes are free again, {wanted} should be");
 }
+
+#[tokio::test]
+async fn only_the_start_of_a_large_write_stays_in_the_page_cache() {
+    let disk = SimDisk::new();
+    let options = StoreOptions {
+        pack_bytes: 8 << 20,
+        ..options()
+    };
+    let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options).expect("open");
+    let chunk = Bytes::from(vec![7; 1 << 20]);
+    for seq in 0..64 {
+        assert!(seq > 16 || disk.counters().cache_drops == 0);
+        store.put(id(seq), chunk.clone()).await.expect("put");
+    }
+    assert!(disk.counters().cache_drops > 0);
+    assert_eq!(store.read(id(63), 0, 0), Ok(chunk));
+}

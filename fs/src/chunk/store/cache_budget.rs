@@ -1,0 +1,49 @@
+//! Limits how much newly written data stays in the kernel's page cache.
+//!
+//! Programs often read a small upload at once, but seldom a large copy. A large copy would displace other files from
+//! the cache on all nodes, and the kernel would have to find a new page for each block.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// So much of a burst of writes stays in the cache.
+const BURST_BYTES_MAX: u64 = 16 << 20;
+/// The time after which another whole burst may stay.
+const REFILL_TIME: Duration = Duration::from_secs(16);
+
+#[derive(Default)]
+pub(super) struct CacheBudget {
+    /// When the whole budget is available again.
+    refilled_at: Option<Instant>,
+}
+
+impl CacheBudget {
+    /// Returns whether these bytes may stay in the cache.
+    pub(super) fn take(&mut self, bytes: u64, now: Instant) -> bool {
+        let cost = REFILL_TIME.mul_f64(bytes as f64 / BURST_BYTES_MAX as f64);
+        let refilled_at = self.refilled_at.map_or(now, |at| at.max(now)) + cost;
+        let fits = refilled_at <= now + REFILL_TIME;
+        if fits {
+            self.refilled_at = Some(refilled_at);
+        }
+        fits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_stays_in_part_and_a_trickle_as_a_whole() {
+        let (mut budget, start) = (CacheBudget::default(), Instant::now());
+        let mut kept_of_100 = |first: Instant, interval: Duration| {
+            let is_kept = |number: &u32| budget.take(1 << 20, first + interval * *number);
+            (0..100).filter(is_kept).count()
+        };
+        assert_eq!(kept_of_100(start, Duration::ZERO), 16);
+        assert_eq!(kept_of_100(start + REFILL_TIME / 2, Duration::ZERO), 8);
+        assert_eq!(kept_of_100(start + REFILL_TIME, Duration::from_secs(1)), 100);
+    }
+}
