@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tokio::sync::Notify;
 use super::calling_thread::CallingThread;
 use super::convert;
 use super::lock_processes::LockProcesses;
+use super::readers::Readers;
 use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
@@ -72,6 +74,7 @@ pub(super) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
 /// Receives the kernel's requests.
 pub(super) struct BrambleFilesystem {
     vfs: Arc<Vfs>,
+    readers: Readers,
     tasks: Tasks,
     lock_processes: Arc<LockProcesses>,
     /// Whether files that are opened for writing bypass the kernel's page cache.
@@ -84,6 +87,7 @@ impl BrambleFilesystem {
         Self {
             lock_processes: LockProcesses::new(vfs.clone()),
             vfs,
+            readers: Readers::default(),
             tasks: Tasks::new(runtime.clone(), log),
             direct,
         }
@@ -194,6 +198,10 @@ impl Filesystem for BrambleFilesystem {
 
     fn destroy(&mut self) {
         self.vfs.invalidations().detach();
+    }
+
+    fn receive<T>(&self, device: BorrowedFd<'_>, read: impl FnOnce() -> T) -> T {
+        self.readers.receive(device, !self.tasks.take_deferral(), read)
     }
 
     fn interrupt(&self, unique: RequestId) -> bool {

@@ -1,8 +1,8 @@
 //! FUSE: translates between the kernel and [`crate::posix`], and decides nothing.
 //!
-//! A few threads read requests. A request that must wait, for example for a lock or a quorum, continues as a
-//! tokio task, so that it delays no other request. Invalidations of the kernel's cache have threads of their
-//! own: see [`crate::posix::Invalidations`].
+//! A few threads read requests, mostly one at a time. A request that must wait, for example for a lock or a
+//! quorum, continues as a tokio task, so that it delays no other request. Invalidations of the kernel's cache
+//! have threads of their own: see [`crate::posix::Invalidations`].
 
 mod calling_thread;
 mod convert;
@@ -13,6 +13,7 @@ pub mod mount_point;
 mod notifier;
 pub mod notify_process;
 pub mod probe;
+mod readers;
 mod reply;
 mod request_times;
 mod tasks;

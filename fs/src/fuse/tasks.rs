@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -60,6 +61,7 @@ pub(super) struct Tasks {
     runtime: Handle,
     log: Arc<MountLog>,
     running: Arc<Mutex<RunningRequests>>,
+    has_deferred: AtomicBool,
     read_bytes: Arc<Semaphore>,
     write_bytes: Arc<Semaphore>,
     waiting_bytes: Arc<Semaphore>,
@@ -71,6 +73,7 @@ impl Tasks {
             runtime,
             log,
             running: Arc::default(),
+            has_deferred: AtomicBool::new(false),
             read_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
             write_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
             waiting_bytes: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
@@ -100,6 +103,7 @@ impl Tasks {
             }
             done => done,
         };
+        self.has_deferred.store(true, Ordering::Relaxed);
         let (interrupt, interrupted) = oneshot::channel();
         lock(&self.running).insert(unique, Some(interrupt));
         let (running, log) = (self.running.clone(), self.log.clone());
@@ -122,6 +126,11 @@ impl Tasks {
                 log.answered(unique);
             }
         });
+    }
+
+    /// Whether a request has become a task since the last call.
+    pub(super) fn take_deferral(&self) -> bool {
+        self.has_deferred.swap(false, Ordering::Relaxed)
     }
 
     /// A signal arrived for the caller of `unique`. Returns false if there is no such request.

@@ -87,6 +87,11 @@ impl Connection {
         }
     }
 
+    pub fn is_readable(&self) -> bool {
+        let queue = self.0.lock();
+        queue.is_aborted || !queue.unread.is_empty()
+    }
+
     pub fn next_request(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
         loop {
             {

@@ -112,6 +112,10 @@ impl Kernel {
 }
 
 impl CharacterDevice for Kernel {
+    fn is_readable(&self) -> bool {
+        self.connection.is_readable()
+    }
+
     fn read(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
         self.connection.next_request(buffer)
     }

@@ -14,8 +14,13 @@ use super::{Errno, ProcessId, ThreadId, World, calls, with_world};
 
 pub(super) type ObjectId = u64;
 
+/// A poll that finds nothing takes this long. So a thread that polls cannot stop the clock.
+const POLL_TIME: Duration = Duration::from_micros(30);
+
 /// A device such as `/dev/fuse`. Its calls may wait.
 pub trait CharacterDevice: Send + Sync {
+    /// Whether a read would return at once.
+    fn is_readable(&self) -> bool;
     fn read(&self, buffer: &mut [u8]) -> Result<usize, Errno>;
     fn write(&self, bytes: &[u8]) -> Result<(), Errno>;
 }
@@ -239,6 +244,18 @@ fn target_of(fd: RawFd) -> Option<Target> {
             Object::Device(device) => Some(Target::Device(device.clone())),
         }
     })
+}
+
+/// Whether a read would return at once. `None` if `fd` is not a simulated device.
+pub(super) fn poll_device(fd: RawFd) -> Option<bool> {
+    let Target::Device(device) = target_of(fd)? else {
+        return None;
+    };
+    let is_readable = device.is_readable();
+    if !is_readable {
+        with_world(|world, _| world.now += POLL_TIME);
+    }
+    Some(is_readable)
 }
 
 /// `None` if `fd` is not simulated.

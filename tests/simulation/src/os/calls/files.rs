@@ -96,6 +96,14 @@ replace! {
         write_from(fd, slice::from_raw_parts(parts, count as usize))
     }
 
+    fn poll(fds: *mut libc::pollfd, count: libc::nfds_t, timeout_ms: c_int) -> c_int {
+        let [polled] = slice::from_raw_parts_mut(fds, count as usize) else { return None };
+        let is_readable = descriptors::poll_device(polled.fd)?;
+        assert_eq!(timeout_ms, 0, "the daemons wait for a device with read");
+        polled.revents = if is_readable { libc::POLLIN } else { 0 };
+        Some(Ok(is_readable.into()))
+    }
+
     fn close(fd: c_int) -> c_int {
         with_world(|world, _| world.detach(fd));
         None

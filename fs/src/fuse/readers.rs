@@ -1,0 +1,227 @@
+//! Decides which thread reads the kernel's next request.
+//!
+//! Waking a thread on another core costs more than most requests. So only one thread waits for requests, and it polls
+//! briefly before it sleeps. The other threads join when requests wait for it.
+
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::time::Instant;
+
+/// A request waits at most this long for a thread that is busy, for example with a read from the device.
+const WATCH_INTERVAL: Duration = Duration::from_millis(4);
+/// Enough for a program to wake up and make its next call.
+const POLL_TIME_MAX: Duration = Duration::from_micros(100);
+
+/// The threads that read requests from one connection.
+#[derive(Default)]
+pub(super) struct Readers {
+    state: Mutex<ReadersState>,
+    needs_watcher: Condvar,
+}
+
+#[derive(Default)]
+struct ReadersState {
+    /// A thread polls the connection, or sleeps in its read.
+    has_waiter: bool,
+    /// Another thread checks at intervals whether requests wait.
+    has_watcher: bool,
+    /// A request was read since the last such check.
+    is_active: bool,
+    polls: PollBudget,
+}
+
+impl Readers {
+    /// Calls `read` when it is this thread's turn. `may_poll` says that the last caller has its reply, so its next
+    /// request may follow at once.
+    pub(super) fn receive<T>(&self, device: BorrowedFd<'_>, may_poll: bool, read: impl FnOnce() -> T) -> T {
+        self.receive_from(&|| has_request(device), may_poll, read)
+    }
+
+    fn receive_from<T>(&self, has_request: &dyn Fn() -> bool, may_poll: bool, read: impl FnOnce() -> T) -> T {
+        let mut state = self.state.lock();
+        if state.has_waiter {
+            self.stand_by(&mut state, has_request);
+        }
+        let request = if has_request() {
+            // Under the lock. Otherwise two threads could see the request, and one would sleep in the kernel.
+            read()
+        } else {
+            let polls = may_poll && state.polls.allows();
+            state.has_waiter = true;
+            let (found, request) =
+                MutexGuard::unlocked(&mut state, || (polls.then(|| poll_briefly(has_request)), read()));
+            state.has_waiter = false;
+            if let Some(found) = found {
+                state.polls.note(found);
+            }
+            request
+        };
+        state.is_active = true;
+        if !state.has_watcher {
+            self.needs_watcher.notify_one();
+        }
+        request
+    }
+
+    /// Returns when a request waits and all other threads are busy.
+    fn stand_by(&self, state: &mut MutexGuard<'_, ReadersState>, has_request: &dyn Fn() -> bool) {
+        loop {
+            // An idle mount wakes no thread.
+            while state.has_watcher || (state.has_waiter && !state.is_active) {
+                self.needs_watcher.wait(state);
+            }
+            (state.has_watcher, state.is_active) = (true, false);
+            MutexGuard::unlocked(state, || std::thread::sleep(WATCH_INTERVAL));
+            state.has_watcher = false;
+            if !state.has_waiter && has_request() {
+                return;
+            }
+        }
+    }
+}
+
+/// An error counts as a request, because the read must report it.
+fn has_request(device: BorrowedFd<'_>) -> bool {
+    poll(&mut [PollFd::new(device, PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0)
+}
+
+/// Returns whether a request has arrived in time.
+fn poll_briefly(has_request: &dyn Fn() -> bool) -> bool {
+    let end = Instant::now() + POLL_TIME_MAX;
+    while Instant::now() < end {
+        if has_request() {
+            return true;
+        }
+    }
+    false
+}
+
+/// Stops the polling if it often finds nothing. A program that computes between its calls then costs no more processor
+/// time, and neither does one that waits for this thread's core.
+#[derive(Default)]
+struct PollBudget {
+    credit: u32,
+    /// Waits that must pass without polling.
+    skips: u32,
+}
+
+impl PollBudget {
+    /// A failure takes the credit of this many successes.
+    const FAILURE_COST: u32 = 4;
+    const CREDIT_MAX: u32 = 4 * Self::FAILURE_COST;
+    const SKIPS: u32 = 32;
+
+    fn allows(&mut self) -> bool {
+        let allows = self.skips == 0;
+        self.skips = self.skips.saturating_sub(1);
+        allows
+    }
+
+    fn note(&mut self, has_found: bool) {
+        if has_found {
+            self.credit = Self::CREDIT_MAX.min(self.credit + 1);
+        } else if let Some(credit) = self.credit.checked_sub(Self::FAILURE_COST) {
+            self.credit = credit;
+        } else {
+            self.skips = Self::SKIPS;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::io::{Read as _, Write as _};
+    use std::os::fd::AsFd as _;
+    use std::os::unix::net::UnixStream;
+    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::{Barrier, mpsc};
+    use std::thread;
+
+    use super::*;
+
+    const THREADS: usize = 3;
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    /// Each byte that `kernel` writes is a request. Returns once all threads have seen the end of the connection.
+    fn serve(handle: impl Fn(u8) + Sync, kernel: impl FnOnce(UnixStream, &AtomicU32)) {
+        let (requests, device) = UnixStream::pair().unwrap();
+        let (readers, polls) = (Readers::default(), AtomicU32::new(0));
+        let counted = || {
+            polls.fetch_add(1, Ordering::Relaxed);
+            has_request(device.as_fd())
+        };
+        thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope.spawn(|| {
+                    let mut byte = [0];
+                    while readers.receive_from(&counted, true, || (&device).read(&mut byte).unwrap()) == 1 {
+                        handle(byte[0]);
+                    }
+                });
+            }
+            kernel(requests, &polls);
+        });
+    }
+
+    #[test]
+    fn requests_that_block_their_threads_do_not_stop_the_next_one() {
+        let (all_running, (done, is_done)) = (Barrier::new(THREADS), mpsc::channel());
+        let handle = |_| {
+            all_running.wait();
+            done.send(()).unwrap();
+        };
+        serve(handle, |mut requests, _| {
+            // The second round begins on an idle mount.
+            for pause in [Duration::ZERO, 10 * WATCH_INTERVAL] {
+                for _ in 0..THREADS {
+                    thread::sleep(pause);
+                    requests.write_all(&[0]).unwrap();
+                }
+                (0..THREADS).for_each(|_| is_done.recv_timeout(TIMEOUT).unwrap());
+            }
+        });
+    }
+
+    #[test]
+    fn one_thread_serves_a_slow_program_and_an_idle_mount_is_not_polled() {
+        let (done, is_done) = mpsc::channel();
+        let handle = |_| done.send(thread::current().id()).unwrap();
+        serve(handle, |mut requests, polls| {
+            let is_idle = || {
+                let before = polls.load(Ordering::Relaxed);
+                thread::sleep(25 * WATCH_INTERVAL);
+                polls.load(Ordering::Relaxed) == before
+            };
+            let threads: HashSet<_> = (0..THREADS)
+                .map(|_| {
+                    assert!((0..100).any(|_| is_idle()));
+                    requests.write_all(&[0]).unwrap();
+                    is_done.recv_timeout(TIMEOUT).unwrap()
+                })
+                .collect();
+            assert_eq!(threads.len(), 1);
+        });
+    }
+
+    #[test]
+    fn polling_goes_on_only_while_it_mostly_succeeds() {
+        let polls_of_1000 = |failure_interval: usize| {
+            let mut budget = PollBudget::default();
+            let polls = (1..=1000).filter(|wait| {
+                let allows = budget.allows();
+                if allows {
+                    budget.note(wait % failure_interval != 0);
+                }
+                allows
+            });
+            polls.count()
+        };
+        assert_eq!(polls_of_1000(10), 1000);
+        assert!(polls_of_1000(2) < 100);
+        assert!(polls_of_1000(1) < 40);
+    }
+}
