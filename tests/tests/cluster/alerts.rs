@@ -235,13 +235,16 @@ fn damage(cluster: &Cluster, index: usize) {
     let figure = |field| wait_for("the wear", MINUTE, || wear(cluster, index, field));
     let (node, repaired) = (cluster.node(index), figure("chunks_repaired"));
     let mark = format!("to-be-damaged-{repaired}");
-    sh(
-        &node.mount,
-        &format!("{{ echo {mark}; seq 400000; }} >{mark}; sync {mark}"),
-    );
-    wait_for("the chunk", MINUTE, || {
-        holds(&node.store.join("chunks"), mark.as_bytes()).then_some(())
-    });
+    // A start takes damage in the last synced chunks for a torn write, which is no wear. So later chunks must follow.
+    for name in [&mark, &format!("later-{repaired}")] {
+        sh(
+            &node.mount,
+            &format!("{{ echo {name}; seq 400000; }} >{name}; sync {name}"),
+        );
+        wait_for("the chunk", MINUTE, || {
+            holds(&node.store.join("chunks"), name.as_bytes()).then_some(())
+        });
+    }
     let written_bytes = figure("written_bytes");
     while_stopped(cluster, index, |node| {
         assert!(damage_bytes(&node.store.join("chunks"), mark.as_bytes()) > 0);
