@@ -48,6 +48,9 @@ struct Options {
     /// Adds the nodes' debug messages and each FUSE request to the trace
     #[arg(long, requires = "trace")]
     debug: bool,
+    /// Runs each simulated thread on a real one, so that a debugger shows all of them. The run is the same, but slower
+    #[arg(long, requires = "seed")]
+    real_threads: bool,
     /// Prints the report as JSON
     #[arg(long, requires = "seed")]
     json: bool,
@@ -87,7 +90,7 @@ fn main() -> ExitCode {
         return ExitCode::from(u8::from(!search::search(&options)));
     };
     prepare(seed, &options);
-    os::enter(seed);
+    os::enter(seed, options.real_threads);
     let report = simulate(seed, &options);
     os::leave();
     if options.json {

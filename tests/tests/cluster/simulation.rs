@@ -37,6 +37,7 @@ fn one_seed_gives_one_run_to_the_last_message() {
     );
     assert_eq!(report, again.1);
     assert_eq!(report, simulate(seed, &[]).1, "the trace changes the run");
+    assert_eq!(report, simulate(seed, &["--real-threads"]).1);
     let digest = |report: &str| report.rsplit(' ').next().map(str::to_owned);
     assert_ne!(digest(&report), digest(&simulate(seed + 1, &[]).1));
 }

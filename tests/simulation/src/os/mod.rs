@@ -1,15 +1,17 @@
 //! A small operating system for all hosts of the cluster.
 //!
 //! This program defines the functions of the C library that wait, tell the time, or communicate ([`calls`]). So the
-//! daemons, tokio and the standard library run unchanged. Their threads are real, but only one runs at a time, and
-//! the seed decides which. When all threads wait, the clock jumps to the next timer.
+//! daemons, tokio and the standard library run unchanged. Their threads take [`turns`], and the seed decides
+//! the order. When all threads wait, the clock jumps to the next timer.
 
 mod calls;
 mod descriptors;
 mod hosts;
 mod network;
 mod sockets;
+mod stacks;
 mod threads;
+mod turns;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -112,8 +114,9 @@ fn with_world<T>(work: impl FnOnce(&mut World, ThreadId) -> T) -> T {
 }
 
 /// Makes this thread the first one of the simulation. It and its children belong to no host, and see exact time.
-pub fn enter(seed: u64) {
+pub fn enter(seed: u64, uses_real_threads: bool) {
     calls::prepare_process();
+    turns::prepare(uses_real_threads);
     let mut world = World {
         now: Duration::from_secs(1),
         rng: SmallRng::seed_from_u64(seed),

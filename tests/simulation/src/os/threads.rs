@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use rand::Rng as _;
 
-use super::calls::gate;
+use super::turns::Seat;
 use super::{CURRENT, Errno, HostId, Timer, TimerKey, World, with_world};
 
 pub type ThreadId = usize;
@@ -33,8 +32,7 @@ enum ThreadState {
 struct Thread {
     process: ProcessId,
     state: ThreadState,
-    /// The real thread sleeps on this word until its turn.
-    gate: &'static AtomicU32,
+    seat: &'static Seat,
     joiner: Option<ThreadId>,
     is_renaming: bool,
 }
@@ -81,7 +79,7 @@ impl Thread {
         Self {
             process,
             state: ThreadState::Ready,
-            gate: Box::leak(Box::default()),
+            seat: Box::leak(Box::default()),
             joiner: None,
             is_renaming: false,
         }
@@ -104,13 +102,13 @@ impl World {
             .is_some_and(|thread| thread.is_renaming)
     }
 
-    /// Adds a thread to the process of `parent`. Returns it with its gate.
-    pub(super) fn add_thread(&mut self, parent: ThreadId) -> (ThreadId, &'static AtomicU32) {
+    /// Adds a thread to the process of `parent`. Returns it with its seat.
+    pub(super) fn add_thread(&mut self, parent: ThreadId) -> (ThreadId, &'static Seat) {
         let (id, thread) = (self.threads.all.len(), Thread::new(self.process_id(parent)));
-        let gate = thread.gate;
+        let seat = thread.seat;
         self.threads.all.push(thread);
         self.threads.ready.push(id);
-        (id, gate)
+        (id, seat)
     }
 
     /// Returns false if the thread will never run again.
@@ -183,21 +181,21 @@ impl World {
 
 /// Ends the turn of the current thread, which takes the state that `state` returns.
 fn end_turn(state: impl FnOnce(&mut World, ThreadId) -> ThreadState) {
-    let gates = with_world(|world, me| {
+    let change = with_world(|world, me| {
         let state = state(world, me);
         world.threads.all[me].state = state;
         if state == ThreadState::Ready {
             world.threads.ready.push(me);
         }
         let next = world.next_thread();
-        let own = (state != ThreadState::Ended).then_some(world.threads.all[me].gate);
-        (next != me).then_some((own, world.threads.all[next].gate))
+        (next != me).then(|| (state, world.threads.all[me].seat, world.threads.all[next].seat))
     });
-    let Some((own, next)) = gates else { return };
+    let Some((state, own, next)) = change else { return };
     let me = CURRENT.take();
-    gate::open(next);
-    if let Some(own) = own {
-        gate::pass(own);
+    if state == ThreadState::Ended {
+        own.end(next);
+    } else {
+        own.pass_turn(next);
         CURRENT.set(me);
     }
 }

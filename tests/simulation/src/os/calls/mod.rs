@@ -56,7 +56,7 @@ mod files;
 mod sockets;
 mod threads;
 
-pub(super) use threads::{gate, prepare_process, register_with_parking_lot};
+pub(super) use threads::{prepare_process, register_with_parking_lot};
 
 /// Must run inside `with_world`.
 pub(super) fn close_real(fd: RawFd) {

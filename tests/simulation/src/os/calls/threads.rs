@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::ffi::{c_char, c_int, c_long, c_uint, c_void};
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
 use bramble::embedded::{NOTIFY_COMMAND, serve_notifications};
@@ -13,6 +12,7 @@ use rand::RngCore as _;
 
 use super::text;
 use crate::os::threads::{end_thread, futex_wait, futex_wake, join, sleep_until, yield_turn};
+use crate::os::turns::Seat;
 use crate::os::{CURRENT, ThreadId, random, with_world};
 
 /// Its destructor ends a thread's last turn. The destructors of Rust's thread-local values run before it.
@@ -23,34 +23,6 @@ thread_local! {
     static REDIRECTED: RefCell<[RawFd; 2]> = const { RefCell::new([-1; 2]) };
     /// See [`register_with_parking_lot`].
     static SEES_END_OF_TIME: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Lets real threads sleep until their turn. These calls must be made outside the simulation.
-pub(in crate::os) mod gate {
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    fn futex(gate: &AtomicU32, operation: i32, value: usize) {
-        unsafe {
-            libc::syscall(
-                libc::SYS_futex,
-                gate.as_ptr(),
-                operation | libc::FUTEX_PRIVATE_FLAG,
-                value,
-                0_usize,
-            )
-        };
-    }
-
-    pub(in crate::os) fn open(gate: &AtomicU32) {
-        gate.store(1, Ordering::Release);
-        futex(gate, libc::FUTEX_WAKE, 1);
-    }
-
-    pub(in crate::os) fn pass(gate: &AtomicU32) {
-        while gate.swap(0, Ordering::Acquire) == 0 {
-            futex(gate, libc::FUTEX_WAIT, 0);
-        }
-    }
 }
 
 pub(in crate::os) fn prepare_process() {
@@ -83,14 +55,14 @@ type ThreadMain = extern "C" fn(*mut c_void) -> *mut c_void;
 
 struct ThreadStart {
     id: ThreadId,
-    gate: &'static AtomicU32,
+    seat: &'static Seat,
     main: ThreadMain,
     argument: *mut c_void,
 }
 
 extern "C" fn run_thread(start: *mut c_void) -> *mut c_void {
     let start = unsafe { Box::from_raw(start.cast::<ThreadStart>()) };
-    gate::pass(start.gate);
+    start.seat.begin();
     CURRENT.set(Some(start.id));
     unsafe { libc::pthread_setspecific(*END_OF_THREAD.wait(), std::ptr::dangling()) };
     register_with_parking_lot();
@@ -122,8 +94,8 @@ unsafe fn fill_randomly(buffer: *mut c_void, len: usize) {
 replace! {
     fn pthread_create(handle: *mut pthread_t, attributes: *const libc::pthread_attr_t, main: ThreadMain, argument: *mut c_void) -> c_int {
         with_world(|world, me| {
-            let (id, gate) = world.add_thread(me);
-            let start = Box::into_raw(Box::new(ThreadStart { id, gate, main, argument }));
+            let (id, seat) = world.add_thread(me);
+            let start = Box::into_raw(Box::new(ThreadStart { id, seat, main, argument }));
             assert_eq!(libc::pthread_create(handle, attributes, run_thread, start.cast()), 0, "too many threads");
             world.threads.handles.insert(*handle, id);
         });
