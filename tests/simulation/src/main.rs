@@ -13,6 +13,7 @@ mod cluster;
 mod device;
 mod faults;
 mod fragments;
+mod heap;
 mod injector;
 mod kernel;
 mod node;
