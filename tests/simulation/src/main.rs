@@ -71,6 +71,19 @@ struct Options {
     /// fault that overlaps it
     #[arg(long, default_value = "", value_parser = fault_prefix, hide_default_value = true)]
     fault: String,
+    /// Shortens the pauses between rounds to a few seconds. This plays more faults a minute
+    #[arg(long)]
+    busy: bool,
+}
+
+impl Options {
+    /// The options that choose a run together with its seed.
+    fn of_run(&self) -> Vec<String> {
+        let mut options = vec![format!("--rounds={}", self.rounds)];
+        options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
+        options.extend(self.busy.then(|| "--busy".to_owned()));
+        options
+    }
 }
 
 fn minutes(text: &str) -> Result<f64, String> {
@@ -126,17 +139,21 @@ fn prepare(seed: u64, options: &Options) {
             tracing::Level::INFO
         },
     );
-    let fault = if options.fault.is_empty() {
-        String::new()
-    } else {
-        format!(" --fault '{}'", options.fault)
+    // The name of a fault may contain parentheses.
+    let quote = |option: String| {
+        if option.contains('(') {
+            format!("'{option}'")
+        } else {
+            option
+        }
     };
+    let of_run = Vec::from_iter(options.of_run().into_iter().map(quote)).join(" ");
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         os::leave();
         trace::print_recent();
         print_panic(panic);
-        eprintln!("to see what happened: scripts/simulate {seed}{fault} --trace");
+        eprintln!("to see what happened: scripts/simulate {seed} {of_run} --trace");
         std::process::exit(1);
     }));
 }
@@ -147,7 +164,9 @@ fn simulate(seed: u64, options: &Options) -> Report {
     for _ in 0..options.rounds {
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
         // Idle nodes move payloads out of the journal, free chunks and return leases. Some of their timers run for an hour.
-        let idle_s = if rng.random_ratio(1, 10) {
+        let idle_s = if options.busy {
+            rng.random_range(0..30) >> rng.random_range(0..4)
+        } else if rng.random_ratio(1, 10) {
             rng.random_range(600..4500)
         } else {
             rng.random_range(0..300) >> rng.random_range(0..4)

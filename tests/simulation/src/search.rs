@@ -37,9 +37,9 @@ fn run(seed: u64, options: &Options) -> Result<Report, String> {
     command
         .args([RUN_TIME_MAX_S])
         .arg(std::env::current_exe().unwrap());
-    command.args([&seed.to_string(), "--json", "--fault", &options.fault]);
     let output = command
-        .args(["--rounds", &options.rounds.to_string()])
+        .args([&seed.to_string(), "--json"])
+        .args(options.of_run())
         .stdin(Stdio::null())
         .output()
         .unwrap();
