@@ -18,6 +18,7 @@ use super::end::{DaemonEnd, EndCause, MountEnd, MountStage, ProcessEnd};
 use super::fd_store::{CONNECTION, LISTENER, LOG};
 use super::lifecycle::ProcessParts;
 use super::offline::create;
+pub use super::panics::allow_panics_after_shutdown;
 use super::run::run_store;
 use super::run_error::RunError;
 use super::signals::Signals;

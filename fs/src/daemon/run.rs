@@ -17,7 +17,7 @@ use super::pid_file::PidFile;
 use super::predecessor::{self, Predecessor};
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
-use super::{failed_starts, fd_store, instance_locks, lifecycle, logging, malloc};
+use super::{failed_starts, fd_store, instance_locks, lifecycle, logging, malloc, panics};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Store;
@@ -40,7 +40,7 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
     let mut kept = fd_store::take();
     malloc::set_up();
     logging::start();
-    raftstore::kv::abort_on_other_panics();
+    panics::set_up();
     let memory = MemoryDir::of(store);
     // Only root can open the locks. Other users get a better error below.
     let locks = kept

@@ -1,0 +1,25 @@
+//! Decides which panics end the daemon.
+
+/// tokio's timers panic with this text once their runtime has shut down.
+const AFTER_SHUTDOWN: &str = "context was found, but it is being shutdown";
+
+pub(super) fn set_up() {
+    raftstore::kv::abort_on_other_panics();
+    allow_panics_after_shutdown();
+}
+
+/// Lets work unwind silently if it outlives its runtime. All other panics reach the current hook.
+///
+/// A daemon that stops cannot wait for all threads that poll its futures. Programs may still send requests to a detached
+/// mount, and a task may wait for a device that hangs.
+pub fn allow_panics_after_shutdown() {
+    let other_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !panic.to_string().contains(AFTER_SHUTDOWN) {
+            other_hook(panic);
+        }
+    }));
+}
+
+#[cfg(test)]
+mod tests;
