@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
@@ -273,6 +274,52 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     );
     full.wait_healthy();
     wait_for("the node to catch up", Duration::from_secs(60), has_caught_up);
+}
+
+#[test]
+fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
+    let options = Options {
+        medium_mib: Some(192),
+        limits: vec![
+            ("journal_segment_bytes", 4 << 20),
+            ("journal_ready_bytes", 4 << 20),
+        ],
+        ..Options::default()
+    };
+    let cluster = Cluster::own("full_follower", options);
+    let (full, leader) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    let (file, medium) = (
+        File::create(full.path("held")).unwrap(),
+        full.store.parent().unwrap(),
+    );
+    let (stop, is_stopped) = mpsc::channel::<()>();
+    // These writes keep the lease on the full node, until its session ends.
+    let writer = std::thread::spawn(move || {
+        while file.write_at(b"full", 0).is_ok()
+            && is_stopped.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout)
+        {}
+    });
+    sh(&full.store, "rm -f reserve");
+    fill(medium);
+    // Small synced writes travel in the log, and use up the segments that are ready.
+    sh(
+        &leader.mount,
+        "dd if=/dev/urandom of=load bs=32k count=500 oflag=dsync status=none",
+    );
+    assert!(full.log_contains("no room for another journal segment"));
+
+    sh(
+        &leader.mount,
+        "timeout -s KILL 45 sh -c 'echo other >held && sync held'",
+    );
+    assert!(full.log_contains("stops its heartbeats"));
+
+    drop(stop);
+    sh(medium, "rm filler-*");
+    writer.join().unwrap();
+    wait_for("the node to go on", Duration::from_secs(60), || {
+        succeeds(&full.mount, "grep -qx other held && echo again >new && sync new")
+    });
 }
 
 #[test]

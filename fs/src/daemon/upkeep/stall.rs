@@ -15,7 +15,7 @@
 //! leadership away if half of what may wait for its journal is waiting.
 //!
 //! A follower gets no more entries to apply once its journal stands still, because the leader limits what it
-//! sends without an acknowledgement. So for a follower the journal alone counts, too.
+//! sends without an acknowledgement. So for a follower the journal alone counts, too, also if it waits for space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,8 +110,13 @@ impl StallDetector {
         *behind = is_behind.then_some((applied, since));
         let (journal, full) = (self.journal.waited(), self.full(now));
         let applying = now.saturating_sub(since).min(journal.max(full));
-        let stalled = applying >= APPLYING_STALL_MAX || (journal >= JOURNAL_STALL_MAX && !leads);
-        self.stalled.store(stalled, Ordering::Relaxed);
+        let appending = journal.max(self.journal.waited_for_room());
+        let stalled = applying >= APPLYING_STALL_MAX || (appending >= JOURNAL_STALL_MAX && !leads);
+        if !self.stalled.swap(stalled, Ordering::Relaxed) && stalled {
+            tracing::error!(
+                "this node stops its heartbeats, so that other nodes get its files: its device hangs or is full"
+            );
+        }
         StallTimes {
             journal,
             full,
