@@ -174,6 +174,10 @@ impl Vfs {
             self.locks.opened(*ino, *handle, open);
             self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
         }
+        // The session can end after this daemon has continued it, and before this layer gets events.
+        if let Some(session) = earlier.session {
+            self.notice_ended_session(session);
+        }
     }
 
     /// The last daemon did not tell which pages the kernel has cached. So it must drop those of all open files.
@@ -187,6 +191,13 @@ impl Vfs {
     /// This session has ended, and its locks are lost.
     pub fn session_over(&self, session: SessionId) {
         self.locks.session_over(session);
+    }
+
+    /// Finds the end of `session` in the metadata. A session that cannot be read counts as ended.
+    fn notice_ended_session(&self, session: SessionId) {
+        if !matches!(self.backend.reader().session(session), Ok(Some(_))) {
+            self.session_over(session);
+        }
     }
 
     /// Sets what can make the kernel forget names and attributes. Without it, the kernel caches them only for
@@ -449,11 +460,8 @@ impl Observer for Vfs {
                     self.locks.session_over(session);
                 }
                 Event::Reset => {
-                    // A snapshot contains the state, but no events. If the session cannot be read, it counts
-                    // as lost.
-                    if !matches!(self.backend.reader().session(session), Ok(Some(_))) {
-                        self.locks.session_over(session);
-                    }
+                    // A snapshot contains the state, but no events.
+                    self.notice_ended_session(session);
                     self.invalidations.push_all();
                     self.locks.wake_all();
                 }

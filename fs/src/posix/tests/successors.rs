@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, LockKind, Observer, RenameMode};
+use raftstore::meta::{AttrChange, LockKind, Observer, Op, RenameMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
 use super::leases::LocalLeader;
 use super::*;
-use crate::backend::{Backend, BackendError, QuorumTimeout};
+use crate::backend::{Backend, BackendError, Propose as _, QuorumTimeout};
 use crate::mount_log::{EarlierLog, MountLog};
 use crate::posix::testing::LocalBackend;
 use crate::posix::{LockRange, LockRequest};
@@ -21,6 +21,7 @@ use crate::write_behind::{self, LeasedBackend, WriteBehindOptions};
 /// One daemon. Its tasks end with it.
 struct Daemon {
     tasks: Runtime,
+    backend: Arc<LeasedBackend>,
     vfs: Arc<Vfs>,
 }
 
@@ -44,6 +45,7 @@ impl Node {
             daemon: None,
         };
         node.start(log, None);
+        node.connect();
         node
     }
 
@@ -83,17 +85,40 @@ impl Node {
         }
         store.observe(vfs.clone() as Arc<dyn Observer>);
         tokio::spawn(backend.clone().run(|| 0));
+        self.daemon = Some(Daemon { tasks, backend, vfs });
+    }
+
+    fn connect(&self) {
+        let daemon = self.daemon.as_ref().unwrap();
+        let _context = daemon.tasks.enter();
         self.leader
-            .connect(self.inner.session(), write_behind::holder(&backend));
-        self.daemon = Some(Daemon { tasks, vfs });
+            .connect(self.inner.session(), write_behind::holder(&daemon.backend));
     }
 
     /// The daemon ends as after `kill -9`, and another one continues its mount.
     fn crash(&mut self) {
+        let earlier = self.kill();
+        self.start(MountLog::after(&earlier).unwrap(), Some(earlier));
+        self.connect();
+    }
+
+    fn kill(&mut self) -> EarlierLog {
         let daemon = self.daemon.take().unwrap();
         daemon.tasks.shutdown_background();
-        let earlier = EarlierLog::open(self.log.try_clone().unwrap()).unwrap();
+        EarlierLog::open(self.log.try_clone().unwrap()).unwrap()
+    }
+
+    /// As `crash`, but the session expires after the next daemon has continued it, and before that daemon observes the
+    /// metadata. The daemon then opens a new session.
+    fn crash_and_expire_during_start(&mut self) {
+        let earlier = self.kill();
+        let session = self.inner.session();
+        self.cluster.system(Op::ExpireSession { session }).unwrap();
         self.start(MountLog::after(&earlier).unwrap(), Some(earlier));
+        let harmless = Op::ReserveInodes { count: 1 };
+        self.run(async |_| self.inner.submit(harmless, Bytes::new()).await.unwrap());
+        assert!(self.inner.session() > session);
+        self.connect();
     }
 
     fn run<T>(&self, work: impl AsyncFnOnce(&Vfs) -> T) -> T {
@@ -275,6 +300,55 @@ fn open_files_and_locks_outlive_daemons() {
     });
 }
 
+async fn write_through(vfs: &Vfs, ino: Ino, handle: u64) -> Result<Written, FsError> {
+    let request = WriteRequest {
+        handle,
+        ..at(ino, 0, b"bytes")
+    };
+    vfs.write(request).await
+}
+
+#[test]
+fn files_take_no_changes_if_their_session_ends_while_a_daemon_starts() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let (writer, lock) = node.run(async |vfs| {
+        let ino = file(vfs, "file").await;
+        let lock = LockRequest {
+            ino,
+            handle: vfs.open(ino, READ).await.unwrap().handle,
+            token: 5,
+            kind: LockKind::Flock,
+            pid: 1,
+            exclusive: true,
+            range: LockRange::WHOLE,
+        };
+        vfs.lock(lock, false).await.unwrap();
+        commit_all(vfs).await;
+        (vfs.open(ino, READ_WRITE).await.unwrap().handle, lock)
+    });
+    node.crash_and_expire_during_start();
+    node.run(async |vfs| {
+        refused(write_through(vfs, lock.ino, writer).await, libc::EIO);
+        refused(vfs.lock(lock, false).await, libc::EIO);
+    });
+}
+
+#[test]
+fn files_of_the_next_session_outlive_daemons() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    node.crash_and_expire_during_start();
+    let (ino, writer) = node.run(async |vfs| {
+        let ino = file(vfs, "file").await;
+        (ino, vfs.open(ino, READ_WRITE).await.unwrap().handle)
+    });
+    node.crash();
+    node.run(async |vfs| write_through(vfs, ino, writer).await.unwrap());
+}
+
 /// Changes stay in memory until the device has failed, then a program syncs them. The next daemon must commit them.
 fn outlive_failure(len: usize, failure: BackendError) {
     let cluster = cluster();
@@ -374,6 +448,7 @@ fn a_failed_chunk_store_loses_only_its_own_bytes_if_no_daemon_follows() {
     let leader = LocalLeader::new(cluster.store());
     let mut node = Node::new(&cluster, &leader);
     node.start(Arc::default(), None);
+    node.connect();
     node.run(async |vfs| {
         let mut files = Vec::new();
         for name in [b"large", b"small"] {
