@@ -25,7 +25,7 @@ fn posix(ino: Ino, token: u64) -> LockRequest {
     request(ino, token, LockKind::Posix, 0, u64::MAX)
 }
 
-fn flock(ino: Ino, token: u64) -> LockRequest {
+pub(super) fn flock(ino: Ino, token: u64) -> LockRequest {
     request(ino, token, LockKind::Flock, 0, u64::MAX)
 }
 

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, LockKind, Observer, Op, RenameMode};
+use raftstore::meta::{AttrChange, Observer, Op, RenameMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
 use super::leases::LocalLeader;
+use super::locks::flock;
 use super::*;
 use crate::backend::{Backend, BackendError, Propose as _, QuorumTimeout};
 use crate::mount_log::{EarlierLog, MountLog};
+use crate::posix::LockRequest;
 use crate::posix::testing::LocalBackend;
-use crate::posix::{LockRange, LockRequest};
 use crate::write_behind::{self, LeasedBackend, WriteBehindOptions};
 
 /// One daemon. Its tasks end with it.
@@ -264,13 +265,8 @@ fn open_files_and_locks_outlive_daemons() {
             .await;
         let file = made.unwrap();
         let lock = LockRequest {
-            ino: file.inode.ino,
             handle: file.handle,
-            token: 5,
-            kind: LockKind::Flock,
-            pid: 1,
-            exclusive: true,
-            range: LockRange::WHOLE,
+            ..flock(file.inode.ino, 5)
         };
         vfs.lock(lock, false).await.unwrap();
         write(vfs, file.inode.ino, 0, b"bytes").await;
@@ -316,13 +312,8 @@ fn files_take_no_changes_if_their_session_ends_while_a_daemon_starts() {
     let (writer, lock) = node.run(async |vfs| {
         let ino = file(vfs, "file").await;
         let lock = LockRequest {
-            ino,
             handle: vfs.open(ino, READ).await.unwrap().handle,
-            token: 5,
-            kind: LockKind::Flock,
-            pid: 1,
-            exclusive: true,
-            range: LockRange::WHOLE,
+            ..flock(ino, 5)
         };
         vfs.lock(lock, false).await.unwrap();
         commit_all(vfs).await;
