@@ -232,6 +232,14 @@ impl WriteBehindShared {
         self.flush(&files).await?;
         self.state().note_renamed(&op, self.now());
         let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
+        if let Err(error) = &answer
+            && self.state().is_for_successor(error)
+        {
+            // The change may still commit, and the next daemon then reports its success. A node that got the leases
+            // meanwhile would still answer from the old state.
+            gate.keep_closed();
+            return answer;
+        }
         self.state().remove_contended_lock(&op);
         let changed = gate.pinned.inodes.clone();
         let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);

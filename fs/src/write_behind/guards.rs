@@ -50,6 +50,13 @@ pub(super) struct InodeGate {
     pub(super) pinned: Pinned,
 }
 
+impl InodeGate {
+    /// Leaves the inodes gated and their leases pinned until this daemon ends.
+    pub(super) fn keep_closed(mut self) {
+        self.pinned.inodes.clear();
+    }
+}
+
 impl Drop for InodeGate {
     fn drop(&mut self) {
         let mut state = self.shared.state();

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, Observer, Op, RenameMode};
+use raftstore::meta::{AttrChange, Fallocate, Observer, Op, RenameMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
-use super::leases::LocalLeader;
+use super::leases::{LocalLeader, leased_vfs};
 use super::locks::flock;
 use super::*;
 use crate::backend::{Backend, BackendError, Propose as _, QuorumTimeout};
@@ -381,6 +381,33 @@ fn bytes_outlive_a_daemon_that_can_no_longer_store_them() {
 #[test]
 fn changes_outlive_a_daemon_whose_metadata_cannot_be_read() {
     outlive_failure(3, KvError::Io("EIO".into()).into());
+}
+
+/// The cluster may still commit a direct change after the daemon has failed, and the next daemon then reports its success.
+#[test]
+fn no_other_node_reads_a_file_while_its_change_is_undecided() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let read_elsewhere = async |ino, patience| {
+        let other = leased_vfs(&cluster, &leader, PosixLimits::default());
+        tokio::time::timeout(patience, stat(&other, ino)).await
+    };
+    let ino = node.run(async |vfs| {
+        let ino = file(vfs, "file").await;
+        write(vfs, ino, 0, b"bytes").await;
+        commit_all(vfs).await;
+        let failure = BackendError::stopped("the journal has failed");
+        node.inner.set_failure(Some(failure));
+        let punched = vfs.fallocate(ino, Fallocate::PunchHole, 0, 5, ROOT).await;
+        assert!(punched.unwrap_err().is_end_of_daemon());
+        let read = read_elsewhere(ino, Duration::from_millis(300)).await;
+        assert!(read.is_err(), "the failed daemon has released the lease");
+        ino
+    });
+    node.inner.set_failure(None);
+    node.crash();
+    node.run(async |_| read_elsewhere(ino, Duration::from_secs(20)).await.unwrap());
 }
 
 #[test]
