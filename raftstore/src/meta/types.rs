@@ -28,7 +28,11 @@ pub const ROOT_INO: Ino = 1;
 /// - 4: the rules of each constant below that has this value.
 /// - 5: shared records.
 /// - 6: snapshots that copy nothing, and copies in steps.
-pub const FEATURE_LEVEL: u32 = 6;
+/// - 7: the rules of each constant below that has this value.
+pub const FEATURE_LEVEL: u32 = 7;
+
+/// From this feature level on, any node with room may stand in for a home of a chunk.
+pub const STAND_INS_LEVEL: u32 = 7;
 
 /// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
 /// [`super::VolumeOp::BeginCopy`] on.
