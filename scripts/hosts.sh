@@ -60,7 +60,7 @@ host_boot() {
     i=0
     until docker_on "$1" version >/dev/null 2>&1; do
         i=$((i + 1))
-        [ $i -lt 600 ] || die "Docker does not start on $1: $(tail -n 5 "$dir/docker.log")"
+        [ $i -lt 600 ] || { tail -n 5 "$dir/docker.log" >&2; die "timed out while waiting for: Docker on $1"; }
         sleep 0.1
     done
     docker_on "$1" import - busybox <"$hosts_dir/image.tar" >/dev/null

@@ -23,3 +23,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: scripts/test ${{ matrix.part }}
+      # Also after a success, because a test may have passed only in its second attempt.
+      - if: always() && matrix.part == 'cluster'
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs-${{ github.run_attempt }}
+          path: target/test-logs

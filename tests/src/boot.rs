@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::Cluster;
+use crate::failure::miss_time_limit;
 use crate::node::child_of;
-use crate::run::try_run;
+use crate::run::{reports_time_limit, try_run};
+use crate::{Cluster, assert_in_time};
 
 /// Longest time that one run may take.
 const LIMIT: Duration = Duration::from_secs(240);
@@ -29,6 +30,11 @@ impl Bootstrapped {
     /// # Panics
     /// If it failed.
     pub fn ok(self) -> String {
+        assert_in_time!(
+            self.status.success() || !reports_time_limit(&self.output),
+            "bootstrap:\n{}",
+            self.output
+        );
         assert!(
             self.status.success(),
             "bootstrap: {}\n{}",
@@ -136,12 +142,12 @@ impl RunningBootstrap<'_> {
             if self.begun.elapsed() > LIMIT {
                 let _ = self.child.kill();
                 let _ = self.child.wait();
-                panic!(
+                miss_time_limit(format_args!(
                     "bootstrap on {} does not end:\n{}{}",
                     node.name,
                     fs::read_to_string(&self.out).unwrap(),
                     node.log_tail()
-                );
+                ));
             }
             std::thread::sleep(Duration::from_millis(50));
         };

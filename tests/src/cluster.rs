@@ -3,15 +3,15 @@
 use std::fs;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::failure::{Watchdog, report_teardown};
 use crate::janitor::Janitor;
 use crate::net::Network;
 use crate::node::Node;
-use crate::run::{bramble, describe, run, try_run};
-use crate::wait_for;
+use crate::run::{bramble, run, try_run};
+use crate::{assert_success, wait_for};
 
 /// How to build a cluster.
 #[derive(Debug, Clone)]
@@ -73,8 +73,7 @@ static MACHINE: Mutex<Option<Cluster>> = Mutex::new(None);
 pub struct SharedCluster {
     guard: MutexGuard<'static, Option<Cluster>>,
     dir: String,
-    /// Dropping this ends the thread that `Cluster::watch` started.
-    _watch: Sender<()>,
+    _watchdog: Watchdog,
 }
 
 /// A cluster that only one test uses.
@@ -101,30 +100,25 @@ impl Cluster {
                 },
             ));
         }
-        let cluster = guard.as_ref().unwrap();
-        cluster.wait_healthy();
-        fs::create_dir(cluster.node(0).path(test)).unwrap();
-        let watch = cluster.watch();
-        SharedCluster {
+        // From here on, a failure discards the cluster.
+        let cluster = SharedCluster {
+            _watchdog: guard.as_ref().unwrap().watch(),
             guard,
             dir: test.to_owned(),
-            _watch: watch,
-        }
+        };
+        cluster.wait_healthy();
+        fs::create_dir(cluster.dir(0)).unwrap();
+        cluster
     }
 
     /// Kills the daemons if the returned value still exists when the time limit for a test is over. Calls
     /// that hang then fail.
-    fn watch(&self) -> Sender<()> {
+    fn watch(&self) -> Watchdog {
         let running = self.nodes.iter().filter(|node| node.is_started());
         let pids: Vec<_> = running.map(|node| node.pid().to_string()).collect();
-        let (sender, receiver) = channel();
-        std::thread::spawn(move || {
-            if receiver.recv_timeout(Options::default().limit) == Err(RecvTimeoutError::Timeout) {
-                eprintln!("the test takes too long: ending its daemons");
-                let _ = try_run("kill", ["-9"].into_iter().chain(pids.iter().map(String::as_str)));
-            }
-        });
-        sender
+        Watchdog::start(Options::default().limit, move || {
+            let _ = try_run("kill", ["-9"].into_iter().chain(pids.iter().map(String::as_str)));
+        })
     }
 
     /// Builds a cluster that only the test named `test` uses.
@@ -197,7 +191,7 @@ impl Cluster {
             Some(first) => {
                 let token = first.token(&[]);
                 let output = node.join(&first.listen, &token);
-                assert!(output.status.success(), "join: {}", describe(&output));
+                assert_success(&output, || "join");
             }
         }
         node.set_limits(&self.options.limits);
@@ -217,6 +211,9 @@ impl Cluster {
         fs::create_dir_all(base.join("mnt")).unwrap();
         fs::create_dir_all(base.join("medium")).unwrap();
         self.janitor.add_mount(&base.join("mnt"));
+        self.janitor.add_log(&base.join("log"));
+        // The log of a daemon that `bramble bootstrap` starts in the background.
+        self.janitor.add_log(&base.join("medium/bramble.log"));
         if let Some(mib) = self.options.medium_mib {
             self.add_medium(&base, mib);
         }
@@ -316,7 +313,7 @@ impl Cluster {
 
     fn init(&self, node: &Node) {
         let output = node.init();
-        assert!(output.status.success(), "init: {}", describe(&output));
+        assert_success(&output, || "init");
     }
 
     #[must_use]
@@ -423,17 +420,17 @@ impl Cluster {
         }
     }
 
-    fn keep_logs(&self) {
-        let Some(logs) = std::env::var_os("BRAMBLE_TEST_LOGS") else {
-            self.nodes
-                .iter()
-                .for_each(|node| eprintln!("{}", node.log_tail()));
+    /// The janitor keeps the whole logs of the daemons.
+    fn report_failure(&self) {
+        eprintln!("cluster {}:", self.test);
+        self.nodes
+            .iter()
+            .for_each(|node| eprintln!("{}", node.log_tail()));
+        let Some(dir) = self.janitor.logs.kept_dir() else {
             return;
         };
-        let dir = Path::new(&logs).join(&self.test);
         let _ = fs::create_dir_all(&dir);
         for node in &self.nodes {
-            let _ = fs::copy(&node.log, dir.join(format!("{}.log", node.name)));
             for log in ["keepalived.log", "check.log"] {
                 let _ = fs::copy(
                     node.log.with_file_name(log),
@@ -444,14 +441,14 @@ impl Cluster {
             let status = [status.stdout, status.stderr].concat();
             let _ = fs::write(dir.join(format!("{}.status", node.name)), status);
         }
-        eprintln!("logs: {}", dir.display());
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.keep_logs();
+            self.report_failure();
+            report_teardown();
         }
         // Wait for the daemons here, since only their parent can. The janitor, which is dropped next, kills
         // all other processes.
@@ -481,8 +478,14 @@ impl Deref for SharedCluster {
 
 impl Drop for SharedCluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            // The next test builds a new shared cluster.
+        if !std::thread::panicking() {
+            // Commit this test's changes now, so that a refusal fails this test and not the next one.
+            for node in self.nodes().iter().filter(|node| node.is_started()) {
+                let _ = fs::File::open(&node.mount).and_then(|root| root.sync_all());
+            }
+        }
+        if std::thread::panicking() || self.janitor.logs.have_forbidden_line() {
+            // The janitor reports the line. The next test builds a new shared cluster.
             drop(self.guard.take());
         }
     }

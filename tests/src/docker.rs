@@ -11,10 +11,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Options, OwnCluster};
-use crate::images;
 use crate::janitor::Janitor;
 use crate::run::{describe, run, sh, try_run, try_sh};
 use crate::wait_for;
+use crate::{assert_success, images};
 
 /// The image that every host has.
 pub const IMAGE: &str = images::BUSYBOX;
@@ -134,12 +134,7 @@ impl DockerHost {
     /// If it fails.
     pub fn docker(&self, args: &[&str]) -> String {
         let output = self.try_docker(args);
-        assert!(
-            output.status.success(),
-            "docker {args:?}: {}{}",
-            describe(&output),
-            self.log_tail()
-        );
+        assert_success(&output, || format!("docker {args:?}"));
         String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
     }
 
@@ -180,7 +175,7 @@ impl DockerHost {
     /// If it fails.
     pub fn shell(&self, dir: &Path, script: &str) -> String {
         let output = self.try_shell(dir, script);
-        assert!(output.status.success(), "`{script}`: {}", describe(&output));
+        assert_success(&output, || format!("`{script}`"));
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::run::describe;
-use crate::{Cluster, Node, try_run, wait_for};
+use crate::{Cluster, Node, assert_success, try_run, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -119,7 +118,7 @@ impl<'a> GlusterPool<'a> {
             "nsenter",
             ["--net", "--mount", &processes, "-t", &pid, "sh", "-ec", script],
         );
-        assert!(output.status.success(), "`{script}`: {}", describe(&output));
+        assert_success(&output, || format!("`{script}`"));
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 

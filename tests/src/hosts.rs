@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::run::{bramble, describe, run, try_run};
-use crate::{Cluster, Node};
+use crate::run::{bramble, describe, reports_time_limit, run, try_run};
+use crate::{Cluster, Node, assert_in_time};
 
 /// The virtual address.
 pub const ADDRESS: &str = "10.77.0.100";
@@ -266,9 +266,9 @@ impl<'a> Hosts<'a> {
                 }
                 _ => begun = wanted(&holders).then_some((now, holders)),
             }
-            assert!(
+            assert_in_time!(
                 since.elapsed() < limit,
-                "timeout: {what}; the address was on hosts {seen:?}"
+                "{what}; the address was on hosts {seen:?}"
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -281,6 +281,16 @@ impl<'a> Hosts<'a> {
         try_run("nsenter", [&net, "ping", "-c", "1", "-W", "1", ADDRESS])
             .status
             .success()
+    }
+
+    /// Whether one of keepalived's last checks on a host has run into a time limit.
+    #[must_use]
+    pub fn has_late_check(&self, host: usize) -> bool {
+        let log = fs::read_to_string(self.hosts[host].check_log()).unwrap_or_default();
+        log.lines()
+            .rev()
+            .take(5)
+            .any(|line| line.ends_with("ended by keepalived") || reports_time_limit(line))
     }
 
     fn logs(&self) -> String {

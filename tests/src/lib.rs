@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod consistency;
 pub mod corrupt;
 pub mod docker;
+pub mod failure;
 pub mod gluster;
 pub mod half_joins;
 pub mod hosts;
@@ -24,6 +25,7 @@ pub mod images;
 pub mod inbox;
 pub mod janitor;
 pub mod load;
+pub mod logs;
 pub mod machine;
 pub mod meeting;
 pub mod net;
@@ -36,12 +38,11 @@ pub mod status;
 pub mod sys;
 
 pub use cluster::{Cluster, Options, OwnCluster, SharedCluster};
+pub use failure::{wait_for, wait_for_ok, wait_for_value};
 pub use meeting::Meeting;
 pub use node::Node;
-pub use run::{bramble, run, sh, try_run};
+pub use run::{assert_success, bramble, outcome, run, sh, try_run};
 pub use seed::Seed;
-
-use std::time::{Duration, Instant};
 
 /// True if the long versions of the tests should run (`BRAMBLE_TEST_FULL=1`).
 #[must_use]
@@ -62,21 +63,14 @@ pub fn brief_or_full<T>(brief: T, full: T) -> T {
     if self::full() { full } else { brief }
 }
 
-/// Calls `check` until it returns `Some`, for at most `limit`.
+/// Reads a file that may not exist yet.
 ///
 /// # Panics
-/// If the time is over. The message contains `what`.
-pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(answer) = check() {
-            return answer;
-        }
-        assert!(
-            start.elapsed() < limit,
-            "gave up after {} s of waiting for {what}",
-            limit.as_secs()
-        );
-        std::thread::sleep(Duration::from_millis(50));
+/// After any other error.
+#[must_use]
+pub fn read_or_empty(path: &std::path::Path) -> String {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        text => text.unwrap_or_else(|error| panic!("{}: {error}", path.display())),
     }
 }

@@ -4,8 +4,8 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,8 @@ struct Acknowledged {
     /// Number of names that the worker has tried to create.
     names_tried: AtomicU64,
     errors: AtomicU64,
+    /// The newest error, and its time.
+    last_error: Mutex<Option<(Instant, io::Error)>>,
     /// Longest time between two acknowledged records, in milliseconds.
     gap_ms: AtomicU64,
     stop: AtomicBool,
@@ -87,11 +89,21 @@ impl Worker {
     /// # Panics
     /// If that takes more than `limit`.
     pub fn wait_progress(&self, more: u64, limit: Duration) {
-        let goal = self.acknowledged() + more;
+        let (goal, start) = (self.acknowledged() + more, Instant::now());
         crate::wait_for(
             &format!("{more} more records in {}", self.rel.display()),
             limit,
-            || (self.acknowledged() >= goal).then_some(()),
+            || {
+                let is_done = self.acknowledged() >= goal;
+                // A fault causes errors for a moment. A worker that gets them for this long is not merely slow.
+                if !is_done
+                    && start.elapsed() >= limit
+                    && let Some((at, error)) = &*self.acknowledged.last_error.lock().unwrap()
+                {
+                    assert!(*at < start + limit / 2, "{}: {error}", self.rel.display());
+                }
+                is_done.then_some(())
+            },
         );
     }
 
@@ -163,7 +175,8 @@ fn record(number: u64) -> [u8; RECORD_BYTES] {
 fn work(dir: &Path, acknowledged: &Acknowledged) {
     let mut last = Instant::now();
     while !acknowledged.stop.load(Ordering::Acquire) {
-        if work_until_error(dir, acknowledged, &mut last).is_err() {
+        if let Err(error) = work_until_error(dir, acknowledged, &mut last) {
+            *acknowledged.last_error.lock().unwrap() = Some((Instant::now(), error));
             acknowledged.errors.fetch_add(1, Ordering::AcqRel);
             std::thread::sleep(Duration::from_millis(20));
         }

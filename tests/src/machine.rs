@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use crate::janitor::Janitor;
 use crate::run::{describe, run, try_run};
-use crate::wait_for;
+use crate::{assert_in_time, assert_success, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+const JOURNAL: &str = "disk/files/var/log/journal";
 
 /// A machine that is switched off. Its root directory keeps changes from one boot to the next.
 pub struct Machine<'a> {
@@ -35,6 +36,7 @@ impl<'a> Machine<'a> {
         // An overlay cannot write to a directory that is part of what it shows, so the disk is a separate
         // filesystem.
         janitor.add_mount(&disk);
+        janitor.add_log(&dir.join(JOURNAL));
         run("mount", ["-t", "tmpfs", "tmpfs", disk.to_str().unwrap()]);
         Self { janitor, dir }
     }
@@ -198,12 +200,7 @@ impl BootedMachine<'_> {
     /// If it fails, with the machine's log.
     pub fn run(&self, script: &str) -> String {
         let output = self.command(script).output().unwrap();
-        assert!(
-            output.status.success(),
-            "`{script}`: {}\n{}",
-            describe(&output),
-            self.log()
-        );
+        assert_success(&output, || format!("{}\n`{script}`", self.log()));
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
@@ -223,7 +220,7 @@ impl BootedMachine<'_> {
     pub fn wait_state(&self, unit: &str, state: &str) {
         let deadline = Instant::now() + PATIENCE;
         while self.property(unit, "ActiveState") != state {
-            assert!(
+            assert_in_time!(
                 Instant::now() < deadline,
                 "{unit} is not {state}\n{}\n{}",
                 self.run(&format!(
@@ -243,8 +240,15 @@ impl BootedMachine<'_> {
         let said = || self.run("cat /mnt/cluster/docker || true");
         let deadline = Instant::now() + PATIENCE;
         while said() != expected {
+            let is_over = Instant::now() >= deadline;
+            // Only missing lines can still arrive.
             assert!(
-                Instant::now() < deadline,
+                !is_over || expected.starts_with(&said()),
+                "Docker has said {:?} and not {expected:?}",
+                said()
+            );
+            assert_in_time!(
+                !is_over,
                 "Docker has said {:?} and not {expected:?}\n{}\n{}",
                 said(),
                 self.run("systemctl --no-pager status bramble.service docker.service || true"),
@@ -287,7 +291,7 @@ impl BootedMachine<'_> {
     #[must_use]
     pub fn log(&self) -> String {
         let dir = &self.machine.dir;
-        let journal = dir.join("disk/files/var/log/journal");
+        let journal = dir.join(JOURNAL);
         let output = Command::new("journalctl")
             .args([
                 "--no-pager",
@@ -309,7 +313,7 @@ impl BootedMachine<'_> {
         let _ = self.try_run("systemctl --no-block poweroff");
         let deadline = Instant::now() + PATIENCE * 2;
         while self.process.try_wait().unwrap().is_none() {
-            assert!(Instant::now() < deadline, "systemd does not end\n{}", self.log());
+            assert_in_time!(Instant::now() < deadline, "systemd does not end\n{}", self.log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }

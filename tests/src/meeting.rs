@@ -3,6 +3,8 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::assert_in_time;
+
 /// A barrier with a time limit, so that threads do not wait forever for one that has failed.
 pub struct Meeting {
     threads: usize,
@@ -34,7 +36,7 @@ impl Meeting {
         let waiting = self
             .changed
             .wait_timeout_while(arrived, Duration::from_secs(60), |arrived| *arrived < goal);
-        assert!(
+        assert_in_time!(
             !waiting.is_ok_and(|(_, timeout)| timeout.timed_out()),
             "another thread has failed or hangs"
         );

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::run::{describe, try_run};
 use crate::status::Status;
-use crate::wait_for;
+use crate::{assert_success, wait_for};
 
 /// A node of a [`Cluster`](crate::Cluster): its store, its mount, and its daemon while that runs.
 #[derive(Debug)]
@@ -93,12 +93,7 @@ impl Node {
     #[must_use]
     pub fn cli_ok(&self, args: &[&str]) -> String {
         let output = self.cli(args);
-        assert!(
-            output.status.success(),
-            "bramble {args:?} on {}: {}",
-            self.name,
-            describe(&output)
-        );
+        assert_success(&output, || format!("bramble {args:?} on {}", self.name));
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -180,13 +175,22 @@ impl Node {
         self.lock().is_some()
     }
 
-    /// Starts the daemon, and does not wait. The caller lists its process id with the janitor.
-    pub(crate) fn spawn(&self) -> u32 {
-        let log = OpenOptions::new()
+    /// Opens the log for the output of another daemon.
+    ///
+    /// # Panics
+    /// If that does not work.
+    #[must_use]
+    pub fn open_log(&self) -> File {
+        OpenOptions::new()
             .create(true)
             .append(true)
             .open(&self.log)
-            .unwrap();
+            .unwrap()
+    }
+
+    /// Starts the daemon, and does not wait. The caller lists its process id with the janitor.
+    pub(crate) fn spawn(&self) -> u32 {
+        let log = self.open_log();
         let mut command = self.command(&["run", "--docker-plugin"]);
         command
             .arg(self.docker_plugin.as_deref().unwrap_or(Path::new("off")))

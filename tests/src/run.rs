@@ -4,6 +4,57 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use crate::assert_in_time;
+
+/// The exit status of timeout(1) when its limit has passed.
+const TIMED_OUT: i32 = 124;
+/// The words with which programs report their own time limits.
+const TIME_LIMIT_MESSAGES: [&str; 7] = [
+    // Bramble's commands.
+    "did not answer within",
+    "no answer within",
+    "is not healthy after",
+    "the filesystem does not answer",
+    // scripts/demo and scripts/drill.
+    "not all are ready after",
+    "timed out while waiting for",
+    // Docker.
+    "context deadline exceeded",
+];
+
+/// Whether a failed program has ended with the report of a time limit.
+#[must_use]
+pub fn reports_time_limit(printed: &str) -> bool {
+    let last = printed.trim_end().lines().last().unwrap_or_default();
+    TIME_LIMIT_MESSAGES.iter().any(|message| last.contains(message))
+}
+
+/// # Panics
+/// If the program has failed: as a missed time limit if it says so itself. The message begins with `context`.
+#[track_caller]
+pub fn assert_success<C: std::fmt::Display>(output: &Output, context: impl FnOnce() -> C) {
+    if output.status.success() {
+        return;
+    }
+    let message = format!("{}: {}", context(), describe(output));
+    let is_late = output.status.code() == Some(TIMED_OUT)
+        || reports_time_limit(&String::from_utf8_lossy(&output.stderr));
+    assert_in_time!(!is_late, "{message}");
+    panic!("{message}");
+}
+
+/// Returns the standard output of a program that has succeeded.
+///
+/// # Errors
+/// The exit status and the output of one that has failed.
+pub fn outcome(output: &Output) -> Result<String, String> {
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(describe(output))
+    }
+}
+
 /// The `bramble` program under test: `BRAMBLE`, or the one that cargo built beside this test.
 ///
 /// # Panics
@@ -59,12 +110,7 @@ pub fn try_run<I: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoItera
 pub fn run<I: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoIterator<Item = I>) -> String {
     let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
     let output = try_run(&program, &args);
-    assert!(
-        output.status.success(),
-        "{} {args:?}: {}",
-        program.as_ref().display(),
-        describe(&output)
-    );
+    assert_success(&output, || format!("{} {args:?}", program.as_ref().display()));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -74,7 +120,7 @@ pub fn run<I: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoIterator<
 /// If it fails, with what it printed.
 pub fn sh(dir: &Path, script: &str) -> String {
     let output = try_sh(dir, script);
-    assert!(output.status.success(), "`{script}`: {}", describe(&output));
+    assert_success(&output, || format!("`{script}`"));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

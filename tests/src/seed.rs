@@ -1,6 +1,7 @@
 //! Random choices that can be repeated.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rand::SeedableRng;
@@ -15,10 +16,10 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// The seed from the environment, or a new one.
+    /// The seed from the environment, or a new one. A process has only one seed, so one number repeats a test.
     #[must_use]
     pub fn new() -> Self {
-        let value = match std::env::var("BRAMBLE_TEST_SEED") {
+        static VALUE: LazyLock<u64> = LazyLock::new(|| match std::env::var("BRAMBLE_TEST_SEED") {
             Ok(text) => text.parse().expect("BRAMBLE_TEST_SEED is a number"),
             Err(_) => u64::from(
                 SystemTime::now()
@@ -26,7 +27,8 @@ impl Seed {
                     .unwrap()
                     .subsec_nanos(),
             ),
-        };
+        });
+        let value = *VALUE;
         eprintln!("seed: BRAMBLE_TEST_SEED={value}");
         Self {
             value,

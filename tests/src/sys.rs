@@ -215,3 +215,16 @@ impl Drop for StoppedThreads {
         }
     }
 }
+
+/// Takes a lock without waiting. Returns false if another owner is in the way.
+///
+/// # Panics
+/// After any other error.
+#[must_use]
+pub fn try_lock_range(file: &File, kind: RangeLock, start: i64, len: i64) -> bool {
+    match lock_range(file, kind, start, len, false) {
+        Ok(()) => true,
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
+        Err(error) => panic!("cannot lock: {error}"),
+    }
+}

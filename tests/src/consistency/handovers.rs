@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::machine::{medium, signal_process};
 use crate::node::child_of;
 use crate::run::{describe, run, sh};
-use crate::{Cluster, Node, wait_for};
+use crate::{Cluster, Node, assert_in_time, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const MOUNTED: &str = "the filesystem is mounted";
@@ -98,7 +98,7 @@ pub(super) fn crash_until(node: &Node, step: &str) {
     node.crash();
     // A daemon whose session has ended skips the first steps.
     while !lines.contain(step) && !lines.contain(MOUNTED) {
-        assert!(start.elapsed() < PATIENCE, "{}", node.log_tail());
+        assert_in_time!(start.elapsed() < PATIENCE, "{}", node.log_tail());
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -128,10 +128,13 @@ impl Programs<'_> {
         notes.iter().filter(|byte| **byte == b'\n').count()
     }
 
-    fn wait_calls(&self, node: usize, more: usize) {
+    fn wait_calls(&self, node: usize, child: &mut Child, more: usize) {
         let goal = self.count(node) + more;
         let what = format!("{more} more calls on node {node}; {:?}", self.plan);
-        wait_for(&what, PATIENCE, || (self.count(node) >= goal).then_some(()));
+        wait_for(&what, PATIENCE, || {
+            assert_eq!(child.try_wait().unwrap(), None, "program {node} has ended");
+            (self.count(node) >= goal).then_some(())
+        });
     }
 
     /// Copies the records of all calls to the directory for logs of failed clusters.
@@ -178,8 +181,8 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
     };
     programs.end(vec![programs.start(0, Part::Prepare)]);
     let mut injector = FaultInjector::new(cluster);
-    let children = (0..3).map(|node| programs.start(node, Part::Work)).collect();
-    (0..3).for_each(|node| programs.wait_calls(node, CALLS_BEFORE / 3));
+    let mut children: Vec<_> = (0..3).map(|node| programs.start(node, Part::Work)).collect();
+    (0..3).for_each(|node| programs.wait_calls(node, &mut children[node], CALLS_BEFORE / 3));
 
     let mut active = Vec::new();
     for fault in &plan.faults {
@@ -196,7 +199,7 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
         injector.end(active);
     }
     injector.recover(&active);
-    (0..3).for_each(|node| programs.wait_calls(node, CALLS_AFTER));
+    (0..3).for_each(|node| programs.wait_calls(node, &mut children[node], CALLS_AFTER));
     programs.end(children);
     programs.end((0..3).map(|node| programs.start(node, Part::Look)).collect());
 

@@ -6,7 +6,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::notify::{Listener, WATCHDOG};
 use bramble_tests::run::try_run;
 use bramble_tests::sys::StoppedThreads;
-use bramble_tests::{Cluster, Options, Seed, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full, wait_for};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 
@@ -40,7 +40,7 @@ fn wait_ready(cluster: &Cluster, listeners: &[Listener], nodes: &[usize]) -> Ins
             listeners[*node].ready_reports().first().cloned()
         });
         match &first.mount {
-            Ok(took) => assert!(
+            Ok(took) => assert_in_time!(
                 *took < ANSWER_MAX,
                 "{name} was ready, and answered after {took:?}"
             ),
@@ -131,7 +131,7 @@ fn the_watchdog_hears_of_a_daemon_unless_it_is_stuck() {
         std::thread::sleep(limit);
         listener.watchdog_messages() - before
     };
-    assert!(messages_within(WATCHDOG) >= 2, "no signs of life");
+    assert_in_time!(messages_within(WATCHDOG) >= 2, "no signs of life");
 
     // Without a quorum, a program that uses the filesystem hangs, but the daemon is healthy.
     cluster.node(1).kill9();
@@ -140,7 +140,7 @@ fn the_watchdog_hears_of_a_daemon_unless_it_is_stuck() {
     let writer = std::thread::spawn(move || std::fs::write(path, "x").is_ok());
     std::thread::sleep(Duration::from_secs(6));
     assert!(!cluster.node(0).cli(&["health"]).status.success());
-    assert!(
+    assert_in_time!(
         messages_within(WATCHDOG) >= 2,
         "without a quorum the watchdog would end the daemon"
     );

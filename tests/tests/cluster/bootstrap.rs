@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::boot::{self, bootstrap_all, start_bootstrap};
 use bramble_tests::docker::{DockerHost, IMAGE};
-use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Options, OwnCluster, cluster, run, sh, wait_for};
+use bramble_tests::run::bramble;
+use bramble_tests::{
+    Cluster, Options, OwnCluster, assert_success, cluster, read_or_empty, run, sh, wait_for,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -325,10 +327,11 @@ fn a_blank_machine_takes_a_dead_workers_place() {
     ];
     let service = ["--name", "work", "--mount", mount, IMAGE, "sh", "-euc", script];
     dockers[0].docker(&[&["service", "create"], &how[..], &service].concat());
-    let starts = || fs::read_to_string(node(0).path("volumes/work/starts")).unwrap_or_default();
+    let starts = || read_or_empty(&node(0).path("volumes/work/starts"));
     wait_for("the service to run on the worker", PATIENCE, || {
-        (starts() == "started\n").then_some(())
+        (starts().len() >= "started\n".len()).then_some(())
     });
+    assert_eq!(starts(), "started\n");
     sh(
         &node(0).mount,
         "head -c 30000000 /dev/urandom >large; sync large; sha256sum large >sums; sync sums",
@@ -411,8 +414,9 @@ fn a_blank_machine_takes_a_dead_workers_place() {
 
     // The service runs on the new worker, with its old data.
     wait_for("the service to run on the new worker", PATIENCE, || {
-        (starts() == "started\nstarted\n").then_some(())
+        (starts().len() >= "started\nstarted\n".len()).then_some(())
     });
+    assert_eq!(starts(), "started\nstarted\n");
     let tasks = [
         "service",
         "ps",
@@ -567,11 +571,14 @@ fn the_drill_ends_well_and_leaves_nothing() {
     // Keeps other tests from running meanwhile.
     let cluster = Cluster::shared("drill");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/drill");
+    let log = cluster.local_dir("drill").join("log");
+    cluster.janitor().add_log(&log);
     let drill = |dir: &Path| {
         let mut command = Command::new(&script);
         command
             .env("BRAMBLE", bramble())
             .env("DRILL_DIR", dir)
+            .env("DRILL_LOG", &log)
             .stdin(Stdio::null());
         command
     };
@@ -594,10 +601,11 @@ fn the_drill_ends_well_and_leaves_nothing() {
         .unwrap();
     let id = child.id();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", describe(&output));
+    assert_success(&output, || "scripts/drill");
     let text = String::from_utf8(output.stdout).unwrap();
     eprintln!("{text}");
     assert!(text.contains("clean: three nodes with all chunks"), "{text}");
+    assert!(read_or_empty(&log).contains("the filesystem is mounted"));
     nothing_left(id);
     // If the drill is killed, everything is still removed.
     let mut child = drill(&dir).stdout(Stdio::null()).spawn().unwrap();

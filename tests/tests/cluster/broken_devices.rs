@@ -153,15 +153,12 @@ fn programs_go_on_when_a_device_fails_and_comes_back_or_is_replaced() {
         (members(other).len() == 3).then_some(())
     });
     assert!(fs::read(node.path("while-away")).unwrap() == large);
-    for tenant in tenants {
-        assert!(tenant.longest() < PAUSE_MAX, "a pause of {:?}", tenant.longest());
-        tenant.end(cluster.nodes());
-    }
     assert!(
         !node.log_contains("have lost their file locks"),
         "{}",
         node.log_tail()
     );
+    Tenant::end_all(tenants, cluster.nodes(), PAUSE_MAX);
 }
 
 #[test]
@@ -175,10 +172,7 @@ fn programs_go_on_when_the_device_of_the_leader_fails() {
     tenants.iter().for_each(|tenant| tenant.wait_steps(50));
     let _ = break_and_check(&cluster, victim, &tenants);
     assert_ne!(cluster.leader(), victim);
-    for tenant in tenants {
-        assert!(tenant.longest() < PAUSE_MAX, "a pause of {:?}", tenant.longest());
-        tenant.end(cluster.nodes());
-    }
+    Tenant::end_all(tenants, cluster.nodes(), PAUSE_MAX);
 }
 
 /// The directory in memory that belongs to a node's store.
@@ -268,6 +262,7 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
             (now != "0" && now != before).then_some(())
         });
         wait_for("the tenant to go on", PATIENCE, || {
+            assert_eq!(machine.property("tenant.service", "ActiveState"), "active");
             (lines() > written + 50).then_some(())
         });
         wait_for("the other nodes to notice", PATIENCE, || {
@@ -297,11 +292,7 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
         "systemctl kill --signal=KILL --kill-who=main bramble.service",
     ] {
         let before = daemon();
-        assert!(
-            machine.try_run(&format!("timeout 30 {how}")),
-            "{how}\n{}",
-            machine.log()
-        );
+        machine.run(&format!("timeout 30 {how}"));
         goes_on(&before, false);
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_tests::sys::MappedFile;
-use bramble_tests::{Cluster, Seed, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, wait_for_value};
 use rand::{Rng as _, RngCore as _};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -249,7 +249,7 @@ fn what_the_kernel_answers_by_itself_is_never_old() {
             assert_ne!(before, found, "{name}: done on one node, not seen on another");
             assert_eq!(found, expected, "{name}: seen differently on two nodes");
             // `requests` covers at most a fifth of the time that `asked` covers.
-            assert!(
+            assert_in_time!(
                 requests < asked / 20,
                 "{name}: the kernel must answer from its cache, but sent {requests} requests in 0.5 s; {asked} calls in all"
             );
@@ -311,9 +311,18 @@ fn a_mapping_shows_what_others_write_however_many_files_were_looked_at() {
     let file = open_rw(&writer.join("mapped"));
     for byte in 2..5 {
         file.write_all_at(&[byte; 4096], 0).unwrap();
-        wait_for("the mapping to show it", Duration::from_secs(3), || {
-            (map.read(0..10) == [byte; 10]).then_some(())
-        });
+        let written = std::time::Instant::now();
+        wait_for_value(
+            "the mapping to show it",
+            Duration::from_secs(30),
+            [byte; 10],
+            || map.read(0..10),
+        );
+        let took = written.elapsed();
+        assert_in_time!(
+            took < Duration::from_secs(3),
+            "the mapping showed it after {took:?}"
+        );
     }
 }
 

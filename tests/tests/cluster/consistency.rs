@@ -8,7 +8,7 @@ use bramble_tests::consistency::history::{Act, Call, Object, Outcome, RenameMode
 use bramble_tests::consistency::model::{DaemonRun, EventKind, Model};
 use bramble_tests::consistency::programs;
 use bramble_tests::consistency::round::{Plan, play};
-use bramble_tests::{Cluster, Options, Seed, full};
+use bramble_tests::{Cluster, Options, Seed, assert_in_time, full};
 
 /// Rounds of a brief run, one for each kind of fault.
 const ROUNDS: u64 = 4;
@@ -48,7 +48,7 @@ fn whatever_fails_programs_see_what_they_were_promised() {
         faults += found.faults;
         undecided += found.undecided;
         if !found.unexplained.is_empty() {
-            eprintln!("{}", found.unexplained);
+            bramble_tests::failure::report_defect(&found.unexplained);
             failed.push(seed);
         }
         eprintln!(
@@ -64,7 +64,8 @@ fn whatever_fails_programs_see_what_they_were_promised() {
         failed.is_empty(),
         "nothing explains what programs saw, with seeds {failed:?}"
     );
-    assert!(
+    // The checker limits its own time. Slow calls overlap more, and so need a longer search.
+    assert_in_time!(
         undecided as u64 <= round / 10,
         "{undecided} objects had too many possible histories"
     );

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Meeting, brief_or_full};
+use bramble_tests::{Cluster, Meeting, assert_in_time, brief_or_full};
 
 /// Runs `work` for each node at the same time, with this test's directory on that node's mount.
 fn on_each_node<T: Send>(
@@ -216,7 +216,7 @@ fn a_file_that_other_nodes_keep_replacing_can_always_be_opened() {
         count
     });
     eprintln!("opens, and replacements of two nodes: {counts:?}");
-    assert!(counts.iter().all(|count| *count > 1), "{counts:?}");
+    assert_in_time!(counts.iter().all(|count| *count > 1), "{counts:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::try_run;
-use bramble_tests::{Cluster, OwnCluster, Seed, brief_or_full, wait_for};
+use bramble_tests::{Cluster, OwnCluster, Seed, assert_in_time, brief_or_full, wait_for, wait_for_ok};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 use rustix::io::{ReadWriteFlags, pwritev2};
@@ -48,11 +48,12 @@ fn kill_one_under_load(cluster: &OwnCluster, victim: usize, workers: &mut [Worke
     }
     let before = workers[victim].errors();
     cluster.node(victim).kill9();
+    let mut longest = Duration::ZERO;
     for other in &others {
         workers[*other].wait_progress(50, PATIENCE);
         let gap = workers[*other].take_longest_gap();
         eprintln!("killed {victim}: the worker on node {other} waited at most {gap:?}");
-        assert!(gap < INTERRUPTION_MAX, "node {other} stood still for {gap:?}");
+        longest = longest.max(gap);
     }
     check_everywhere(cluster, workers);
     assert!(
@@ -65,6 +66,7 @@ fn kill_one_under_load(cluster: &OwnCluster, victim: usize, workers: &mut [Worke
     workers[victim].wait_progress(20, PATIENCE);
     cluster.wait_caught_up(others[0]);
     check_everywhere(cluster, workers);
+    assert_in_time!(longest < INTERRUPTION_MAX, "a node stood still for {longest:?}");
 }
 
 #[test]
@@ -210,7 +212,7 @@ fn without_a_quorum_a_node_may_answer_errors_and_keeps_its_changes() {
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     // The daemon continues, and still has what it could not sync.
     cluster.start(back);
-    wait_for("the sync", PATIENCE, || file.sync_all().ok());
+    wait_for_ok("the sync", PATIENCE, || file.sync_all());
     assert_eq!(node.pid(), pid);
     cluster.node(back).wait_healthy();
     let found = std::fs::read_to_string(cluster.node(back).path("file")).unwrap();
@@ -280,5 +282,9 @@ fn synchronous_writes_survive_the_death_of_their_node() {
     let lost: Vec<_> = names
         .filter(|name| std::fs::read(reader.path(name)).unwrap() != b"data")
         .collect();
+    assert_in_time!(
+        !lost.is_empty(),
+        "the kill came after the commit of the plain write"
+    );
     assert_eq!(lost, ["plain"]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bramble_tests::corrupt::{damage_bytes, files_below, flip_bits};
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Node, Options, OwnCluster, Seed, run, sh, try_run, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, Seed, assert_in_time, run, sh, try_run, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -310,7 +310,6 @@ fn synced_writes_go_on_while_the_leaders_medium_hangs() {
     workers[other].wait_progress(50, PATIENCE);
     let gap = workers[other].take_longest_gap();
     eprintln!("the leader's device hangs: a worker elsewhere waited at most {gap:?}");
-    assert!(gap < Duration::from_secs(10), "stood still for {gap:?}");
 
     drop(frozen);
     cluster.wait_healthy();
@@ -319,4 +318,5 @@ fn synced_writes_go_on_while_the_leaders_medium_hangs() {
     for node in cluster.nodes() {
         workers.iter().for_each(|worker| worker.check(&node.mount));
     }
+    assert_in_time!(gap < Duration::from_secs(10), "stood still for {gap:?}");
 }

@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, brief_or_full, sh, try_run, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, try_run, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const AS_NOBODY: &str = "exec setpriv --reuid nobody --regid nogroup --clear-groups";
@@ -86,11 +86,15 @@ impl DatabaseServer {
             dir,
             process,
         };
-        let create = format!("echo 'create table t (n int primary key);' | {}", product.client);
+        let ask = |statement| format!("echo '{statement};' | {}", product.client);
         wait_for(product.name, PATIENCE, || {
             assert_eq!(server.process.try_wait().unwrap(), None);
-            try_sh(&server.dir, &create).status.success().then_some(())
+            try_sh(&server.dir, &ask("select 1"))
+                .status
+                .success()
+                .then_some(())
         });
+        sh(&server.dir, &ask("create table t (n int primary key)"));
         server
     }
 
@@ -145,9 +149,12 @@ impl Drop for DatabaseServer {
 fn longest_pause(transactions: &Receiver<(Instant, Duration)>) -> Duration {
     let (now, mut longest, mut more) = (Instant::now(), Duration::ZERO, 0);
     while more < 10 {
-        let (start, took) = transactions
-            .recv_timeout(PATIENCE)
-            .expect("the client has failed");
+        let next = transactions.recv_timeout(PATIENCE);
+        assert_in_time!(
+            next != Err(RecvTimeoutError::Timeout),
+            "a transaction takes more than {PATIENCE:?}"
+        );
+        let (start, took) = next.expect("the client has failed");
         longest = longest.max(took);
         more += u32::from(start > now);
     }
@@ -210,9 +217,13 @@ fn no_database_stops_and_no_client_sees_an_error() {
         let (mut nodes, leader) = (servers.each_ref().map(|server| server.node), cluster.leader());
         nodes.sort_by_key(|node| *node != leader);
         for node in nodes {
+            let began = Instant::now();
             network.cut(node);
             stay_cut(cluster, node, 4);
             network.heal(node);
+            // A longer cut may end the session, and then the database gets errors by design.
+            let took = began.elapsed();
+            assert_in_time!(took < Duration::from_millis(4500), "the cut lasted {took:?}");
             check("own link away for 4 s");
         }
 

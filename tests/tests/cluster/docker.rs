@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, make_swarm};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, full, sh, wait_for};
+use bramble_tests::{Cluster, Options, full, outcome, read_or_empty, sh, wait_for, wait_for_ok};
 use serde_json::Value;
 
 fn inspect(host: &DockerHost, volume: &str) -> Value {
@@ -239,13 +239,11 @@ fn containers_that_lose_the_filesystem_are_restarted() {
         cluster.start(0);
         task = next_task(&task);
         for name in ["volume", "bind", &task] {
-            wait_for("the container to read its file", Duration::from_secs(60), || {
-                let command = host
-                    .command(&["exec", name, "cat", "/data/page"])
-                    .output()
-                    .unwrap();
-                (command.stdout == b"page\n").then_some(())
-            });
+            let read = || outcome(&host.try_docker(&["exec", name, "cat", "/data/page"]));
+            assert_eq!(
+                wait_for_ok("the container to read its file", Duration::from_secs(120), read),
+                "page\n"
+            );
         }
         assert_eq!(tasks(), task, "{how}: the service runs twice");
     }
@@ -367,10 +365,11 @@ fn containers_run_on_when_the_daemon_ends() {
     let before = state();
     assert!(before.ends_with(" true"), "{before}");
 
-    let written = || fs::read_to_string(node.path("volumes/site/log")).unwrap_or_default();
+    let written = || read_or_empty(&node.path("volumes/site/log"));
     let wait_for_more = || {
         let lines = written().lines().count();
         wait_for("the container to write", Duration::from_secs(60), || {
+            assert_eq!(state(), before, "the container has ended");
             (written().lines().count() > lines + 5).then_some(())
         });
     };

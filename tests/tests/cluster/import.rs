@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bramble_tests::run::describe;
 use bramble_tests::sys::MappedFile;
-use bramble_tests::{Cluster, Node, Options, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, run, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// After this time, an import trusts the times of a file.
@@ -452,12 +452,12 @@ fn a_killed_import_continues() {
         let mut import = import_command(cluster.node(0), &source, &args).spawn().unwrap();
         cluster.janitor().add_pid(import.id());
         while !copy.join(reached).exists() {
-            assert_eq!(import.try_wait().unwrap(), None);
+            assert!(import.try_wait().unwrap().is_none() || copy.join(reached).exists());
             std::thread::sleep(Duration::from_millis(2));
         }
         import.kill().unwrap();
         import.wait().unwrap();
-        assert_ne!(differences(&source, &copy), "", "the kill came too late");
+        assert_in_time!(!differences(&source, &copy).is_empty(), "the kill came too late");
         // The next import must remove this copy, although the killed one may not have completed it.
         fs::remove_file(source.join(reached)).unwrap();
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{run, try_run};
-use bramble_tests::{Cluster, Options, Seed, brief_or_full};
+use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full};
 use rand::Rng as _;
 
 const FILES: usize = 12;
@@ -94,7 +94,7 @@ fn an_answer_is_never_older_than_its_question() {
     });
     let requests = cluster.node(0).io().read_calls - requests;
     let asked = asked.into_inner();
-    assert!(
+    assert_in_time!(
         requests < asked,
         "{requests} requests for {asked} calls: the kernel cached nothing"
     );
@@ -121,7 +121,7 @@ fn a_listing_brings_attributes_that_are_never_old() {
     let requests = cluster.node(0).io().read_calls - before;
     eprintln!("{requests} requests list {ENTRIES} files with their attributes");
     // Kernels that ask for one page at a time need 80.
-    assert!(requests < ENTRIES / 4, "{requests} requests");
+    assert_in_time!(requests < ENTRIES / 4, "{requests} requests");
     fs::write(there.join("1999"), "four").unwrap();
     assert_eq!(seen(&here.join("1999")).unwrap().0, 4);
     fs::remove_file(there.join("1998")).unwrap();
@@ -174,7 +174,7 @@ fn two_nodes_change_a_directory_that_both_kernels_know() {
                         let began = Instant::now();
                         fs::write(dir.join(format!("{round}-{node}-{count}")), b"").unwrap();
                         let took = began.elapsed();
-                        assert!(took < CHANGE_TIME_MAX, "node {node} made a file in {took:?}");
+                        assert_in_time!(took < CHANGE_TIME_MAX, "node {node} made a file in {took:?}");
                     }
                 });
             }

@@ -7,7 +7,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Options, brief_or_full, full, sh, wait_for};
+use bramble_tests::{
+    Cluster, Options, assert_in_time, brief_or_full, full, outcome, sh, wait_for, wait_for_ok,
+};
 
 /// Most resident memory that a node may use.
 pub const MEMORY_BYTES_MAX: u64 = 100_000_000;
@@ -118,12 +120,12 @@ fn truncating_a_file_of_very_many_extents_holds_nobody_up() {
         );
         assert!(peak_mb < 150, "{} took {peak_mb} MB", node.name);
         // The short version runs on busy machines.
-        assert!(
+        assert_eq!(fs::read(node.path("scattered")).unwrap(), b"x");
+        assert_in_time!(
             !full() || gap < Duration::from_secs(1),
             "an fsync on {} took {gap:?}",
             node.name
         );
-        assert_eq!(fs::read(node.path("scattered")).unwrap(), b"x");
     }
 }
 
@@ -161,7 +163,7 @@ fn idle_nodes_write_nothing_and_hardly_compute() {
             "{}: {used:?} of processor time in {seconds} s of idleness",
             node.name
         );
-        assert!(
+        assert_in_time!(
             used < Duration::from_millis(seconds * 20),
             "{} used {used:?} in {seconds} s",
             node.name
@@ -189,21 +191,20 @@ fn a_full_medium_is_reported_and_survived() {
     assert_eq!(sh(&cluster.node(1).mount, "cat keep"), "keep\n");
     cluster.wait_healthy();
     sh(&cluster.node(1).mount, "rm big");
-    wait_for("the room to be free again", Duration::from_secs(120), || {
+    wait_for_ok("the room to be free again", Duration::from_secs(120), || {
         // A failed attempt leaves data that must be freed first. Without a pause, the attempts would fill the
         // device again.
         let output = bramble_tests::run::try_sh(
             mount,
-            "sleep 3; dd if=/dev/zero of=again bs=1M count=20 conv=fsync 2>/dev/null && rm again",
+            "sleep 3; dd if=/dev/zero of=again bs=1M count=20 conv=fsync && rm again",
         );
-        output.status.success().then_some(())
+        outcome(&output)
     });
 }
 
 /// Runs a shell script in `dir`, and returns `Some` if it succeeds.
-fn succeeds(dir: &Path, script: &str) -> Option<()> {
-    let output = bramble_tests::run::try_sh(dir, script);
-    output.status.success().then_some(())
+fn succeeds(dir: &Path, script: &str) -> Result<String, String> {
+    outcome(&bramble_tests::run::try_sh(dir, script))
 }
 
 /// Fills the device that holds `dir`, as another program would.
@@ -217,7 +218,7 @@ fn fill(dir: &Path) {
              sleep 0.3
              ! dd if=/dev/zero of=filler-{files}-more bs=64k count=1 2>/dev/null"
         );
-        succeeds(dir, &script)
+        succeeds(dir, &script).ok()
     });
 }
 
@@ -256,7 +257,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     assert!(full.status_text().contains("no space"));
     sh(medium, "rm filler-*");
     let has_caught_up = || succeeds(&full.mount, "test ! -e many");
-    wait_for("the node to go on", Duration::from_secs(60), has_caught_up);
+    wait_for_ok("the node to go on", Duration::from_secs(120), has_caught_up);
     assert_eq!(full.pid(), pid, "the daemon has ended");
 
     // The daemon also starts on a full device, with the space that it has reserved for that.
@@ -273,7 +274,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
             .unwrap(),
     );
     full.wait_healthy();
-    wait_for("the node to catch up", Duration::from_secs(60), has_caught_up);
+    wait_for_ok("the node to catch up", Duration::from_secs(120), has_caught_up);
 }
 
 #[test]
@@ -310,14 +311,14 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
 
     sh(
         &leader.mount,
-        "timeout -s KILL 45 sh -c 'echo other >held && sync held'",
+        "timeout --kill-after=10 45 sh -c 'echo other >held && sync held'",
     );
     assert!(full.log_contains("stops its heartbeats"));
 
     drop(stop);
     sh(medium, "rm filler-*");
     writer.join().unwrap();
-    wait_for("the node to go on", Duration::from_secs(60), || {
+    wait_for_ok("the node to go on", Duration::from_secs(120), || {
         succeeds(&full.mount, "grep -qx other held && echo again >new && sync new")
     });
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
 use bramble_tests::sys::MappedFile;
-use bramble_tests::{Cluster, Options, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -40,12 +40,13 @@ fn a_cut_off_leader_answers_nothing_and_the_others_go_on() {
     assert!(cluster.network().connections(one, leader) > 0);
     cluster.network().cut(leader);
     assert!(!cluster.network().reaches(one, leader) && cluster.network().reaches(one, two));
+    let mut longest = Duration::ZERO;
     for worker in [&workers[one], &workers[two]] {
         let _ = worker.take_longest_gap();
         worker.wait_progress(50, PATIENCE);
         let gap = worker.take_longest_gap();
         eprintln!("the leader's link is cut: a worker elsewhere waited at most {gap:?}");
-        assert!(gap < Duration::from_secs(6), "stood still for {gap:?}");
+        longest = longest.max(gap);
     }
     fs::write(cluster.node(two).path("value"), "new").unwrap();
     // Otherwise they would hang after the link is back, until TCP tries again.
@@ -82,6 +83,7 @@ fn a_cut_off_leader_answers_nothing_and_the_others_go_on() {
     for node in cluster.nodes() {
         workers.iter().for_each(|worker| worker.check(&node.mount));
     }
+    assert_in_time!(longest < Duration::from_secs(6), "stood still for {longest:?}");
 }
 
 #[test]
@@ -110,10 +112,10 @@ fn a_follower_whose_link_comes_and_goes_disturbs_nobody() {
     }
     let gap = worker.take_longest_gap();
     eprintln!("a follower's link came and went: the worker waited at most {gap:?}");
-    assert!(gap < Duration::from_secs(5), "stood still for {gap:?}");
     worker.stop();
     cluster.wait_healthy();
     worker.check(&cluster.node(flapping).mount);
+    assert_in_time!(gap < Duration::from_secs(5), "stood still for {gap:?}");
 }
 
 /// What the files contain before the link is cut.

@@ -73,6 +73,7 @@ fn the_demo_leaves_no_keys_in_memory() {
             .any(|path| Path::new(path).with_file_name("tls/ca.key").exists())
             .then_some(())
     });
+    (1..=3).for_each(|node| cluster.janitor().add_log_copy(&dir.join(format!("log{node}"))));
     // A killed node cannot remove its copies.
     sh(
         &dir,

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Options, brief_or_full, wait_for};
+use bramble_tests::sys::{RangeLock, lock_range, try_lock_range};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
 use rustix::fs::{FlockOperation, flock};
 
 /// Adds one to the number in a file. Without a lock, concurrent increments would be lost.
@@ -93,7 +93,7 @@ fn byte_ranges_conflict_only_where_they_overlap() {
 fn read_locks_go_with_the_last_descriptor_of_a_file_opened_for_reading_only() {
     let cluster = Cluster::shared("read_only");
     let writer = cluster.node(1).open("read_only/file");
-    let try_write = || lock_range(&writer, RangeLock::Write, 0, 0, false).is_ok();
+    let try_write = || try_lock_range(&writer, RangeLock::Write, 0, 0);
     let reader = File::open(cluster.node(0).path("read_only/file")).unwrap();
     let copy = reader.try_clone().unwrap();
     lock_range(&reader, RangeLock::Read, 0, 10, false).unwrap();
@@ -194,7 +194,7 @@ fn a_waiting_lock_can_be_interrupted() {
         ],
     );
     assert_eq!(output.status.code(), Some(124), "{output:?}");
-    assert!(start.elapsed() < Duration::from_secs(20));
+    assert_in_time!(start.elapsed() < Duration::from_secs(20), "the end of flock");
     flock(&held, FlockOperation::Unlock).unwrap();
     let next = cluster.node(1).open("interrupt/file");
     flock(&next, FlockOperation::NonBlockingLockExclusive).expect("no lock is left of the interrupted one");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::janitor::Janitor;
 use bramble_tests::machine::{BootedMachine, Machine};
-use bramble_tests::{package, run};
+use bramble_tests::{assert_in_time, package, run};
 
 /// Where the store's disk is mounted.
 const PLACE: &str = "/var/lib/bramble";
@@ -104,7 +104,8 @@ flock -n 9
 n=0
 while :; do n=$((n + 1)); echo $n >&9; sleep 0.02; done
 END
-systemd-run --quiet --unit=tenant /bin/sh /srv/tenant";
+systemd-run --quiet --unit=tenant /bin/sh /srv/tenant
+until [ -s /mnt/cluster/tenant ]; do systemctl is-active --quiet tenant; sleep 0.05; done";
 
 /// Restarts and kills the daemon while a program holds an open file with a lock. The program must notice nothing.
 fn check_successors(machine: &BootedMachine<'_>) {
@@ -121,7 +122,12 @@ fn check_successors(machine: &BootedMachine<'_>) {
         machine.run(how);
         let deadline = Instant::now() + Duration::from_secs(30);
         while daemon() == before || daemon() == "0" || lines() < written + 20 {
-            assert!(Instant::now() < deadline, "{how}\n{}", machine.log());
+            assert_eq!(
+                machine.property("tenant.service", "ActiveState"),
+                "active",
+                "{how}"
+            );
+            assert_in_time!(Instant::now() < deadline, "{how}\n{}", machine.log());
             std::thread::sleep(Duration::from_millis(50));
         }
         machine.wait_state("bramble.service", "active");
@@ -136,7 +142,7 @@ fn check_successors(machine: &BootedMachine<'_>) {
         );
     }
     machine.run("systemctl stop tenant.service");
-    machine.run("flock -w 10 /mnt/cluster/tenant true");
+    machine.run("timeout 10 flock /mnt/cluster/tenant true");
     let written = lines();
     assert_eq!(
         machine.run(&format!("seq {written} | cmp - /mnt/cluster/tenant")),

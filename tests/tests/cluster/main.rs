@@ -39,6 +39,7 @@ mod programs;
 mod quick_start;
 mod recovery;
 mod release;
+mod repeats;
 mod replaced;
 mod same_times;
 mod schedules;

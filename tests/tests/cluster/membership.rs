@@ -4,9 +4,10 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Options, sh, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
+const ONLY_COPY_BYTES: u64 = 250_000_000;
 
 /// Limits for a log so short that a node which was away needs a snapshot.
 fn short_log() -> Vec<(&'static str, u64)> {
@@ -200,14 +201,14 @@ fn a_node_that_may_have_the_only_copies_is_not_removed() {
     let mut cluster = Cluster::own("remove_last_copy", one);
     sh(
         &cluster.node(0).mount,
-        "head -c 250000000 /dev/urandom >large; sha256sum large >sums; sync large sums",
+        &format!("head -c {ONLY_COPY_BYTES} /dev/urandom >large; sha256sum large >sums; sync large sums"),
     );
     cluster.grow();
     wait_for("two voters", PATIENCE, || {
         (cluster.node(1).status().voters() == 2).then_some(())
     });
     // The new node copies at most 32 MiB/s, so it does not have everything yet.
-    let refused = cluster.node(1).cli(&["node", "rm", "node1"]);
+    let refused = remove_during_copy(&cluster);
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
         !refused.status.success() && text.contains("node2 has not got all its chunks yet"),
@@ -218,7 +219,7 @@ fn a_node_that_may_have_the_only_copies_is_not_removed() {
     cluster.wait_voters();
     cluster.node(0).signal("STOP");
     wait_for("the removal of the silent node to be refused", PATIENCE, || {
-        let refused = cluster.node(1).cli(&["node", "rm", "node1"]);
+        let refused = remove_during_copy(&cluster);
         assert!(!refused.status.success(), "the only copies were given up");
         let text = String::from_utf8_lossy(&refused.stderr).into_owned();
         text.contains("Start node1 again").then_some(())
@@ -240,4 +241,15 @@ fn a_node_that_may_have_the_only_copies_is_not_removed() {
         (status.leader()? != "node1" && status.voters() == 2).then_some(())
     });
     sh(&cluster.node(1).mount, "sha256sum --quiet -c sums");
+}
+
+/// Tries to remove the first node while the second one copies its chunks.
+fn remove_during_copy(cluster: &Cluster) -> std::process::Output {
+    let output = cluster.node(1).cli(&["node", "rm", "node1"]);
+    let has_all = || cluster.node(1).status().number("/chunks/live_bytes") >= ONLY_COPY_BYTES;
+    assert_in_time!(
+        !(output.status.success() && has_all()),
+        "the removal came after the end of the copy"
+    );
+    output
 }

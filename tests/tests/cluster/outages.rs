@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use bramble_tests::consistency::handovers::StalledStart;
 use bramble_tests::load::Worker;
 use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, Options, OwnCluster, brief_or_full, full, sh, wait_for};
+use bramble_tests::{
+    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, sh, wait_for, wait_for_ok,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const LEASE_VALIDITY: Duration = Duration::from_secs(4);
@@ -145,15 +147,14 @@ fn fail_leader(cluster: &Cluster, failure: &Failure) {
     (failure.end)(cluster, leader);
     cluster.wait_healthy();
     let path = cluster.node(leader).path("leased");
-    wait_for("the failed leader to see the new text", PATIENCE, || {
-        (fs::read_to_string(&path).ok()? == "new").then_some(())
-    });
-    // Even a refused connection does not prove that the leader has stopped using its leases.
-    assert!(
-        (LEASE_VALIDITY..WAIT_MAX).contains(&took),
-        "{}: it took {took:?}",
-        failure.what
+    assert_eq!(
+        wait_for_ok("the failed leader to read", PATIENCE, || fs::read_to_string(
+            &path
+        )),
+        "new"
     );
+    assert!(took >= LEASE_VALIDITY, "{}: it took only {took:?}", failure.what);
+    assert_in_time!(took < WAIT_MAX, "{}: it took {took:?}", failure.what);
 }
 
 #[test]
@@ -200,7 +201,7 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
     stalled.end();
     cluster.wait_healthy();
     assert_eq!(fs::read_to_string(node.path(wanted)).unwrap(), "newer\n");
-    assert!(took < WAIT_MAX, "it took {took:?}");
+    assert_in_time!(took < WAIT_MAX, "it took {took:?}");
     session(node) == before
 }
 

@@ -125,8 +125,12 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          [ \"$(dpkg-query -W -f '${db:Status-Abbrev}' bramble)\" = 'ii ' ]
          ! ./bootstrap --deb /tmp/none.deb 2>said
          grep 'there is no file' said
+         cat /var/lib/bramble/bramble.log
          echo all is well",
     );
+    let log = janitor.dir().join("log");
+    std::fs::write(&log, &said).unwrap();
+    janitor.add_log(&log);
     assert!(said.ends_with("all is well\n"), "{said}");
     assert!(
         !Path::new("/usr/share/doc/bramble/copyright").exists(),

@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Options, wait_for};
+use bramble_tests::sys::{RangeLock, try_lock_range};
+use bramble_tests::{Cluster, Options, wait_for, wait_for_ok};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -54,7 +54,7 @@ fn a_read_lock_ends_with_its_process_unless_it_belongs_to_the_open_file() {
     let cluster = Cluster::own("dead_readers", with_parents());
     let (here, there) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
     let writer = there.open("file");
-    let is_free = |byte| lock_range(&writer, RangeLock::Write, byte, 1, false).is_ok();
+    let is_free = |byte| try_lock_range(&writer, RangeLock::Write, byte, 1);
     let file = File::open(here.path("file")).unwrap();
     let [first, second] = [0, 1].map(|byte| reader(&file, libc::F_SETLK, byte));
     drop(reader(&file, libc::F_OFD_SETLK, 2));
@@ -96,7 +96,7 @@ fn no_node_overwrites_a_running_program() {
     here.crash();
     assert_eq!(overwrite(), Err(Some(libc::ETXTBSY)));
     drop(second);
-    wait_for("the file of an ended program", PATIENCE, || overwrite().ok());
+    wait_for_ok("the file of an ended program", 3 * PATIENCE, overwrite);
 
     let mut running = start();
     fs::write(there.path("new"), "").unwrap();

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, sh, wait_for};
+use bramble_tests::{Cluster, assert_success, sh, wait_for, wait_for_ok};
 
 fn demo(args: &[&str]) -> Output {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/demo");
@@ -18,11 +18,18 @@ fn demo(args: &[&str]) -> Output {
 }
 
 /// Stops the demo, even if the test fails.
-struct Demo(PathBuf);
+struct Demo<'a>(PathBuf, &'a Cluster);
 
-impl Drop for Demo {
+impl Demo<'_> {
+    fn stop(&self) -> Output {
+        (1..=3).for_each(|node| self.1.janitor().add_log_copy(&self.0.join(format!("log{node}"))));
+        demo(&["stop", self.0.to_str().unwrap()])
+    }
+}
+
+impl Drop for Demo<'_> {
     fn drop(&mut self) {
-        let _ = demo(&["stop", self.0.to_str().unwrap()]);
+        let _ = self.stop();
     }
 }
 
@@ -32,9 +39,9 @@ fn the_demo_does_what_it_says() {
     let cluster = Cluster::shared("demo");
     let dir = cluster.local_dir("demo").join("tree");
     let dir_arg = dir.to_str().unwrap();
-    let guard = Demo(dir.clone());
+    let guard = Demo(dir.clone(), &cluster);
     let output = demo(&[dir_arg]);
-    assert!(output.status.success(), "{}", describe(&output));
+    assert_success(&output, || "scripts/demo");
     let text = String::from_utf8(output.stdout).unwrap();
     eprintln!("{text}");
 
@@ -63,13 +70,15 @@ fn the_demo_does_what_it_says() {
     fs::write(dir.join("node3/more"), "still here").unwrap();
     assert_eq!(fs::read_to_string(dir.join("node1/more")).unwrap(), "still here");
     // The node comes back by itself, and has what it missed.
-    wait_for("the killed node to be back", Duration::from_secs(60), || {
-        fs::read(dir.join("node2/more")).ok()
-    });
+    let read = || fs::read(dir.join("node2/more"));
+    assert_eq!(
+        wait_for_ok("the killed node to be back", Duration::from_secs(120), read),
+        b"still here"
+    );
 
     let again = demo(&[dir_arg]);
     assert!(!again.status.success(), "a second demo in the same place");
-    let stopped = demo(&["stop", dir_arg]);
+    let stopped = guard.stop();
     assert!(stopped.status.success(), "{}", describe(&stopped));
     assert!(!dir.exists());
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bramble_tests::{Cluster, Options, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
 
 /// Longest wait for something that should happen sooner.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) {
     log.sync_all().unwrap();
     let (replaced, syncing) = (AtomicU64::new(files), AtomicBool::new(true));
     let last = std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let replacer = scope.spawn(|| {
             while replace(&dir, replaced.load(Ordering::Relaxed), files).is_ok() {
                 replaced.fetch_add(1, Ordering::Relaxed);
             }
@@ -97,7 +97,10 @@ fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) {
         });
         let wait_for_more = |more| {
             let before = replaced.load(Ordering::Relaxed);
-            let enough = || (replaced.load(Ordering::Relaxed) >= before + more).then_some(());
+            let enough = || {
+                assert!(!replacer.is_finished(), "a replacement has failed");
+                (replaced.load(Ordering::Relaxed) >= before + more).then_some(())
+            };
             wait_for("files to be replaced", PATIENCE, enough);
         };
         wait_for_more(5 * files);
@@ -122,8 +125,8 @@ fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) {
         .filter(|(file, version)| **version < given(*file))
         .count();
     eprintln!("round {round}: {last} replaced, {in_flight} of {files} files were in flight, all are whole");
-    assert!(in_flight > 0, "the node died when it had nothing to lose");
     cluster.start(victim);
     cluster.node(victim).wait_healthy();
     assert_eq!(versions(&dir, files), left, "the node that died sees other files");
+    assert_in_time!(in_flight > 0, "the node died when it had nothing to lose");
 }

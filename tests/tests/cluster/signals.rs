@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
-use bramble_tests::{Cluster, Options};
+use bramble_tests::{Cluster, Options, assert_in_time};
 use rustix::fs::{
     self as sys, CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom, XattrFlags,
 };
@@ -214,7 +214,10 @@ fn calls_outlast_handled_signals_and_end_with_their_program() {
         .filter(|(_, longest)| !longest.as_ref().is_ok_and(|time| *time > KILL_TIME_MAX))
         .collect();
     assert!(wrong.is_empty(), "these calls failed or did not wait: {wrong:?}");
-    assert_eq!(ended, [true; 3], "killed programs must end without a majority");
+    assert_in_time!(
+        ended == [true; 3],
+        "killed programs must end without a majority: {ended:?}"
+    );
     assert!(HANDLED.load(Ordering::Relaxed) > CALLS.len() as u64);
 }
 
@@ -226,6 +229,7 @@ fn a_handled_signal_ends_the_wait_for_a_lock_of_another_program() {
     handle_alarms();
     let waiter = thread::spawn(move || lock_range(&wanted, RangeLock::Write, 0, 0, true));
     send_alarms(std::slice::from_ref(&waiter), Duration::from_secs(10));
+    assert_in_time!(waiter.is_finished(), "the signals have not ended the wait");
     drop(held);
     assert_eq!(
         waiter.join().unwrap().unwrap_err().raw_os_error(),

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Node, Options, Seed, brief_or_full, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, brief_or_full, sh, wait_for};
 use rand::Rng as _;
 use rand::seq::IteratorRandom as _;
 
@@ -256,6 +256,6 @@ fn snapshots_hardly_slow_down_synced_writes() {
         eprintln!(
             "syncs a second against a volume without snapshots, {when}: {median:.2} (median of {ratios:.2?})"
         );
-        assert!(median >= 0.85, "{median}");
+        assert_in_time!(median >= 0.85, "{median}");
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::janitor::Janitor;
 use bramble_tests::machine::{BootedMachine, Machine};
 use bramble_tests::net::Network;
-use bramble_tests::{package, run, sh};
+use bramble_tests::{assert_in_time, package, run, sh};
 
 const LOG: &str = "/boot/firmware/bramble-card.log";
 const VIP: &str = "10.77.0.100";
@@ -160,7 +160,7 @@ impl Site {
 fn wait_until(machine: &BootedMachine<'_>, script: &str) {
     let deadline = Instant::now() + Duration::from_secs(120);
     while !machine.try_run(script) {
-        assert!(
+        assert_in_time!(
             Instant::now() < deadline,
             "{script}\n{}\n{}",
             machine.run(&format!("cat {LOG} || true")),

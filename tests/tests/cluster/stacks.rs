@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm};
 use bramble_tests::images::MARIADB;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Seed, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Seed, brief_or_full, outcome, wait_for, wait_for_ok};
 use rand::Rng as _;
 use serde_json::Value;
 
@@ -87,7 +87,9 @@ impl Shop {
         self.closed.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
         let confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        let text = fetch(&self.netns, &format!("{}/rows", self.url)).expect("the application answers");
+        let text = wait_for("the application to answer", PATIENCE, || {
+            fetch(&self.netns, &format!("{}/rows", self.url))
+        });
         let rows: BTreeSet<u32> = text
             .lines()
             .map(|line| line.parse().unwrap_or_else(|_| panic!("{text}")))
@@ -247,7 +249,7 @@ fn services_come_up_on_another_node_with_their_data() {
     );
     assert_eq!(starts, "started\nstarted\n");
     assert_eq!(
-        page(second, "rows").unwrap().trim_end(),
+        wait_for("the rows", PATIENCE, || page(second, "rows")).trim_end(),
         written,
         "all rows that were acknowledged"
     );
@@ -302,9 +304,8 @@ fn services_come_up_on_another_node_with_their_data() {
     let answer = asking.wait_with_output().unwrap();
     let text = describe(&answer).to_lowercase();
     assert!(!text.contains("no such volume"), "{text}");
-    wait_for("the volume to be seen again", Duration::from_secs(60), || {
-        let seen = hosts[second].try_docker(&["volume", "inspect", "web"]);
-        seen.status.success().then_some(())
+    wait_for_ok("the volume to be seen again", PATIENCE, || {
+        outcome(&hosts[second].try_docker(&["volume", "inspect", "web"]))
     });
 
     // The dead node comes back. Then all nodes lose their power.
@@ -320,9 +321,10 @@ fn services_come_up_on_another_node_with_their_data() {
         let booted = Instant::now();
         let before = shop.orders();
         shop.wait_orders(before + 5);
-        wait_for("the service to answer after a blackout", PATIENCE, || {
-            (0..3).find_map(|at| page(at, "rows").filter(|rows| rows.trim_end() == written))
+        let rows = wait_for("the service to answer after a blackout", PATIENCE, || {
+            (0..3).find_map(|at| page(at, "rows"))
         });
+        assert_eq!(rows.trim_end(), written);
         eprintln!(
             "blackout {round}: all services were back {:.1} s after the last Docker",
             booted.elapsed().as_secs_f64()

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, Options, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for};
 
 /// Programs may have to wait this long for the next daemon, on a busy machine.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -132,6 +132,16 @@ impl Tenant {
             assert_eq!(names, left.collect());
         }
     }
+
+    /// Checks the files of all tenants, and then their pauses.
+    pub(crate) fn end_all(tenants: impl IntoIterator<Item = Self>, nodes: &[Node], pause_max: Duration) {
+        let mut longest = Duration::ZERO;
+        for tenant in tenants {
+            longest = longest.max(tenant.longest());
+            tenant.end(nodes);
+        }
+        assert_in_time!(longest < pause_max, "a tenant waited {longest:?}");
+    }
 }
 
 /// Checks from another node that the program still has its locks.
@@ -176,15 +186,7 @@ fn programs_go_on_when_a_daemon_crashes_or_restarts() {
             node.name
         );
     }
-    for tenant in tenants {
-        assert!(
-            tenant.longest() < PAUSE_MAX,
-            "{} waited {:?}",
-            tenant.name,
-            tenant.longest()
-        );
-        tenant.end(cluster.nodes());
-    }
+
     for node in cluster.nodes() {
         assert!(
             !node.log_contains("have lost their file locks"),
@@ -192,4 +194,5 @@ fn programs_go_on_when_a_daemon_crashes_or_restarts() {
             node.log_tail()
         );
     }
+    Tenant::end_all(tenants, cluster.nodes(), PAUSE_MAX);
 }

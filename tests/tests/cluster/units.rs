@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_tests::janitor::Janitor;
 use bramble_tests::machine::{BootedMachine, Machine};
-use bramble_tests::{bramble, full, run, wait_for};
+use bramble_tests::{assert_in_time, bramble, full, run, wait_for};
 
 use crate::machine_boot::START_TENANT;
 use crate::successors::handover::SKIP_THE_MINUTE;
@@ -111,9 +111,8 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
     let soon = daemon();
     assert_ne!(soon, before);
     std::thread::sleep(Duration::from_secs(5));
-    assert_eq!(
-        daemon(),
-        soon,
+    assert_in_time!(
+        daemon() == soon,
         "the watchdog ends a daemon that is well\n{}",
         machine.log()
     );
@@ -151,7 +150,6 @@ fn start_tenant(machine: &BootedMachine<'_>) {
     machine.run(&format!(
         "rm -f /mnt/cluster/tenant; systemctl reset-failed; {START_TENANT}"
     ));
-    machine.run("until [ -s /mnt/cluster/tenant ]; do sleep 0.05; done");
 }
 
 /// Runs `script`, and waits until another daemon is ready.
@@ -194,7 +192,9 @@ fn check_wake_ups(machine: &BootedMachine<'_>) {
     let after = count();
     let (wake_ups, requests) = (after.0 - before.0, after.1 - before.1);
     eprintln!("{requests} requests woke systemd {wake_ups} times");
-    assert!(requests >= 2000 && wake_ups < 100);
+    assert!(requests >= 2000);
+    // Timers and other tests' devices wake systemd too, so the count grows with the time.
+    assert_in_time!(wake_ups < 100, "{wake_ups} wake-ups");
 }
 
 /// A process of the service waits in the mount, as the health check does without a majority.
@@ -288,7 +288,7 @@ fn a_request_costs_the_same_with_and_without_systemd() {
             with.push(measure());
             let parent = machine.run(
                 "systemctl stop bramble.service
-                bramble run --store /var/lib/bramble/store >/dev/null 2>&1 &
+                systemd-cat bramble run --store /var/lib/bramble/store >/dev/null 2>&1 &
                 bramble wait --store /var/lib/bramble/store >/dev/null; echo $!",
             );
             without.push(measure());
@@ -299,6 +299,6 @@ fn a_request_costs_the_same_with_and_without_systemd() {
         with.sort();
         without.sort();
         eprintln!("a request with systemd: {with:?}\nwithout: {without:?}");
-        assert!(with[4] < without[4].mul_f64(1.2));
+        assert_in_time!(with[4] < without[4].mul_f64(1.2), "systemd slows requests down");
     });
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bramble_tests::hosts::Hosts;
-use bramble_tests::{Cluster, Options, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, assert_success, outcome, wait_for, wait_for_ok};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Longest time for a move: two failed checks, two seconds apart, that may take 5 s each, and 4 s for VRRP.
@@ -20,7 +20,7 @@ fn moved(hosts: &Hosts, what: &str, since: Instant, not: &[usize], limit: Durati
         holders[0] + 1,
         took.as_secs_f64()
     );
-    assert!(took < limit, "{what}: {took:?}");
+    assert_in_time!(took < limit, "{what}: {took:?}");
     holders[0]
 }
 
@@ -28,7 +28,12 @@ fn moved(hosts: &Hosts, what: &str, since: Instant, not: &[usize], limit: Durati
 fn stays(hosts: &Hosts, what: &str, at: usize, time: Duration) {
     let until = Instant::now() + time;
     while Instant::now() < until {
-        assert_eq!(hosts.holders(), [at], "{what}");
+        let holders = hosts.holders();
+        assert_in_time!(
+            holders == [at] || !hosts.has_late_check(at),
+            "{what}: a check on host {at}"
+        );
+        assert_eq!(holders, [at], "{what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -130,7 +135,7 @@ fn the_address_is_on_exactly_one_healthy_host() {
         "VIP: the tree has no quorum: on no host after {:.1} s",
         took.as_secs_f64()
     );
-    assert!(took < MOVE_MAX);
+    assert_in_time!(took < MOVE_MAX, "no quorum: {took:?}");
     let since = Instant::now();
     start_daemons(&cluster, &lost);
     moved(&hosts, "the quorum is back", since, &[], BOOT_MAX);
@@ -191,20 +196,19 @@ fn the_check_for_the_address_never_hangs() {
         let start = Instant::now();
         let output = node.cli(&["health", "--vip", "--no-docker"]);
         let took = start.elapsed();
-        assert!(took < Duration::from_secs(5), "the check took {took:?}");
-        (
-            output.status.success(),
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        )
+        assert_in_time!(took < Duration::from_secs(5), "the check took {took:?}");
+        output
     };
-    assert!(check().0, "{}", check().1);
+    assert_success(&check(), || "the check");
     assert!(node.path(format!(".bramble/vip-{}", node.name)).exists());
     cluster.node(1).kill9();
     cluster.node(2).kill9();
     // Check more often than the daemon has threads.
-    wait_for("the check to fail", PATIENCE, || (!check().0).then_some(()));
+    wait_for("the check to fail", PATIENCE, || {
+        (!check().status.success()).then_some(())
+    });
     for _ in 0..8 {
-        assert!(!check().0);
+        assert!(!check().status.success());
     }
     let hanging = |command: &str| {
         let mount = node.mount.to_str().unwrap();
@@ -220,10 +224,11 @@ fn the_check_for_the_address_never_hangs() {
     // A stopped daemon does not answer either.
     let signal = |signal: &str| bramble_tests::run("kill", [signal, &node.pid().to_string()]);
     signal("-STOP");
-    assert!(!check().0);
+    assert!(!check().status.success());
     signal("-CONT");
     // A daemon that is killed while its filesystem hangs ends, and frees its mount.
     node.kill9();
     (0..3).for_each(|node| cluster.start(node));
-    wait_for("the check to succeed", PATIENCE, || check().0.then_some(()));
+    cluster.wait_healthy();
+    wait_for_ok("the check to succeed", PATIENCE, || outcome(&check()));
 }

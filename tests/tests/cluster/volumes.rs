@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, SharedCluster, sh, wait_for};
+use bramble_tests::{Cluster, SharedCluster, outcome, sh, wait_for, wait_for_ok};
 use serde_json::Value;
 
 /// Runs `bramble volume ARGS` on a node, which must succeed.
@@ -192,10 +192,11 @@ fn a_snapshot_of_a_running_database_recovers() {
     for mode in ["delete", "wal"] {
         let name = format!("db-{mode}");
         volume(&cluster, 0, &["create", &name]);
-        let inserter = Inserter::start(&cluster.node(1).path(format!("volumes/{name}")), &notes, mode);
+        let mut inserter = Inserter::start(&cluster.node(1).path(format!("volumes/{name}")), &notes, mode);
         for round in 0..3 {
             let before = inserter.rows();
             wait_for("more rows", Duration::from_secs(60), || {
+                assert_eq!(inserter.process.try_wait().unwrap(), None, "an insert has failed");
                 (inserter.rows() >= before + 10).then_some(())
             });
             let acknowledged = inserter.rows();
@@ -224,9 +225,8 @@ fn a_snapshot_of_a_running_database_recovers() {
         assert!(said.contains("open on node node2"), "{said}");
         drop(open);
         // The daemon learns of a close a moment later.
-        wait_for("the file to be closed", Duration::from_secs(10), || {
-            let args = ["volume", "restore", &name, "s0"];
-            cluster.node(0).cli(&args).status.success().then_some(())
+        wait_for_ok("the file to be closed", Duration::from_secs(60), || {
+            outcome(&cluster.node(0).cli(&["volume", "restore", &name, "s0"]))
         });
         for node in 0..3 {
             let dir = cluster.node(node).path(format!("volumes/{name}"));

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, Options, OwnCluster, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, assert_in_time, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -116,7 +116,7 @@ impl Background {
             .arg(&node.store)
             .env("BRAMBLE_WEB", web_setting)
             .env("NOTIFY_SOCKET", node.notify_socket());
-        let daemon = Self::start(cluster, command.stderr(fs::File::create(&node.log).unwrap()));
+        let daemon = Self::start(cluster, command.stderr(node.open_log()));
         node.wait_healthy();
         daemon
     }
@@ -221,7 +221,7 @@ fn idle_clients_lock_nobody_out() {
     let mut idle: Vec<_> = (0..100).map(|_| TcpStream::connect(&address).unwrap()).collect();
     assert!(curl(cluster.node(0), &[&address]).is_some());
     assert_eq!(idle[0].read(&mut [0]).unwrap(), 0);
-    assert!(
+    assert_in_time!(
         start.elapsed() < Duration::from_secs(14),
         "the request waited for the timeout of other clients"
     );
@@ -247,5 +247,8 @@ fn a_request_every_second_costs_little() {
         (used() - before) / SECONDS
     });
     eprintln!("processor time of three nodes in a second: {idle:?} idle, {asked:?} with a request");
-    assert!(asked < idle + Duration::from_millis(10));
+    assert_in_time!(
+        asked < idle + Duration::from_millis(10),
+        "{asked:?} of processor time"
+    );
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, brief_or_full, sh, try_run, wait_for};
+use bramble_tests::{Cluster, Options, brief_or_full, outcome, sh, try_run, wait_for, wait_for_ok};
 
 use super::{PATIENCE, admin, listing, one_node, switch_on, write_tree};
 
@@ -66,7 +66,7 @@ impl RunningEngine {
 
     /// Waits until the server takes the statement.
     fn query(&mut self, statement: &str) -> String {
-        wait_for(self.engine.volume, PATIENCE, || {
+        wait_for_ok(self.engine.volume, PATIENCE, || {
             assert_eq!(
                 self.process.try_wait().unwrap(),
                 None,
@@ -77,10 +77,7 @@ impl RunningEngine {
                 &self.dir,
                 &format!("echo '{statement};' | {}", self.engine.client),
             );
-            output
-                .status
-                .success()
-                .then(|| String::from_utf8(output.stdout).unwrap())
+            outcome(&output)
         })
     }
 

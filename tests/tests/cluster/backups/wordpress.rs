@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Options, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
 
 use super::{PATIENCE, admin, listing, switch_on, time_in, write_tree};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
@@ -25,7 +25,7 @@ fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
             None if steps.len() > 1 => AFTER.to_owned(),
             None => BEFORE.to_owned(),
         };
-        assert!(step != BEFORE || began.elapsed() < PATIENCE, "no run begins");
+        assert_in_time!(step != BEFORE || began.elapsed() < PATIENCE, "no run begins");
         let asked = Instant::now();
         site.wait_for_page();
         let (total, pages) = steps.entry(step).or_default();

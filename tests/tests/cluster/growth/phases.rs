@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Node, Options, full, sh};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, full, sh};
 
 use crate::limits::MEMORY_BYTES_MAX;
 
@@ -20,7 +20,7 @@ pub struct Phases<'a> {
     /// The directory of `tree` that the probe on node 1 uses.
     pub shared_dir: AtomicUsize,
     probe_files: AtomicUsize,
-    exceeded: std::sync::Mutex<Vec<String>>,
+    exceeded: std::sync::Mutex<Vec<(bool, String)>>,
 }
 
 impl<'a> Phases<'a> {
@@ -84,18 +84,23 @@ impl<'a> Phases<'a> {
             longest.map(seconds).join(" / ")
         );
         eprintln!("{row}");
-        if peaks.iter().any(|peak| *peak >= MEMORY_BYTES_MAX)
-            || longest.iter().any(|call| *call >= CALL_TIME_MAX)
-        {
-            self.exceeded.lock().unwrap().push(row);
+        let is_too_large = peaks.iter().any(|peak| *peak >= MEMORY_BYTES_MAX);
+        if is_too_large || longest.iter().any(|call| *call >= CALL_TIME_MAX) {
+            self.exceeded.lock().unwrap().push((is_too_large, row));
         }
         result
     }
 
     /// Checks memory and the probes' calls. The short version does not, because it runs on busy machines.
     pub fn check_limits(self) {
-        let rows = self.exceeded.into_inner().unwrap();
+        let (too_large, rows): (Vec<bool>, Vec<String>) =
+            self.exceeded.into_inner().unwrap().into_iter().unzip();
         assert!(
+            !full() || !too_large.contains(&true),
+            "too much memory:\n{}",
+            rows.join("\n")
+        );
+        assert_in_time!(
             !full() || rows.is_empty(),
             "above the limits:\n{}",
             rows.join("\n")

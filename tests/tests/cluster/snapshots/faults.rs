@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bramble_tests::{Cluster, Node, Options, Seed, brief_or_full, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, Seed, brief_or_full, outcome, sh, wait_for, wait_for_ok};
 use rand::Rng as _;
 use serde_json::Value;
 
@@ -84,11 +84,8 @@ fn check_and_clear(node: &Node, confirmed: &[String]) {
     for path in paths.iter().filter(|path| !path.ends_with("/first")) {
         let name = path.split_once('/').unwrap().1.replace('/', "@");
         // A snapshot stays until the cluster has dropped an interrupted copy of it.
-        wait_for(&format!("the removal of {name}"), PATIENCE, || {
-            node.cli(&["volume", "rm", &name, "--force"])
-                .status
-                .success()
-                .then_some(())
+        wait_for_ok(&format!("the removal of {name}"), PATIENCE, || {
+            outcome(&node.cli(&["volume", "rm", &name, "--force"]))
         });
     }
 }

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, Options, OwnCluster, brief_or_full, full, run, sh, try_run, wait_for};
+use bramble_tests::{
+    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run, wait_for,
+};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::broken_devices::memory_dir;
@@ -107,7 +109,7 @@ fn crash_twice(node: &Node, words: &str) {
     let (before, began) = (count(), Instant::now());
     let next = node.crash();
     while count() == before {
-        assert!(began.elapsed() < PATIENCE, "{}", node.log_tail());
+        assert_in_time!(began.elapsed() < PATIENCE, "{}", node.log_tail());
         std::thread::sleep(Duration::from_micros(200));
     }
     send(next, Signal::KILL);
@@ -178,11 +180,8 @@ fn a_signal_ends_the_node_at_once_while_another_namespace_has_the_mount() {
         let began = Instant::now();
         node.stop();
         eprintln!("the node ended after {:?}", began.elapsed());
-        assert!(
-            !node.log_contains("timed out") && !node.log_contains("cannot unmount"),
-            "{}",
-            node.log_tail()
-        );
+        assert!(!node.log_contains("cannot unmount"), "{}", node.log_tail());
+        assert_in_time!(!node.log_contains("timed out"), "the unmount");
         let inside = fs::read_dir(format!("/proc/{}/root{}", container.id(), node.mount.display()));
         assert_eq!(inside.unwrap_err().kind(), ErrorKind::NotConnected);
         container.wait().unwrap();
@@ -327,7 +326,7 @@ fn a_second_daemon_for_a_store_or_a_mount_point_does_no_harm() {
 
     let start = |_| {
         let mut command = node.command(&["run", "--docker-plugin", "off", "--store"]);
-        let child = command.arg(&node.store).stderr(Stdio::null()).spawn().unwrap();
+        let child = command.arg(&node.store).stderr(node.open_log()).spawn().unwrap();
         cluster.janitor().add_pid(child.id());
         child
     };
