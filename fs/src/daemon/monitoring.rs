@@ -56,8 +56,12 @@ impl DaemonState for ThisDaemon {
         warnings
     }
 
-    fn volume_warning(&self) -> Option<String> {
-        self.mount.cut_off.start_warning()
+    fn volume_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.mount.cut_off.start_warning());
+        // Not among the warnings of the node, because those stop an upgrade.
+        let vfs = self.mount.vfs.lock().upgrade();
+        warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
+        warnings
     }
 }
 

@@ -1,8 +1,8 @@
 //! What the mount provides to the rest of the node. A node answers other nodes before its filesystem is
 //! mounted, so these parts are empty at first.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use raftstore::meta::Ino;
@@ -13,6 +13,7 @@ use crate::cluster::server::meta::OpenFiles;
 use crate::docker::cut_off::CutOffContainers;
 use crate::docker::local_volumes::LocalVolumes;
 use crate::lease::LeaseHolder;
+use crate::posix::Vfs;
 use crate::volumes::Volumes;
 
 #[derive(Clone, Default)]
@@ -22,6 +23,7 @@ pub struct MountSlots {
     pub(super) volumes: Arc<VolumesSlot>,
     pub(super) cut_off: Arc<CutOffContainers>,
     pub(super) local_volumes: Arc<LocalVolumes>,
+    pub(super) vfs: Arc<Mutex<Weak<Vfs>>>,
     mounted: Arc<AtomicBool>,
 }
 

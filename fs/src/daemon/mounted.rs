@@ -111,6 +111,7 @@ impl MountedFilesystem {
             nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
             open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
         }));
+        *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(
             write_behind::holder(&backend),
             Arc::new(LocalOpenFiles(Arc::clone(vfs.open_inodes()))),

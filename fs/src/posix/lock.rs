@@ -158,7 +158,10 @@ impl Vfs {
     /// Returns a lock that conflicts with `request`, from any node of the cluster.
     pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         self.refresh(ReadSet::whole(&[request.ino])).await?;
-        self.conflicting(request.ino, &self.lock_of(request))
+        match self.wal_index_blocker(request).await? {
+            None => self.conflicting(request.ino, &self.lock_of(request)),
+            blocker => Ok(blocker),
+        }
     }
 
     /// Releases the owner's locks on the range. Continues in the background if the future is dropped.
@@ -237,6 +240,9 @@ impl Vfs {
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let ino = request.ino;
+        if let Some(blocker) = self.wal_index_blocker(request).await? {
+            return Ok(Some(blocker));
+        }
         if self.locks.take_wanted(ino) && !self.holds(ino, self.lock_of(request).owner)? {
             // Another node waits for this lock, and learns of its release later than this node. Let it go
             // first.
@@ -254,8 +260,14 @@ impl Vfs {
         };
         match task::outlive_caller(proposal.run()).await? {
             LockOutcome::Granted(grant) => {
-                grant.keep();
-                Ok(None)
+                // Two nodes can pass the first check together. The file's exclusive lease orders their grants, so the
+                // later node sees the earlier lock here.
+                let blocker = self.wal_index_blocker(request).await?;
+                match blocker {
+                    None => grant.keep(),
+                    Some(_) => grant.take_back().await?,
+                }
+                Ok(blocker)
             }
             LockOutcome::Blocked(by) => Ok(Some(by)),
         }
@@ -385,6 +397,13 @@ struct Grant {
 impl Grant {
     fn keep(mut self) {
         self.given = None;
+    }
+
+    async fn take_back(mut self) -> Result<(), FsError> {
+        match self.given.take() {
+            Some((proposal, lock, before)) => task::outlive_caller(proposal.restore(lock, before)).await,
+            None => Ok(()),
+        }
     }
 }
 

@@ -13,6 +13,7 @@ mod listings;
 mod lock;
 mod lock_table;
 mod mapped_pages;
+mod name_search;
 mod namespace;
 mod open;
 mod open_handles;
@@ -36,6 +37,7 @@ mod tests;
 mod tests_leased;
 mod types;
 mod vfs;
+mod wal_index;
 mod write;
 mod xattr;
 

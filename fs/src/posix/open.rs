@@ -78,6 +78,7 @@ impl Vfs {
         self.check_space(ENTRY_BYTES).await?;
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
+                self.wal_indexes.note_name(parent, name, file.inode.ino);
                 return Ok(file);
             }
         }

@@ -19,6 +19,7 @@ use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
 use super::open_inodes::KeptInode;
 use super::path_walks::PathWalks;
+use super::wal_index::WalIndexes;
 use super::{FsError, Invalidations, OpenInodes};
 use crate::backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ClusterSpace, KernelCache,
@@ -83,6 +84,8 @@ pub struct PosixLimits {
     pub lock_handoff_ms: u64,
     /// Inodes of which the kernel may cache pages.
     pub cached_inodes_max: usize,
+    /// Directory entries that one search for the name of an inode reads.
+    pub name_search_entries_max: usize,
 }
 
 impl PosixLimits {
@@ -108,6 +111,7 @@ impl Default for PosixLimits {
             lock_poll_ms: 5_000,
             lock_handoff_ms: 20,
             cached_inodes_max: 65_536,
+            name_search_entries_max: 100_000,
         }
     }
 }
@@ -125,6 +129,7 @@ pub struct Vfs {
     pub(super) mapped_pages: MappedPages,
     pub(super) listings: Listings,
     pub(super) walks: PathWalks,
+    pub(super) wal_indexes: WalIndexes,
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
     pub(super) uncached_until: Mutex<Duration>,
     space: Mutex<Option<(Duration, ClusterSpace)>>,
@@ -147,6 +152,7 @@ impl Vfs {
             mapped_pages: MappedPages::default(),
             listings: Listings::default(),
             walks: PathWalks::default(),
+            wal_indexes: WalIndexes::default(),
             uncached_until: Mutex::default(),
             open: Arc::default(),
             backend,
@@ -274,6 +280,7 @@ impl Vfs {
             }
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
+                self.wal_indexes.note_name(parent, name, ino);
                 let is_new = attempt > 0 || known != Some(ino);
                 return Ok(Some(FoundName { inode, is_new, kept }));
             }

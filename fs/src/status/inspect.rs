@@ -56,7 +56,7 @@ pub trait DaemonState: Send + Sync + 'static {
     /// For [`Status::warnings`].
     fn warnings(&self) -> Vec<String>;
     /// For [`Status::volume_warnings`].
-    fn volume_warning(&self) -> Option<String>;
+    fn volume_warnings(&self) -> Vec<String>;
 }
 
 pub struct InspectorParts {
@@ -125,7 +125,7 @@ impl Inspector {
             probe_others(parts.id, &parts.directory, &parts.peers)
         );
         probed.insert(parts.id, Some(self.vitals()));
-        let mut volume_warnings = Vec::from_iter(parts.daemon.volume_warning());
+        let mut volume_warnings = parts.daemon.volume_warnings();
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
             Vec::new()
@@ -194,7 +194,7 @@ impl Inspector {
             warnings: self
                 .warnings()
                 .into_iter()
-                .chain(parts.daemon.volume_warning())
+                .chain(parts.daemon.volume_warnings())
                 .collect(),
             chunks_damaged: parts.chunks.store().stats().damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),

@@ -48,6 +48,7 @@ mod signals;
 mod simulation;
 mod snapshots;
 mod spare_card;
+mod sqlite_wal;
 mod stacks;
 mod successors;
 mod suites;

@@ -30,7 +30,10 @@ pub(super) fn flock(ino: Ino, token: u64) -> LockRequest {
 }
 
 /// Starts to wait for a lock, and checks that the request does wait.
-async fn waiting(vfs: &Arc<Vfs>, request: LockRequest) -> tokio::task::JoinHandle<Result<(), FsError>> {
+pub(super) async fn waiting(
+    vfs: &Arc<Vfs>,
+    request: LockRequest,
+) -> tokio::task::JoinHandle<Result<(), FsError>> {
     let vfs = vfs.clone();
     let task = tokio::spawn(async move { vfs.lock(request, true).await });
     for _ in 0..50 {

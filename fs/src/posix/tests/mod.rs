@@ -16,6 +16,7 @@ mod ranges;
 mod replaced;
 mod sessions;
 mod successors;
+mod wal_index;
 mod xattrs;
 
 use std::sync::Arc;

@@ -1,0 +1,106 @@
+//! Finds the name of an inode. The metadata has no index for that, so a search reads directories.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raftstore::kv::KvError;
+use raftstore::meta::{FileKind, Ino, Inode, ROOT_INO, Reader};
+
+/// Entries that a search reads before it lets other tasks run.
+const PAGE_ENTRIES: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SearchedName {
+    Found {
+        parent: Ino,
+        name: Bytes,
+    },
+    Missing,
+    /// The search has reached its limit.
+    Unknown,
+}
+
+pub(super) struct NameSearch {
+    reader: Reader,
+    entries_left: usize,
+}
+
+impl NameSearch {
+    pub(super) fn new(reader: Reader, entries_max: usize) -> Self {
+        Self {
+            reader,
+            entries_left: entries_max,
+        }
+    }
+
+    /// Searches the directories of the file's project, from the top down.
+    pub(super) async fn in_project(&mut self, file: &Inode) -> Result<SearchedName, KvError> {
+        let root = self
+            .reader
+            .project(file.project)?
+            .map_or(ROOT_INO, |project| project.root);
+        let mut directories = VecDeque::from([root]);
+        while let Some(parent) = directories.pop_front() {
+            if self
+                .reader
+                .inode(parent)?
+                .is_some_and(|directory| directory.project == file.project)
+            {
+                match self
+                    .in_directory(parent, file.ino, |below| directories.push_back(below))
+                    .await?
+                {
+                    SearchedName::Missing => {}
+                    outcome => return Ok(outcome),
+                }
+            }
+        }
+        Ok(SearchedName::Missing)
+    }
+
+    /// The path of `name` from the filesystem's root. It begins with `...` if the search ends before the root.
+    pub(super) async fn path(&mut self, mut directory: Ino, name: &[u8]) -> Result<String, KvError> {
+        let mut path = format!("/{}", String::from_utf8_lossy(name));
+        while directory != ROOT_INO {
+            let parent = self.reader.inode(directory)?.map_or(0, |inode| inode.parent);
+            let SearchedName::Found { name, .. } = self.in_directory(parent, directory, drop).await? else {
+                return Ok(format!("...{path}"));
+            };
+            path = format!("/{}{path}", String::from_utf8_lossy(&name));
+            directory = parent;
+        }
+        Ok(path)
+    }
+
+    async fn in_directory(
+        &mut self,
+        parent: Ino,
+        ino: Ino,
+        mut on_directory: impl FnMut(Ino),
+    ) -> Result<SearchedName, KvError> {
+        let mut cookie = 0;
+        while self.entries_left > 0 {
+            tokio::task::yield_now().await;
+            let page = self
+                .reader
+                .list(parent, cookie, PAGE_ENTRIES.min(self.entries_left))?;
+            if page.is_empty() {
+                return Ok(SearchedName::Missing);
+            }
+            for item in page {
+                self.entries_left -= 1;
+                cookie = item.entry.cookie;
+                if item.entry.ino == ino {
+                    return Ok(SearchedName::Found {
+                        parent,
+                        name: item.name,
+                    });
+                }
+                if item.entry.kind == FileKind::Directory {
+                    on_directory(item.entry.ino);
+                }
+            }
+        }
+        Ok(SearchedName::Unknown)
+    }
+}

@@ -1,0 +1,177 @@
+//! SQLite databases in WAL mode that two nodes want to use.
+
+use std::io::{BufRead as _, BufReader, Lines, Write as _};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use bramble_tests::sys::{RangeLock, try_lock_range};
+use bramble_tests::{Cluster, Meeting, Node, Options, assert_in_time, brief_or_full, run, sh, wait_for};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const INSERT: &str = "insert into t values (randomblob(900))";
+const COUNT: &str = "select count(*) from t";
+
+/// One sqlite3 process, which keeps its database open.
+struct Connection {
+    process: Child,
+    answers: Lines<BufReader<ChildStdout>>,
+}
+
+impl Connection {
+    fn open(path: &Path) -> Self {
+        let mut process = Command::new("sh")
+            .args(["-c", "exec sqlite3 \"$0\" 2>&1"])
+            .arg(path)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let answers = BufReader::new(process.stdout.take().unwrap()).lines();
+        Self { process, answers }
+    }
+
+    fn create(path: &Path) -> Self {
+        let mut connection = Self::open(path);
+        connection
+            .execute("pragma journal_mode=wal; create table t(v)")
+            .unwrap();
+        connection
+    }
+
+    /// Returns the output, or `None` if SQLite reports that the database is in use.
+    fn execute(&mut self, statement: &str) -> Option<String> {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{statement};\n.print end").unwrap();
+        let lines = std::iter::repeat_with(|| self.answers.next().expect("sqlite3 has ended").unwrap());
+        let output: String = lines.take_while(|line| line != "end").collect();
+        if output.contains("locking protocol") || output.contains("database is locked") {
+            return None;
+        }
+        assert!(!output.to_lowercase().contains("error"), "{statement}: {output}");
+        Some(output)
+    }
+
+    fn execute_when_free(&mut self, statement: &str) -> String {
+        wait_for("the database to be free", PATIENCE, || self.execute(statement))
+    }
+
+    /// Repeats a statement for `time`, and until it has succeeded. Returns the number of successes.
+    fn repeat(mut self, statement: &str, time: Duration) -> u64 {
+        let (start, mut confirmed) = (Instant::now(), 0);
+        while start.elapsed() < time || confirmed == 0 {
+            assert_in_time!(start.elapsed() < time + PATIENCE, "the database stays in use");
+            confirmed += u64::from(self.execute(statement).is_some());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        confirmed
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // `wait` closes the input first, so SQLite closes the database.
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn twelve_databases_that_two_nodes_use_lose_no_row() {
+    const DATABASES: usize = 12;
+    let cluster = Cluster::own("wal_rows", Options::default());
+    let (nodes, start) = (cluster.nodes(), Meeting::new(DATABASES));
+    let time = Duration::from_secs(brief_or_full(15, 120));
+    let use_database = |number: usize| {
+        let name = format!("{number}.db");
+        let first = Connection::create(&nodes[0].path(&name));
+        let second = Connection::open(&nodes[1].path(&name));
+        // An exporter only reads. The new container of a rolling update also writes.
+        let statement = [COUNT, INSERT][number % 2];
+        start.wait();
+        let (of_first, of_second) = std::thread::scope(|scope| {
+            let second = scope.spawn(|| second.repeat(statement, time));
+            (first.repeat(INSERT, time), second.join().unwrap())
+        });
+        let confirmed = of_first + if statement == INSERT { of_second } else { 0 };
+        let found = sh(
+            &nodes[2].mount,
+            &format!("sqlite3 {name} 'pragma integrity_check; {COUNT}'"),
+        );
+        assert_eq!(found, format!("ok\n{confirmed}\n"), "{name}");
+        confirmed
+    };
+    let rows: [u64; DATABASES] = std::thread::scope(|scope| {
+        std::array::from_fn(|number| scope.spawn(move || use_database(number)))
+            .map(|thread| thread.join().unwrap())
+    });
+    eprintln!("rows confirmed and found: {rows:?}");
+}
+
+fn wait_for_warning(seen_by: &Node, name: &str, holder: &Node) {
+    let warning = format!("\"/{name}\", because {} uses it", holder.name);
+    wait_for(&warning, PATIENCE, || {
+        let status = String::from_utf8(seen_by.cli(&["status"]).stdout).unwrap();
+        status
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+            .contains(&warning)
+            .then_some(())
+    });
+}
+
+/// Checks that a reader on `second` waits until the writer on `first` has closed the new database `name`.
+pub(super) fn check_second_node_waits(first: &Node, second: &Node, name: &str) {
+    let mut writer = Connection::create(&first.path(name));
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| Connection::open(&second.path(name)).execute_when_free(COUNT));
+        wait_for_warning(second, name, first);
+        writer.execute(INSERT).unwrap();
+        drop(writer);
+        assert_eq!(reader.join().unwrap(), "1");
+    });
+    assert!(!second.status_text().contains(name));
+}
+
+#[test]
+fn the_second_node_waits_through_restarts_and_status_names_the_file() {
+    let cluster = Cluster::own(
+        "wal_waits",
+        Options {
+            parents: true,
+            ..Options::default()
+        },
+    );
+    let leader = cluster.leader();
+    let [third, first, second] = [0, 1, 2].map(|next| cluster.node((leader + next) % 3));
+    check_second_node_waits(first, second, "closed.db");
+
+    let _ = first.cli_ok(&["volume", "create", "app"]);
+    let name = "volumes/app/private.db";
+    let mut writer = Connection::create(&first.path(name));
+    // The next daemon gets this open file without its name.
+    let index = second.open(&format!("{name}-shm"));
+    for node in [first, second] {
+        node.crash();
+        cluster.wait_healthy();
+        writer.execute(INSERT).unwrap();
+    }
+    assert!(!try_lock_range(&index, RangeLock::Read, 128, 1));
+    Connection::open(&first.path(name))
+        .execute(INSERT)
+        .expect("processes of one node share a database");
+    wait_for_warning(third, name, first);
+    let url = second.listen.replace(":7400", ":7401");
+    let public = run("curl", ["-sf", "--noproxy", "*", &url, &format!("{url}/metrics")]);
+    assert!(
+        public.contains("has a warning") && !public.contains("private.db"),
+        "{public}"
+    );
+
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| Connection::open(&second.path(name)).execute_when_free(COUNT));
+        (0..20).for_each(|_| drop(writer.execute(INSERT).unwrap()));
+        first.kill9();
+        writer.process.kill().unwrap();
+        assert_eq!(reader.join().unwrap(), "23");
+    });
+}
