@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Options, brief_or_full};
+use bramble_tests::{Cluster, Node, Options, brief_or_full, sh};
 
 use super::successors::Tenant;
 
@@ -83,6 +83,49 @@ fn programs_go_on_while_all_nodes_are_upgraded() {
     assert!(!refused.status.success() && why.contains("node3"), "{why}");
 }
 
+fn run_volume_command(node: &Node, command: &str) {
+    let _ = node.cli_ok(
+        &["volume"]
+            .into_iter()
+            .chain(command.split(' '))
+            .collect::<Vec<_>>(),
+    );
+}
+
+/// Runs each volume command on `administrator`, on files that all nodes have written.
+fn check_volume_commands(nodes: &[Node], administrator: &Node, name: &str) {
+    let volume = |command: &str| run_volume_command(administrator, &command.replace("NAME", name));
+    // Each script ends with a commit, because a node of 7ec512a can lose changes that a volume command overtakes.
+    let on_all = |script: &str| {
+        for node in nodes {
+            sh(&node.mount, &format!("{}; sync .", script.replace("NAME", name)));
+        }
+    };
+    volume("create NAME-new --size 5M");
+    on_all(
+        "mkdir -p NAME/site NAME/limited; echo a | tee -a NAME/site/file NAME/limited/file volumes/NAME-new/file",
+    );
+    volume("quota NAME/limited --size 1M");
+    volume("create NAME --path NAME/site");
+    volume("set NAME --size 2M");
+    volume("snapshot NAME s");
+    on_all("echo b >>NAME/site/file; test $(df -k --output=size NAME/limited | tail -n 1) = 1024");
+    volume("clone NAME@s NAME-clone");
+    volume("restore NAME s --force");
+    on_all(
+        "for dir in NAME/* volumes/NAME-new volumes/NAME-clone; do printf 'a\\na\\na\\n' | cmp - $dir/file; done",
+    );
+    for removed in [
+        "NAME@s",
+        "NAME --force --purge",
+        "NAME-new --force",
+        "NAME-clone --force",
+    ] {
+        volume(&format!("rm {removed}"));
+    }
+    on_all("test ! -e NAME/site; test ! -e volumes/NAME-clone");
+}
+
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn nodes_of_two_releases_work_together() {
@@ -95,8 +138,7 @@ fn nodes_of_two_releases_work_together() {
     let nodes = cluster.nodes();
     old_stores::fill(&nodes[0], "old");
     let expected = old_stores::listing(&nodes[0]);
-    let _ = nodes[0].cli_ok(&["volume", "create", "other", "--path", "other"]);
-    fs::write(nodes[0].path("other/file"), "text").unwrap();
+
     let mut workers = Worker::start_on_each(nodes, "load");
     installed.install(&bramble());
     for (index, node) in nodes.iter().enumerate() {
@@ -111,14 +153,21 @@ fn nodes_of_two_releases_work_together() {
         for (other, worker) in workers.iter().enumerate().filter(|(other, _)| *other != index) {
             assert_eq!(worker.errors(), errors[other], "{}", nodes[other].name);
         }
-        // Until the last node is upgraded, the snapshot is a copy that the previous release can apply.
-        let name = format!("mixed{index}");
-        let _ = node.cli_ok(&["volume", "snapshot", "other", &name]);
-        let _ = node.cli_ok(&["volume", "restore", "other", &name]);
-        for node in nodes {
-            assert_eq!(fs::read(node.path("other/file")).unwrap(), b"text");
+        for (other, administrator) in nodes.iter().enumerate() {
+            // A node with an old daemon also gets the old command line.
+            installed.install(&if other > index {
+                previous_program()
+            } else {
+                bramble()
+            });
+            check_volume_commands(nodes, administrator, &format!("mixed{index}-{other}"));
         }
-        let _ = node.cli_ok(&["volume", "rm", &format!("other@{name}")]);
+        installed.install(&bramble());
+        super::sqlite_wal::check_second_node_waits(
+            &nodes[(index + 1) % 3],
+            node,
+            &format!("mixed{index}.db"),
+        );
         for node in nodes {
             workers.iter().for_each(|worker| worker.check(&node.mount));
             assert_eq!(old_stores::listing(node), expected, "{}", node.name);

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bramble_tests::{Cluster, Node, Options, sh, wait_for};
+use bramble_tests::run::{describe, try_sh};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, sh, wait_for};
 
-use super::{PATIENCE, previous_program};
+use super::{PATIENCE, previous_program, run_volume_command};
 
 /// Creates files of each kind in the current directory. Their contents compress well, and differ from block to block.
 const FILL: &str = "
@@ -30,6 +31,51 @@ pub(super) fn fill(node: &Node, name: &str) {
     sh(&volume, "seq -f %4095g 50 >data; sync data");
     let _ = node.cli_ok(&["volume", "snapshot", name, "first"]);
     sh(&volume, "echo later >>data; sync data");
+}
+
+/// Adds a second snapshot, a clone and a directory with a quota to what [`fill`] has created.
+fn add_clone_and_quota(node: &Node, name: &str) {
+    let volume = node.path("volumes").join(name);
+    sh(
+        &volume,
+        "mkdir dir; echo removed >dir/removed; echo moved >dir/moved; sync dir/*",
+    );
+    run_volume_command(node, &format!("snapshot {name} second"));
+    sh(
+        &volume,
+        "rm dir/removed; mv dir/moved .; chmod 600 data; sync ../..",
+    );
+    run_volume_command(node, &format!("clone {name}@second {name}-clone --size 10M"));
+    sh(
+        &node.mount,
+        &format!(
+            "echo cloned >>volumes/{name}-clone/data; mkdir plain/{name}-quota; seq -f %4095g 128 >plain/{name}-quota/half; sync ."
+        ),
+    );
+    run_volume_command(node, &format!("quota plain/{name}-quota --size 1M"));
+}
+
+/// Checks that the results of [`add_clone_and_quota`] work.
+fn check_clone_and_quota(cluster: &Cluster, name: &str) {
+    let (first, last) = (cluster.node(0), cluster.node(2));
+    let refused = describe(&try_sh(
+        &last.mount,
+        &format!("head -c 700K /dev/zero >plain/{name}-quota/more"),
+    ));
+    assert!(refused.contains("Disk quota exceeded"), "{refused}");
+    run_volume_command(first, &format!("rm {name}@first"));
+    run_volume_command(first, &format!("restore {name} second"));
+    assert_eq!(
+        sh(&last.mount, &format!("cat volumes/{name}/dir/*")),
+        "moved\nremoved\n"
+    );
+    // The clone shares its bytes with these two.
+    run_volume_command(first, &format!("rm {name}@second"));
+    run_volume_command(first, &format!("rm {name} --force"));
+    sh(
+        &last.mount,
+        &format!("{{ seq -f %4095g 50; echo later; echo cloned; }} | cmp - volumes/{name}-clone/data"),
+    );
 }
 
 /// Names, attributes and checksums of everything that [`fill`] has created.
@@ -85,7 +131,7 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("stores/{name}.tar.gz"))
 }
 
-fn open_all_at_once(name: &str) {
+fn open_all_at_once(name: &str) -> OwnCluster {
     let cluster = Cluster::own(
         name,
         Options {
@@ -112,6 +158,7 @@ fn open_all_at_once(name: &str) {
         &fs::read_to_string(dir.join("listing")).unwrap(),
         "saved",
     );
+    cluster
 }
 
 #[test]
@@ -122,6 +169,14 @@ fn stores_of_c512385_open_whole() {
 #[test]
 fn stores_of_4cc762f_open_whole() {
     open_all_at_once("4cc762f");
+}
+
+#[test]
+fn stores_of_7ec512a_open_whole() {
+    let cluster = open_all_at_once("7ec512a");
+    for name in ["saved", "logged"] {
+        check_clone_and_quota(&cluster, name);
+    }
 }
 
 #[test]
@@ -137,10 +192,12 @@ fn make_sample() {
     let (nodes, dir) = (cluster.nodes(), cluster.janitor().dir());
     // A clean stop writes the first half into the engine's files. The second half is only in the journals.
     fill(&nodes[0], "saved");
+    add_clone_and_quota(&nodes[0], "saved");
     nodes.iter().for_each(Node::stop);
     (0..nodes.len()).for_each(|index| cluster.start(index));
     cluster.wait_healthy();
     fill(&nodes[1], "logged");
+    add_clone_and_quota(&nodes[1], "logged");
     let expected = listing(&nodes[1]);
     nodes.iter().for_each(|node| assert_eq!(listing(node), expected));
     fs::write(dir.join("listing"), expected).unwrap();
