@@ -44,6 +44,8 @@ pub use node::Node;
 pub use run::{assert_success, bramble, outcome, run, sh, try_run};
 pub use seed::Seed;
 
+use std::time::Duration;
+
 /// True if the long versions of the tests should run (`BRAMBLE_TEST_FULL=1`).
 #[must_use]
 pub fn full() -> bool {
@@ -61,6 +63,17 @@ pub fn reference() -> Option<Vec<std::path::PathBuf>> {
 /// Returns `brief` in an ordinary run, and `full` in a long one.
 pub fn brief_or_full<T>(brief: T, full: T) -> T {
     if self::full() { full } else { brief }
+}
+
+/// The duration of a random test: `BRAMBLE_TEST_MINUTES`, or else `default`.
+///
+/// # Panics
+/// If the variable is no number.
+#[must_use]
+pub fn duration_or(default: Duration) -> Duration {
+    std::env::var("BRAMBLE_TEST_MINUTES").map_or(default, |text| {
+        Duration::from_secs(60) * text.parse().expect("BRAMBLE_TEST_MINUTES is a number")
+    })
 }
 
 /// Reads a file that may not exist yet.

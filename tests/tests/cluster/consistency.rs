@@ -19,12 +19,7 @@ const FAILED_MAX: usize = 10;
 
 #[test]
 fn whatever_fails_programs_see_what_they_were_promised() {
-    let minutes = match std::env::var("BRAMBLE_TEST_MINUTES") {
-        Ok(text) => text.parse().expect("BRAMBLE_TEST_MINUTES is a number"),
-        Err(_) if full() => MINUTES,
-        Err(_) => 0,
-    };
-    let lasts = Duration::from_secs(minutes * 60);
+    let lasts = bramble_tests::duration_or(Duration::from_secs(if full() { MINUTES * 60 } else { 0 }));
     let options = Options {
         namespaces: true,
         medium_mib: Some(768),

@@ -1,5 +1,7 @@
 //! PostgreSQL and MariaDB with their default settings. Under short faults, their clients notice only a pause.
 
+mod volume_commands;
+
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
@@ -69,7 +71,7 @@ impl DatabaseServer {
         sh(
             &dir,
             &format!(
-                "cp -a --sparse=always initial {0}; ln -s {0} data; sync data/..",
+                "cp -a --sparse=always initial/. {0}; ln -s {0} data; sync data/..",
                 data.display()
             ),
         );
