@@ -73,6 +73,7 @@ pub(super) fn device_failure(error: &RunError) -> Option<String> {
             | StorageError::Repair(_) => true,
             StorageError::Tls(_)
             | StorageError::NoPeers(_)
+            | StorageError::Removed(_)
             | StorageError::NoHelp { .. }
             | StorageError::TemporaryLost(_) => false,
         },

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 use super::auth::MemberAuth;
 use super::join_room;
 use super::program::RunningProgram;
+use super::rejoins::RejoinRecord;
 use super::removal::{Removals, may_remove};
 use super::spare_cards;
 use super::swarm::SwarmHost;
@@ -66,8 +67,8 @@ pub struct ClusterService {
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
     vitals: VitalsSource,
-    /// Held while a spare card joins. Two cards must not both replace the same node.
-    card_join: tokio::sync::Mutex<()>,
+    /// Held while a node takes a name. Two callers must not both replace the same node.
+    naming: tokio::sync::Mutex<()>,
 }
 
 impl ClusterService {
@@ -95,7 +96,7 @@ impl ClusterService {
             journals,
             program,
             vitals,
-            card_join: tokio::sync::Mutex::default(),
+            naming: tokio::sync::Mutex::default(),
         }
     }
 
@@ -143,6 +144,13 @@ impl ClusterService {
 
     fn nodes(&self) -> Result<Vec<NodeInfo>, WireError> {
         Ok(self.meta.reader().nodes()?)
+    }
+
+    fn rejoins(&self) -> RejoinRecord<'_> {
+        RejoinRecord {
+            leadership: &self.leadership,
+            meta: &self.meta,
+        }
     }
 
     /// `op` also removes the node that has this name now.
@@ -242,9 +250,8 @@ impl ClusterService {
         self.authority
             .sign(&request.csr_pem, &request.name, 0)
             .map_err(|e| WireError::Malformed(e.to_string()))?;
-        let _card_join;
+        let _naming = self.naming.lock().await;
         if self.meta.reader().tokens()?.contains(&(token, CARD_VALID_S)) {
-            _card_join = self.card_join.lock().await;
             spare_cards::check_name(
                 self.leadership.liveness(),
                 &self.observed_nodes().await?,
@@ -266,6 +273,7 @@ impl ClusterService {
                 token_hash: Some(token),
             }
         };
+        self.rejoins().set(&request.name, None).await?;
         self.add_node(&request.name, op).await
     }
 
@@ -340,6 +348,7 @@ impl ClusterService {
     }
 
     async fn rejoin_here(&self, request: &RejoinRequest) -> Result<RejoinResponse, WireError> {
+        let _naming = self.naming.lock().await;
         let nodes = self.catch_up().await?;
         // Found by name: the answer to an earlier request may have been lost, and with it the new id.
         let old = nodes
@@ -353,8 +362,15 @@ impl ClusterService {
             )));
         }
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
+        // A node that votes has started, so it has got its id.
+        if old.id != request.node_id
+            && (view.voters.contains(&old.id) || !self.rejoins().is_unanswered(request.node_id, &old)?)
+        {
+            return Err(WireError::Removed);
+        }
         // The blank node does not vote until it has caught up, so the others must have a majority without it.
         may_remove(&view, old.id, &self.nodes()?).map_err(WireError::NotNow)?;
+        self.rejoins().set(&old.name, Some(request.node_id)).await?;
         let node = self
             .add_node(
                 &request.name,

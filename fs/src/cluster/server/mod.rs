@@ -13,6 +13,7 @@ pub mod meta;
 mod ownership;
 pub mod program;
 pub mod raft;
+mod rejoins;
 mod removal;
 pub mod spare_cards;
 pub mod swarm;

@@ -30,6 +30,7 @@ mod ownership;
 mod power_cuts;
 mod recording_disk;
 mod recovery;
+mod rejoins;
 mod successors;
 
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -57,6 +57,11 @@ pub enum StorageError {
     )]
     NoPeers(String),
     #[error(
+        "{0}. This node was removed from the cluster, or another machine has replaced it: to use this machine again, move \
+         its store away and let it join"
+    )]
+    Removed(String),
+    #[error(
         "{damage}. It can be rebuilt from the other nodes, but none of them could do that yet ({why}): start them, \
          then start this one again. If they have no majority without this one, and cannot be repaired, restart the cluster \
          from the best store that is left: `bramble recover`"
@@ -167,7 +172,7 @@ async fn replace_unwritable(
             repairs.finish()?;
             Ok(Some(format!("the journal was replaced: {damage}")))
         }
-        Err(error @ (StorageError::NoPeers(_) | StorageError::NoHelp { .. })) => {
+        Err(error @ (StorageError::NoPeers(_) | StorageError::Removed(_) | StorageError::NoHelp { .. })) => {
             tracing::warn!(%error, "no other node can help; continuing with the old journal");
             Ok(None)
         }
@@ -377,6 +382,7 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     };
     let node_id: NodeId = match tokio::time::timeout(REPAIR_TIMEOUT, ask).await {
         Ok(Ok(node_id)) => node_id,
+        Ok(Err(WireError::Removed)) => return Err(StorageError::Removed(damage.to_owned())),
         Ok(Err(error)) => return Err(no_help(error.to_string())),
         Err(_) => return Err(no_help(last_error)),
     };
