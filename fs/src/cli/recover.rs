@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftstore::disk::{Disk, RealDisk};
+use raftstore::meta::NodeId;
+use raftstore::raft::Member;
 
 use super::args::store_option;
 use super::runtime::Runtime;
 use super::{CommandResult, text};
 use crate::daemon::offline::recovery::{self, ClosedStore, Survey};
-use crate::data_dir::layout::Store;
+use crate::data_dir::layout::{Store, load_members};
 use crate::human::calendar::rfc3339;
 use crate::human::human_bytes;
 
@@ -23,18 +25,13 @@ const SCRATCH_NAME: &str = ".bramble-export";
 pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
     let store = Store::open(Arc::new(RealDisk), path).map_err(text)?;
     let runtime = Runtime::new()?;
-    let running = runtime
-        .block_on(recovery::running_members(&store))
-        .map_err(text)?;
-    if !running.is_empty() {
-        return Err(format!(
-            "nothing was changed, because these nodes of the cluster run: {}. If they are a majority, the \
-             cluster needs no recovery. Otherwise stop their daemons, and run this command for the store \
-             with the highest last entry",
-            running.join(", ")
-        ));
-    }
+    let listed = load_members(&store.layout);
+    runtime.block_on(check_stopped(&store, listed.clone()))?;
     let closed = runtime.block_on(ClosedStore::open(store)).map_err(text)?;
+    // The saved list is empty if its file is damaged.
+    let mut unlisted = recovery::registered_members(&closed).map_err(text)?;
+    unlisted.retain(|member| !listed.contains(member));
+    runtime.block_on(check_stopped(closed.store(), unlisted))?;
     let survey = runtime.block_on(closed.survey()).map_err(text)?;
     print!("{}", describe(&closed, &survey));
     println!(
@@ -52,6 +49,19 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
          the other nodes, and have their machines join again.",
         store_option(path)
     );
+    Ok(())
+}
+
+async fn check_stopped(store: &Store, members: Vec<(NodeId, Member)>) -> CommandResult {
+    let running = recovery::running_members(store, members).await.map_err(text)?;
+    if !running.is_empty() {
+        return Err(format!(
+            "nothing was changed, because these nodes of the cluster run: {}. If they are a majority, the \
+             cluster needs no recovery. Otherwise stop their daemons, and run this command for the store \
+             with the highest last entry",
+            running.join(", ")
+        ));
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use raftstore::meta::{ChunkId, MetaStore, OpenedStore, Reader};
 pub use self::export::export;
 use self::overlay::OverlayDisk;
 pub use self::survey::Survey;
-pub use self::takeover::{append_takeover, running_members, take_over};
+pub use self::takeover::{append_takeover, registered_members, running_members, take_over};
 use crate::chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
 use crate::daemon::upkeep::storage;
 use crate::data_dir::layout::{Store, StoreError};

@@ -15,12 +15,14 @@ use openraft::alias::CommittedLeaderIdOf;
 use openraft::entry::RaftEntry;
 use raftstore::TypeConfig;
 use raftstore::journal::{Journal, JournalError};
+use raftstore::meta::{NodeId, NodeInfo};
 use raftstore::raft::{Entry, LogId, Member, Vote};
 
 use super::{ClosedStore, RecoveryError};
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
-use crate::data_dir::layout::{self, Store, Takeover};
+use crate::data_dir::addresses;
+use crate::data_dir::layout::{Store, Takeover};
 use crate::data_dir::tls::{Credentials, TlsError};
 
 /// A member that does not answer within this time counts as dead.
@@ -38,10 +40,9 @@ pub enum TakeoverError {
     Membership(String),
 }
 
-/// Members of the store's cluster whose daemons answer now, as "NAME at IP:PORT".
-pub async fn running_members(store: &Store) -> Result<Vec<String>, TlsError> {
+/// Those of `members` whose daemons answer now, as "NAME at IP:PORT".
+pub async fn running_members(store: &Store, members: Vec<(NodeId, Member)>) -> Result<Vec<String>, TlsError> {
     let peers = Peers::new(Credentials::load(&store.layout)?.client_config());
-    let members = layout::load_members(&store.layout);
     let others = members
         .into_iter()
         .filter(|(id, _)| *id != store.identity.node_id);
@@ -63,6 +64,16 @@ pub async fn running_members(store: &Store) -> Result<Vec<String>, TlsError> {
     });
     let answers = futures::future::join_all(calls).await;
     Ok(answers.into_iter().flatten().collect())
+}
+
+/// The members according to the metadata, at the addresses that the administrator has set.
+pub fn registered_members(closed: &ClosedStore) -> Result<Vec<(NodeId, Member)>, RecoveryError> {
+    let nodes = closed.reader().nodes()?.into_iter();
+    let members = nodes
+        .map(|NodeInfo { id, name, listen, .. }| (id, Member { name, listen }))
+        .collect();
+    let set = addresses::load(&closed.store.layout);
+    Ok(addresses::apply(&set, &members).into_iter().collect())
 }
 
 /// Marks the store, so that its node continues alone from its next start on.
