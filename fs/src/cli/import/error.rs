@@ -31,6 +31,8 @@ pub(super) enum ImportError {
     SourceNotDirectory(PathBuf),
     #[error("the source {0} is empty. Is its filesystem mounted?")]
     EmptySource(PathBuf),
+    #[error("{0} is in its directory, but cannot be read. Repair or remove it, and repeat the command")]
+    Unreadable(PathBuf),
     #[error("the source {0} is in Bramble's filesystem already. For a GlusterFS volume, give SERVER:/VOLUME")]
     SourceInTree(PathBuf),
     #[error("the source {from} and the target {target} overlap: choose a target outside of the source")]

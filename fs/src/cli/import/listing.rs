@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::error::{ImportError, ImportResult, unless_vanished};
-use super::parallel;
+use super::{parallel, vanished};
 
 /// An import has three listings in memory.
 pub(super) const NAMES_MAX: usize = 500_000;
@@ -178,7 +178,7 @@ impl OpenTree {
             let found = parallel::map(&level, |dir| {
                 unless_vanished(self.list_directory(dir, device_of(&root), &count))
             })?;
-            let mut next = Vec::new();
+            let (mut next, mut missed) = (Vec::new(), Vec::new());
             for (dir, entries) in level.iter().zip(found) {
                 let Some(entries) = entries else {
                     // An import must not take an unreadable tree for an empty one.
@@ -186,27 +186,34 @@ impl OpenTree {
                         return Err(ImportError::io("list", &self.name, Errno::NOENT));
                     }
                     listing.remove(dir);
+                    missed.push(dir.clone());
                     continue;
                 };
                 for (name, stamp) in entries {
                     let path = dir.join(name);
+                    let Some(stamp) = stamp else {
+                        missed.push(path);
+                        continue;
+                    };
                     if stamp.is_dir() && enters(&path) {
                         next.push(path.clone());
                     }
                     listing.insert(path, stamp);
                 }
             }
+            vanished::confirm(self, missed)?;
             level = next;
         }
         Ok(listing)
     }
 
+    /// A name has no stamp if it seems to have vanished.
     fn list_directory(
         &self,
         dir: &Path,
         device: u64,
         count: &AtomicUsize,
-    ) -> ImportResult<Vec<(OsString, FileStamp)>> {
+    ) -> ImportResult<Vec<(OsString, Option<FileStamp>)>> {
         let failed = |error| ImportError::reading(&self.show(dir), error);
         let opened = self.open(dir, OFlags::DIRECTORY | OFlags::NOATIME);
         let mut entries = Dir::new(opened.map_err(failed)?).map_err(failed)?;
@@ -226,6 +233,7 @@ impl OpenTree {
             )
             .map_err(|error| ImportError::reading(&self.show(&dir.join(name)), error));
             let Some(stat) = unless_vanished(stat)? else {
+                found.push((name.to_owned(), None));
                 continue;
             };
             let stamp = FileStamp::of(&stat);
@@ -236,7 +244,7 @@ impl OpenTree {
             if count.fetch_add(1, Ordering::Relaxed) >= NAMES_MAX {
                 return Err(ImportError::TooManyNames(self.name.clone()));
             }
-            found.push((name.to_owned(), stamp));
+            found.push((name.to_owned(), Some(stamp)));
         }
         Ok(found)
     }

@@ -14,6 +14,7 @@ mod plan;
 mod record;
 mod source;
 mod target;
+mod vanished;
 mod writers;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -72,7 +73,7 @@ pub(super) struct ImportArgs {
     #[arg(long, group = "stopping")]
     stopped: bool,
     /// Do not ask: stop the stack with this shell command.
-    #[arg(long, value_name = "COMMAND", group = "stopping")]
+    #[arg(long, value_name = "COMMAND", group = "stopping", value_parser = stop_command)]
     stop: Option<String>,
     /// Run this shell command as soon as the copy is complete and durable.
     #[arg(long, value_name = "COMMAND")]
@@ -83,6 +84,14 @@ pub(super) struct ImportArgs {
     /// After the stop, compare every byte of every file. Use it if the clocks of the machines differ.
     #[arg(long)]
     read_all: bool,
+}
+
+/// An empty command would succeed, and the import would finish while the stack still writes to the source.
+fn stop_command(text: &str) -> Result<String, &'static str> {
+    match parse::trim(text) {
+        "" => Err("give the command that stops the stack, or use --stopped"),
+        _ => Ok(text.to_owned()),
+    }
 }
 
 pub(super) fn run(args: &ImportArgs) -> CommandResult {

@@ -1,0 +1,58 @@
+//! Tells a file that a program has removed from one that cannot be read.
+//!
+//! A network filesystem reports both with the same errors. A pass removes the copy of a name that its listing lacks, so
+//! a name counts as removed only when its directory does not have it either.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Dir, OFlags};
+
+use super::error::{ImportError, ImportResult, unless_vanished};
+use super::listing::OpenTree;
+
+/// A program can create and remove a name again and again, and a client caches directories for a second.
+const CHECKS_MAX: u32 = 30;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Fails if one of the paths that a listing has missed stays in its directory, and stays unreadable.
+pub(super) fn confirm(tree: &OpenTree, mut missed: Vec<PathBuf>) -> ImportResult<()> {
+    let mut checks = 0;
+    loop {
+        let mut listed = BTreeSet::new();
+        for dir in missed
+            .iter()
+            .filter_map(|path| path.parent())
+            .collect::<BTreeSet<_>>()
+        {
+            listed.extend(unless_vanished(paths_in(tree, dir))?.unwrap_or_default());
+        }
+        missed.retain(|path| listed.contains(path) && !is_readable(tree, path));
+        checks += 1;
+        match missed.first() {
+            None => return Ok(()),
+            Some(path) if checks == CHECKS_MAX => return Err(ImportError::Unreadable(tree.show(path))),
+            Some(_) => std::thread::sleep(CHECK_INTERVAL),
+        }
+    }
+}
+
+fn is_readable(tree: &OpenTree, path: &Path) -> bool {
+    tree.present_stamp(path)
+        .is_some_and(|stamp| !stamp.is_dir() || paths_in(tree, path).is_ok())
+}
+
+fn paths_in(tree: &OpenTree, dir: &Path) -> ImportResult<Vec<PathBuf>> {
+    let entries = tree
+        .open(dir, OFlags::DIRECTORY | OFlags::NOATIME)
+        .and_then(Dir::new);
+    let paths = entries.and_then(|entries| {
+        entries
+            .map(|entry| Ok(dir.join(OsStr::from_bytes(entry?.file_name().to_bytes()))))
+            .collect()
+    });
+    paths.map_err(|error| ImportError::reading(&tree.show(dir), error))
+}
