@@ -76,7 +76,7 @@ impl DemoDirectory {
             _lock: lock,
         };
         let taken = (1..=NODES)
-            .flat_map(|n| [directory.mount(n), directory.store(n)])
+            .flat_map(|n| [directory.mount(n), directory.store(n), directory.log(n)])
             .find(|path| path.symlink_metadata().is_ok());
         match taken {
             Some(_) if left_over => directory.remove_nodes(),
