@@ -378,6 +378,9 @@ pub struct SwarmRemoveResponse {}
 pub struct VolumeContainersRequest {
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
+    /// If set, bind mounts of this directory count too. It is relative to the mount point.
+    #[prost(string, tag = "2")]
+    pub directory: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeContainersResponse {
@@ -602,7 +605,7 @@ pub struct Member {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeRequest {
-    #[prost(oneof = "volume_request::Action", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "volume_request::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub action: ::core::option::Option<volume_request::Action>,
 }
 /// Nested message and enum types in `VolumeRequest`.
@@ -623,6 +626,8 @@ pub mod volume_request {
         Restore(super::VolumeRestore),
         #[prost(message, tag = "7")]
         Quota(super::QuotaSet),
+        #[prost(message, tag = "8")]
+        CheckUnused(super::VolumeCheckUnused),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -667,6 +672,12 @@ pub struct VolumeRemove {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeList {}
+/// Fails if containers prevent the deletion of the volume. Changes nothing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCheckUnused {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeSet {
     #[prost(string, tag = "1")]

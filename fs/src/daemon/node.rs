@@ -126,7 +126,7 @@ impl RunningNode {
                 backups: Arc::clone(&monitoring.backups),
                 commands: Arc::clone(&commands),
                 volumes: Arc::clone(&mount.volumes),
-                swarm: SwarmHost::new(environment.docker.clone()),
+                swarm: SwarmHost::new(environment.docker.clone(), store.config.mount.clone()),
                 known_journals: Arc::clone(&known_journals),
                 waiters: Arc::clone(&handles.waiters),
                 program: Arc::clone(&environment.program) as Arc<dyn RunningProgram>,

@@ -57,7 +57,12 @@ impl VolumeHost {
 
 #[async_trait]
 impl Nodes for VolumeHost {
-    async fn containers(&self, node: NodeId, volume: &str) -> Option<VolumeContainers> {
+    async fn containers(
+        &self,
+        node: NodeId,
+        volume: &str,
+        directory: Option<&str>,
+    ) -> Option<VolumeContainers> {
         let channel = self
             .peers
             .channel(&self.directory.listen(node)?, Lane::Urgent)
@@ -65,6 +70,7 @@ impl Nodes for VolumeHost {
         let mut client = ClusterClient::new(channel);
         let request = VolumeContainersRequest {
             volume: volume.to_owned(),
+            directory: directory.unwrap_or_default().to_owned(),
         };
         let answer = tokio::time::timeout(CONTAINERS_TIMEOUT, client.volume_containers(request)).await;
         let VolumeContainersResponse { active, stopped } = answer.ok()?.ok()?.into_inner();

@@ -48,14 +48,21 @@ impl Container {
     /// Whether the container has one of the cluster's volumes, and can still use it.
     #[must_use]
     pub fn has_volume(&self, volume: &str) -> bool {
-        let is_gone = matches!(self.state.as_str(), "removing" | "dead");
         // The driver has the name of the plugin's socket, which an administrator can choose.
-        !is_gone
-            && self
-                .mounts
-                .iter()
-                .flatten()
-                .any(|used| used.name == volume && used.driver != "local")
+        self.usable_mounts()
+            .any(|used| used.name == volume && used.driver != "local")
+    }
+
+    /// Whether the container has a mount of `directory` or of a path below it, and can still use it.
+    #[must_use]
+    pub fn has_directory(&self, directory: &Path) -> bool {
+        self.usable_mounts()
+            .any(|used| Path::new(&used.source).starts_with(directory))
+    }
+
+    fn usable_mounts(&self) -> impl Iterator<Item = &ContainerMount> {
+        let is_gone = matches!(self.state.as_str(), "removing" | "dead");
+        self.mounts.iter().flatten().filter(move |_| !is_gone)
     }
 
     /// Whether the container has a volume or a directory of the filesystem at `mount`.

@@ -6,6 +6,7 @@
 //! report about their machines ([`SwarmPeers`]). A [`SwarmRegister`] in the filesystem makes sure that there
 //! is one Swarm, whichever machine starts first.
 
+mod bind_mounts;
 mod containers;
 pub mod docker;
 mod enroll;
@@ -14,6 +15,7 @@ pub mod rules;
 #[cfg(test)]
 mod tests;
 
+pub use bind_mounts::find_bind_mount;
 pub use containers::Container;
 pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
 pub use enroll::{Enroll, EnrollLock, SwarmPeers, SwarmRegister};

@@ -18,7 +18,7 @@ use super::copies::RunningCopies;
 use super::request::{NewVolume, below_mount};
 use super::schedule::{ScheduleTable, is_scheduled_name};
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
-use super::users::{StoppedContainers, VolumeContainers};
+use super::users::{VolumeContainers, VolumeDisruption};
 use crate::backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
 use crate::human::calendar::rfc3339;
 use crate::human::human_bytes;
@@ -84,8 +84,14 @@ pub trait Nodes: Send + Sync + 'static {
     /// Problems with copies, in a few words each. Empty if all copies exist.
     fn problems(&self) -> Vec<String>;
 
-    /// The containers on a node that have the volume. `None` if the node or its Docker does not answer.
-    async fn containers(&self, node: NodeId, volume: &str) -> Option<VolumeContainers>;
+    /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or its Docker
+    /// does not answer.
+    async fn containers(
+        &self,
+        node: NodeId,
+        volume: &str,
+        directory: Option<&str>,
+    ) -> Option<VolumeContainers>;
 }
 
 /// Finds out which files are open on any node.
@@ -321,11 +327,12 @@ impl Volumes {
     pub async fn remove(&self, name: &str, keep: Option<bool>, force: bool) -> Result<(), VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
-        if !force {
-            self.check_no_containers(&reader, name, StoppedContainers::Count)
+        if !force && keep.unwrap_or(volume.options.keep) {
+            self.check_no_containers(&reader, &volume, VolumeDisruption::Unregister)
                 .await?;
-        }
-        if !force && !keep.unwrap_or(volume.options.keep) {
+        } else if !force {
+            self.check_no_containers(&reader, &volume, VolumeDisruption::Delete)
+                .await?;
             self.check_not_open(&reader, &volume).await?;
         }
         self.submit_without_result(VolumeOp::Remove {
@@ -418,7 +425,7 @@ impl Volumes {
     async fn check_may_restore(&self, reader: &Reader, name: &str, force: bool) -> Result<(), VolumesError> {
         let volume = known(reader, name)?;
         if !force {
-            self.check_no_containers(reader, name, StoppedContainers::Ignore)
+            self.check_no_containers(reader, &volume, VolumeDisruption::Restore)
                 .await?;
             self.check_not_open(reader, &volume).await?;
         }

@@ -28,7 +28,12 @@ struct FakeNodes {
 
 #[async_trait]
 impl Nodes for FakeNodes {
-    async fn containers(&self, node: NodeId, _volume: &str) -> Option<VolumeContainers> {
+    async fn containers(
+        &self,
+        node: NodeId,
+        _volume: &str,
+        _directory: Option<&str>,
+    ) -> Option<VolumeContainers> {
         self.containers.lock().get(&node).cloned()
     }
 

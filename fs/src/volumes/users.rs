@@ -3,8 +3,9 @@
 //! A hold exists only while Docker has mounted the volume, and it stays if Docker crashes. So each node also asks its
 //! Docker. For a node that gives no answer, the holds decide.
 
-use raftstore::meta::{Reader, VolumeHold, VolumeOp};
+use raftstore::meta::{Reader, Volume, VolumeHold, VolumeOp};
 
+use super::service::known;
 use super::{Volumes, VolumesError};
 
 /// Names of the containers on one machine that have a volume.
@@ -14,27 +15,39 @@ pub struct VolumeContainers {
     pub stopped: Vec<String>,
 }
 
-/// Whether stopped containers count as users.
+/// What a command does to a volume. It decides which containers count as users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StoppedContainers {
-    Count,
-    Ignore,
+pub(super) enum VolumeDisruption {
+    /// The volume goes and its directory stays, so bind mounts keep working.
+    Unregister,
+    Delete,
+    /// The volume gets another directory, which a stopped container finds at its next start.
+    Restore,
 }
 
 impl Volumes {
+    /// Fails if containers prevent the deletion of the volume.
+    pub async fn check_unused(&self, name: &str) -> Result<(), VolumesError> {
+        let reader = self.reader().await?;
+        self.check_no_containers(&reader, &known(&reader, name)?, VolumeDisruption::Delete)
+            .await
+    }
+
     /// Fails if a container on any node uses the volume. Ends the holds of containers that do not exist.
     pub(super) async fn check_no_containers(
         &self,
         reader: &Reader,
-        volume: &str,
-        stopped: StoppedContainers,
+        volume: &Volume,
+        disruption: VolumeDisruption,
     ) -> Result<(), VolumesError> {
+        let (path, volume) = (volume.options.path_for(&volume.name), volume.name.as_str());
+        let directory = (disruption != VolumeDisruption::Unregister).then_some(path.as_str());
         // The holds are read first, so that Docker's answer contains the container of each one.
         let holds = reader.holds(volume)?;
         let nodes = reader.nodes()?;
         let asked = nodes
             .iter()
-            .map(|node| self.parts.nodes.containers(node.id, volume));
+            .map(|node| self.parts.nodes.containers(node.id, volume, directory));
         let answers = futures::future::join_all(asked).await;
         let mut users = Vec::new();
         for (node, answer) in nodes.iter().zip(answers) {
@@ -47,7 +60,7 @@ impl Volumes {
             }
             let found = answer.unwrap_or_default();
             let mut names = found.active;
-            if stopped == StoppedContainers::Count || !held.is_empty() {
+            if disruption != VolumeDisruption::Restore || !held.is_empty() {
                 names.extend(found.stopped.iter().map(|name| format!("{name} (stopped)")));
             }
             if !names.is_empty() {

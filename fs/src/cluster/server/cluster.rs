@@ -664,7 +664,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<VolumeContainersResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(
-            self.swarm.volume_containers(&request.get_ref().volume).await?,
+            self.swarm.volume_containers(request.get_ref()).await?,
         ))
     }
 

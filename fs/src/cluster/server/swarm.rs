@@ -1,12 +1,15 @@
 //! Answers other nodes' questions about Docker on this machine, and removes dead machines from its Swarm.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_proto as proto;
 
 use crate::cluster::client::wire::WireError;
-use crate::swarm::{Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, rules};
+use crate::swarm::{
+    Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, find_bind_mount, rules,
+};
 
 /// Attempts to remove a machine that was demoted. It leaves the managers' own consensus in the background.
 const REMOVALS_MAX: u32 = 20;
@@ -15,18 +18,22 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Most containers in one answer.
 const CONTAINERS_MAX: usize = 64;
+/// Docker has this time to name the container of a bind mount. The asking node waits longer.
+const NAMING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Represents Docker on this machine.
 #[derive(Clone)]
 pub struct SwarmHost {
     docker: Option<Arc<dyn Docker>>,
+    /// This node's mount point.
+    mount: PathBuf,
 }
 
 impl SwarmHost {
     /// Without `docker`, this machine is in no Swarm.
     #[must_use]
-    pub fn new(docker: Option<Arc<dyn Docker>>) -> Self {
-        Self { docker }
+    pub fn new(docker: Option<Arc<dyn Docker>>, mount: PathBuf) -> Self {
+        Self { docker, mount }
     }
 
     /// Reports this machine's state in Swarm. A manager also reports the nodes that it sees, and with
@@ -73,13 +80,36 @@ impl SwarmHost {
         response
     }
 
-    /// Lists the containers on this machine that have `volume`.
+    /// Lists the containers on this machine that have the volume, or a bind mount of its directory.
     ///
     /// # Errors
-    /// If Docker does not run or does not answer.
+    /// If Docker does not run or does not answer, and the kernel has no such bind mount.
     pub(super) async fn volume_containers(
         &self,
-        volume: &str,
+        request: &proto::VolumeContainersRequest,
+    ) -> Result<proto::VolumeContainersResponse, WireError> {
+        if request.directory.is_empty() {
+            return self
+                .containers_where(|found| found.has_volume(&request.volume))
+                .await;
+        }
+        let directory = self.mount.join(&request.directory);
+        let listed = self
+            .containers_where(|found| found.has_volume(&request.volume) || found.has_directory(&directory));
+        let Some(bind_mount) = find_bind_mount(&self.mount, &request.directory).await else {
+            return listed.await;
+        };
+        let listed = tokio::time::timeout(NAMING_TIMEOUT, listed).await;
+        let mut users = listed.ok().and_then(Result::ok).unwrap_or_default();
+        if users.active.is_empty() {
+            users.active.push(bind_mount);
+        }
+        Ok(users)
+    }
+
+    async fn containers_where(
+        &self,
+        is_user: impl Fn(&Container) -> bool,
     ) -> Result<proto::VolumeContainersResponse, WireError> {
         let listed = match &self.docker {
             Some(docker) => docker.containers().await,
@@ -89,7 +119,7 @@ impl SwarmHost {
         let names = |is_active: bool| {
             let users = containers
                 .iter()
-                .filter(|container| container.has_volume(volume) && container.is_active() == is_active);
+                .filter(|container| is_user(container) && container.is_active() == is_active);
             users.take(CONTAINERS_MAX).map(Container::name).collect()
         };
         Ok(proto::VolumeContainersResponse {
@@ -250,7 +280,7 @@ mod tests {
             refuses: Mutex::new(refuses),
             ..Manager::default()
         });
-        let host = SwarmHost::new(Some(docker.clone()));
+        let host = SwarmHost::new(Some(docker.clone()), PathBuf::new());
         let outcome = host.remove(node_id).await.map_err(|error| error.to_string());
         let commands = docker.commands.lock().clone();
         (outcome, commands)
@@ -285,7 +315,7 @@ mod tests {
             assert!(commands.is_empty(), "{commands:?}");
         }
         assert_eq!(removed(&nodes, "w9", 0).await, (Ok(()), Vec::new()));
-        let none = SwarmHost::new(None).remove("w1").await;
+        let none = SwarmHost::new(None, PathBuf::new()).remove("w1").await;
         assert!(none.unwrap_err().to_string().contains("manages no Swarm"));
     }
 }

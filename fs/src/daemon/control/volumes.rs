@@ -80,6 +80,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
             json(&restored.await.map_err(refused)?)
         }
         Action::Quota(request) => quota(volumes, request).await,
+        Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),
     }
 }
 
@@ -130,12 +131,13 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
         keep,
         force,
     } = request;
-    let removed = if snapshot.is_empty() {
-        volumes.remove(&name, keep, force).await
-    } else {
-        volumes.remove_snapshot(&name, &snapshot).await
-    };
-    removed.map(|()| String::new()).map_err(refused)
+    if !snapshot.is_empty() {
+        volumes.remove_snapshot(&name, &snapshot).await.map_err(refused)?;
+        return Ok(String::new());
+    }
+    let volume = volumes.get(&name).await.map_err(refused)?;
+    volumes.remove(&name, keep, force).await.map_err(refused)?;
+    json(&volume)
 }
 
 async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError> {

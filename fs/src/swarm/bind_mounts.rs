@@ -1,0 +1,92 @@
+//! Finds bind mounts of a directory in the mount tables of all processes.
+//!
+//! Docker knows only the path that the user typed, which can lead through a symbolic link or another mount. The kernel's
+//! tables have the path within the filesystem, and reading them sends no request to the filesystem.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+const PROCESSES: &str = "/proc";
+
+/// Describes one bind mount of `directory`, or of a path below it. `directory` is relative to the mount point `mount`.
+pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
+    let device = device_at(&read_table(&Path::new(PROCESSES).join("self"))?, mount)?;
+    let directory = directory.to_owned();
+    let search = tokio::task::spawn_blocking(move || search_processes(&device, &directory));
+    search.await.ok()?
+}
+
+fn search_processes(device: &str, directory: &str) -> Option<String> {
+    let mut searched = BTreeSet::new();
+    // A process that cannot be read has ended.
+    fs::read_dir(PROCESSES).ok()?.flatten().find_map(|entry| {
+        let (pid, process): (u32, _) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
+        let namespace = fs::read_link(process.join("ns/mnt")).ok();
+        if namespace
+            .as_ref()
+            .is_some_and(|namespace| searched.contains(namespace))
+        {
+            return None;
+        }
+        let table = read_table(&process)?;
+        searched.extend(namespace);
+        let point = bound_at(&table, device, directory)?;
+        Some(format!("a bind mount at {point} (seen by process {pid})"))
+    })
+}
+
+fn read_table(process: &Path) -> Option<String> {
+    let bytes = fs::read(process.join("mountinfo")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The device, the path within the filesystem, and the mount point of each mount of Bramble.
+fn bramble_mounts(table: &str) -> impl Iterator<Item = [&str; 3]> {
+    let lines = table.lines().filter(|line| line.contains(" - fuse.bramble "));
+    lines.filter_map(|line| {
+        let mut fields = line.split(' ').skip(2);
+        Some([fields.next()?, fields.next()?, fields.next()?])
+    })
+}
+
+fn device_at(table: &str, mount: &Path) -> Option<String> {
+    let mount = escaped(&mount.to_string_lossy());
+    let mounts = bramble_mounts(table).filter(|[_, _, point]| Path::new(point) == Path::new(&mount));
+    mounts.last().map(|[device, ..]| device.to_owned())
+}
+
+fn bound_at<'a>(table: &'a str, device: &str, directory: &str) -> Option<&'a str> {
+    let directory = Path::new("/").join(escaped(directory));
+    // The kernel appends `//deleted` to a name that has left its cache. Such a mount can still work, so it counts.
+    let found =
+        bramble_mounts(table).find(|[of, path, _]| *of == device && Path::new(path).starts_with(&directory));
+    found.map(|[.., point]| point)
+}
+
+/// A path as the mount table writes it.
+fn escaped(path: &str) -> String {
+    let escape = |path: String, c: char| path.replace(c, &format!("\\{:03o}", u32::from(c)));
+    ['\\', ' ', '\t', '\n'].into_iter().fold(path.to_owned(), escape)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mounts_at_or_below_the_directory_count() {
+        let table = "1 1 0:42 / /mnt/my\\040cluster rw - fuse.bramble bramble rw\n\
+                     2 1 0:42 /my\\040site/html /www rw - fuse.bramble bramble rw\n\
+                     3 1 0:42 /db//deleted /db rw - fuse.bramble bramble rw\n\
+                     4 1 0:43 /other /other rw - fuse.bramble bramble rw\n";
+        assert_eq!(device_at(table, Path::new("/mnt")), None);
+        let device = device_at(table, Path::new("/mnt/my cluster/")).unwrap();
+        let bound = |directory| bound_at(table, &device, directory);
+        assert_eq!(
+            ["my site", "my site/html", "db"].map(bound),
+            ["/www", "/www", "/db"].map(Some)
+        );
+        assert_eq!(["my", "my site/html/below", "other"].map(bound), [None; 3]);
+    }
+}
