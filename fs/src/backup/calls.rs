@@ -37,6 +37,9 @@ pub struct BackupOverview {
     pub node: String,
     pub mount: PathBuf,
     pub now_s: i64,
+    /// 0 from an older daemon.
+    #[serde(default)]
+    pub feature_level: u32,
 }
 
 /// What `bramble volume create` needs to make a volume again. Repositories keep this form, so it never changes.

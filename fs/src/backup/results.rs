@@ -16,6 +16,7 @@ const STARTS_MAX: u32 = 8;
 /// The size of a shared record is limited.
 const ERROR_CHARS_MAX: usize = 500;
 const DETAILED_ERRORS_MAX: usize = 32;
+const FAILED_SNAPSHOTS_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -82,7 +83,11 @@ pub enum RunEvent {
         /// The time of the snapshot.
         saved: Result<i64, String>,
         trial: Option<Result<(), String>>,
+        /// The snapshot of restic that a failed save has left.
+        failed_snapshot: Option<String>,
     },
+    /// The warnings about the list of backups.
+    Listed(Vec<String>),
     /// The result of `restic check`.
     Checked(Result<(), String>),
     Finished(Result<(), String>),
@@ -106,6 +111,9 @@ pub struct BackupResults {
     /// Why the last run has failed as a whole.
     pub error: Option<String>,
     pub check_error: Option<String>,
+    pub warnings: Vec<String>,
+    /// The ids of the last snapshots that failed saves have left. An older node drops this list, and the snapshots stay.
+    pub failed_snapshots: Vec<String>,
     pub volumes: BTreeMap<String, VolumeResult>,
 }
 
@@ -246,7 +254,15 @@ impl BackupResults {
         let error_of = |outcome: Result<(), String>| outcome.err().as_deref().map(shortened);
         match event {
             RunEvent::Step(step) => run.step = step,
-            RunEvent::Volume { name, saved, trial } => {
+            RunEvent::Listed(warnings) => self.warnings = warnings,
+            RunEvent::Volume {
+                name,
+                saved,
+                trial,
+                failed_snapshot,
+            } => {
+                self.failed_snapshots.splice(..0, failed_snapshot);
+                self.failed_snapshots.truncate(FAILED_SNAPSHOTS_MAX);
                 let failed = self.volumes.values().filter(|result| result.save_error.is_some());
                 let has_room = failed.count() < DETAILED_ERRORS_MAX;
                 let result = self.volumes.entry(name).or_default();

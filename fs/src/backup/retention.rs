@@ -1,11 +1,22 @@
 //! Decides which backups of a volume stay.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::human::{calendar, parse};
+use crate::human::{DAY_S, calendar, parse};
+
+/// After a longer gap, the date of the newest backup can come from a clock that is ahead.
+const TRUSTED_GAP_S_MAX: u64 = 2 * DAY_S;
+
+/// What the rules know of a backup.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RetentionCandidate {
+    pub(super) time_s: i64,
+    pub(super) is_manual: bool,
+}
 
 /// Each number counts only periods that have a backup. So nothing expires while no new backup arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,28 +47,65 @@ impl BackupRetention {
         monthly: 0,
     };
 
-    /// Takes the times of a volume's backups, the newest first. Returns for each backup whether it stays.
-    pub(super) fn select(&self, times_s: &[i64]) -> Vec<bool> {
-        let is_all = *self == Self::ALL;
-        let mut stays: Vec<_> = (0..times_s.len())
-            .map(|index| is_all || index < self.last)
+    /// Takes the backups of a volume, the last one saved first. Returns for each backup whether it stays.
+    pub(super) fn select(&self, backups: &[RetentionCandidate]) -> Vec<bool> {
+        let Some(newest) = backups.first().filter(|_| *self != Self::ALL) else {
+            return vec![true; backups.len()];
+        };
+        // If a date is after that of the newest backup, one of the two is wrong. Such a backup stays, and does not count.
+        let mut stays: Vec<_> = backups
+            .iter()
+            .map(|backup| backup.time_s > newest.time_s)
             .collect();
-        for (count, period_of) in [
-            (self.daily, calendar::day_number as fn(i64) -> i64),
-            (self.weekly, calendar::week_number),
-            (self.monthly, calendar::month_number),
-        ] {
-            let mut newer = None;
-            let last_of_period = (0..times_s.len()).filter(|index| {
-                let period = period_of(times_s[*index]);
-                newer.replace(period) != Some(period)
-            });
-            for index in last_of_period.take(count) {
+        let counted: Vec<_> = (0..backups.len()).filter(|index| !stays[*index]).collect();
+        // A backup with a doubtful date or a manual one must not displace another. So the rules also apply without them.
+        for all in [with_plausible_dates(backups, &counted), counted] {
+            let nightly = all
+                .iter()
+                .copied()
+                .filter(|index| !backups[*index].is_manual)
+                .collect();
+            for index in [nightly, all]
+                .into_iter()
+                .flat_map(|some| self.kept_of(backups, some))
+            {
                 stays[index] = true;
             }
         }
         stays
     }
+
+    /// Applies the rules to the backups at these indexes.
+    fn kept_of(&self, backups: &[RetentionCandidate], mut indexes: Vec<usize>) -> Vec<usize> {
+        // `daily` also counts backups, which needs no clock.
+        let recent = self.last.max(self.daily).max(1);
+        let mut kept: Vec<_> = indexes.iter().copied().take(recent).collect();
+        indexes.sort_by_key(|index| Reverse(backups[*index].time_s));
+        for (count, period_of) in [
+            (self.daily, calendar::day_number as fn(i64) -> i64),
+            (self.weekly, calendar::week_number),
+            (self.monthly, calendar::month_number),
+        ] {
+            let mut last_of_period = indexes.clone();
+            last_of_period.dedup_by_key(|index| period_of(backups[*index].time_s));
+            kept.extend(last_of_period.into_iter().take(count));
+        }
+        kept
+    }
+}
+
+/// Leaves out the backups that are dated before an earlier one, and the newest one if it follows a long gap.
+fn with_plausible_dates(backups: &[RetentionCandidate], indexes: &[usize]) -> Vec<usize> {
+    let (mut plausible, mut latest_s) = (Vec::new(), i64::MIN);
+    for &index in indexes.iter().rev() {
+        let time_s = backups[index].time_s;
+        if time_s >= latest_s && (index > 0 || time_s.abs_diff(latest_s) <= TRUSTED_GAP_S_MAX) {
+            latest_s = time_s;
+            plausible.push(index);
+        }
+    }
+    plausible.reverse();
+    plausible
 }
 
 impl FromStr for BackupRetention {

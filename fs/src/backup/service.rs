@@ -98,7 +98,7 @@ impl BackupService {
 
     async fn configure(&self, new: BackupSettings) -> Result<(), WireError> {
         let mut settings = self.settings()?;
-        let (was_on, is_other) = (settings.value.is_on, settings.value.repository != new.repository);
+        let (was_on, is_other) = (settings.value.is_on, !settings.value.has_repository_of(&new));
         if is_other || was_on != new.is_on {
             // This write comes first: the results of the old repository must never count for the new one.
             let reset = self.update(|results, now_s| {
@@ -172,6 +172,7 @@ impl BackupService {
             node: self.node.clone(),
             mount: self.mount.clone(),
             now_s: self.clock.wall().sec,
+            feature_level: self.meta.reader().feature_level()?,
         })
     }
 
@@ -210,6 +211,7 @@ impl BackupService {
             step,
             error: results.error,
             check_error: results.check_error,
+            warnings: results.warnings,
             volumes,
             outside: self.outside(&settings)?,
         })

@@ -44,7 +44,43 @@ impl Default for BackupSettings {
     }
 }
 
+/// The settings that each backup records for a new cluster. They contain no secret. Fields may be added but never changed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct BackupPolicy {
+    start_s: u64,
+    pub(super) retention: BackupRetention,
+    memory_bytes_max: u64,
+    timeout_s: u64,
+    ignored: Vec<String>,
+}
+
 impl BackupSettings {
+    pub(super) fn policy(&self) -> BackupPolicy {
+        BackupPolicy {
+            start_s: self.start_s,
+            retention: self.retention,
+            memory_bytes_max: self.memory_bytes_max,
+            timeout_s: self.timeout_s,
+            ignored: self.ignored.clone(),
+        }
+    }
+
+    pub(super) fn adopt(&mut self, policy: BackupPolicy) {
+        BackupPolicy {
+            start_s: self.start_s,
+            retention: self.retention,
+            memory_bytes_max: self.memory_bytes_max,
+            timeout_s: self.timeout_s,
+            ignored: self.ignored,
+        } = policy;
+    }
+
+    /// A slash at the end of the address makes no difference.
+    #[must_use]
+    pub fn has_repository_of(&self, other: &Self) -> bool {
+        self.repository.trim_end_matches('/') == other.repository.trim_end_matches('/')
+    }
+
     /// The directory of a repository that is on a node's own disk.
     #[must_use]
     pub fn local_path(&self) -> Option<&str> {

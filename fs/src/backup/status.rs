@@ -18,6 +18,8 @@ pub struct BackupsStatus {
     pub error: Option<String>,
     /// Why the last check of the repository has failed.
     pub check_error: Option<String>,
+    /// Unreadable snapshots and wrong dates that the last run has found.
+    pub warnings: Vec<String>,
     pub volumes: Vec<VolumeBackupStatus>,
     /// The first few paths with files that belong to no volume. No backup has these files.
     pub outside: Vec<String>,

@@ -1,6 +1,7 @@
 //! The decisions about runs, trials and retention, over simulated weeks.
 
 use super::results::{BackupResults, BackupTask, RunClaim, RunEvent};
+use super::retention::RetentionCandidate;
 use super::scheduler::{HostCondition, claim_delay};
 use super::{BackupRetention, BackupSettings, parse_environment, parse_time_of_day};
 
@@ -43,7 +44,16 @@ fn simulate(hours: i64, unsaved: &str, damaged: &str) -> Vec<(i64, String, Strin
         for name in awaited.iter().cloned() {
             let saved = outcome(name == unsaved).map(|()| now_s);
             let trial = (saved.is_ok() && run.trials.contains(&name)).then(|| outcome(name == damaged));
-            assert!(results.record(claim, RunEvent::Volume { name, saved, trial }, now_s));
+            assert!(results.record(
+                claim,
+                RunEvent::Volume {
+                    name,
+                    saved,
+                    trial,
+                    failed_snapshot: None
+                },
+                now_s
+            ));
         }
         if run.is_weekly {
             results.record(claim, RunEvent::Checked(Ok(())), now_s);
@@ -155,12 +165,77 @@ fn the_leader_comes_last_unless_it_has_the_disk() {
     assert!(delay_s(true, true, true) < delay_s(false, false, true));
 }
 
+fn night(day: i64) -> RetentionCandidate {
+    RetentionCandidate {
+        time_s: START + day * DAY + 3 * HOUR,
+        is_manual: false,
+    }
+}
+
+/// Saves a backup, and deletes the expired ones.
+fn save(backups: &mut Vec<RetentionCandidate>, new: RetentionCandidate, rules: &str) {
+    backups.insert(0, new);
+    let stays = rules.parse::<BackupRetention>().unwrap().select(backups);
+    assert!(stays[0], "{rules} deletes the new backup {new:?}");
+    let mut stays = stays.into_iter();
+    backups.retain(|_| stays.next().unwrap());
+}
+
+/// Adds `extra` after night 200. Checks after each run that no nightly backup goes earlier because of them.
+fn assert_displace_nothing(extra: &[RetentionCandidate]) {
+    for rules in [
+        "last:1",
+        "daily:3",
+        "monthly:2",
+        "daily:14,monthly:12",
+        "last:3,daily:7,weekly:4,monthly:6",
+    ] {
+        let (mut usual, mut disturbed) = (Vec::new(), Vec::new());
+        let nights = |days: std::ops::Range<i64>| days.map(|day| (night(day), true));
+        let runs = nights(0..201)
+            .chain(extra.iter().map(|run| (*run, false)))
+            .chain(nights(201..700));
+        for (run, is_usual) in runs {
+            if is_usual {
+                save(&mut usual, run, rules);
+            }
+            save(&mut disturbed, run, rules);
+            let lost = usual
+                .iter()
+                .find(|backup| !disturbed.iter().any(|kept| kept.time_s == backup.time_s));
+            assert!(
+                lost.is_none(),
+                "{rules}: {lost:?} is lost at {run:?}, after {extra:?}"
+            );
+        }
+        assert!(disturbed.len() <= usual.len() + 1, "{rules}: {disturbed:?}");
+    }
+}
+
+#[test]
+fn manual_backups_displace_no_nightly_one() {
+    let manual = |minute: i64| RetentionCandidate {
+        time_s: night(200).time_s + 60 * minute,
+        is_manual: true,
+    };
+    assert_displace_nothing(&(1..40).map(manual).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_run_with_a_wrong_clock_displaces_no_backup() {
+    for day in [-20_000, 160, 180, 198, 240, 4000] {
+        let mut misdated = night(day);
+        misdated.time_s -= HOUR;
+        assert_displace_nothing(&[misdated]);
+    }
+}
+
 #[test]
 fn retention_keeps_the_last_backup_of_each_period() {
     // From 31 March back to 1 January.
-    let times_s: Vec<_> = (0..90).rev().map(|day| START + day * DAY + 3 * HOUR).collect();
+    let backups: Vec<_> = (0..90).rev().map(night).collect();
     let ages = |rules: &str| {
-        let stays = rules.parse::<BackupRetention>().unwrap().select(&times_s);
+        let stays = rules.parse::<BackupRetention>().unwrap().select(&backups);
         (0..90).filter(|age| stays[*age]).collect::<Vec<_>>()
     };
     assert_eq!(ages("last:2"), [0, 1]);

@@ -16,8 +16,8 @@ use super::args::StoreArg;
 use super::token::{SECRET_FILE_BYTES_MAX, read_secret};
 use super::{CommandResult, text, tree};
 use crate::backup::client::{
-    self, BackupCatalog, BackupDaemon, BackupError, RepositoryOrigin, ResticRepository, RestoreOutcome,
-    StoredBackup, VolumeRestorer,
+    self, BackupCatalog, BackupDaemon, BackupError, FoundBackups, RepositoryOrigin, ResticRepository,
+    RestoreOutcome, StoredBackup, VolumeRestorer,
 };
 use crate::backup::{
     BackupCall, BackupOverview, BackupRetention, BackupSettings, BackupTask, RunClaim, parse_environment,
@@ -102,7 +102,8 @@ struct TargetArgs {
     /// When the nightly backup starts, in this machine's time zone [default: 03:00].
     #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
     at: Option<u64>,
-    /// Which backups of each volume stay, or all [default: last:3,daily:7,weekly:4,monthly:6].
+    /// Which backups of each volume stay, or all [default: last:3,daily:7,weekly:4,monthly:6, or the rules of the
+    /// backups that the repository has].
     #[arg(long, value_name = "RULES")]
     keep: Option<BackupRetention>,
     /// Do not report that the files at this path belong to no volume. Repeat the option for each path.
@@ -220,6 +221,10 @@ impl AccessArgs {
             settings.environment =
                 parse_environment(&read(path)?).map_err(|error| format!("{}: {error}", path.display()))?;
         }
+        self.apply_limits(settings)
+    }
+
+    fn apply_limits(&self, settings: &mut BackupSettings) -> CommandResult {
         settings.memory_bytes_max = self.memory.unwrap_or(settings.memory_bytes_max);
         settings.timeout_s = self
             .timeout
@@ -235,7 +240,11 @@ impl AccessArgs {
 }
 
 impl SourceArgs {
-    fn open(&self) -> Result<(BackupOverview, ResticRepository, BackupCatalog), String> {
+    /// Also prints the warnings about the backups of `volume`, or of all volumes.
+    fn open(
+        &self,
+        volume: Option<&str>,
+    ) -> Result<(BackupOverview, ResticRepository, BackupCatalog), String> {
         let overview = LocalDaemon(&self.store).call(&BackupCall::Read)?;
         let mut settings = overview.settings.clone();
         self.access.apply(&mut settings, self.from.as_deref())?;
@@ -252,8 +261,59 @@ impl SourceArgs {
             }
             _ => error.to_string(),
         })?;
+        let mut notes = catalog.incomplete_notes();
+        notes.retain(|name, _| volume.is_none_or(|volume| volume == *name));
+        for warning in catalog.warnings().iter().chain(notes.values()) {
+            eprintln!("WARNING: {warning}");
+        }
         Ok((overview, repository, catalog))
     }
+}
+
+impl TargetArgs {
+    /// Applies the options that override those of the repository's backups.
+    fn apply_policy(&self, settings: &mut BackupSettings, mount: &Path) -> CommandResult {
+        settings.start_s = self.at.map_or(settings.start_s, utc_time_of_day_s);
+        settings.retention = self.keep.unwrap_or(settings.retention);
+        if !self.ignore.is_empty() {
+            let relative = |path: &PathBuf| {
+                let path = path.strip_prefix(mount).unwrap_or(path);
+                path.to_string_lossy().trim_matches('/').to_owned()
+            };
+            settings.ignored = self.ignore.iter().map(relative).collect();
+        }
+        self.access.apply_limits(settings)
+    }
+
+    /// Opens or creates the repository, if the command changes the access to it.
+    fn prepare(
+        &self,
+        settings: &mut BackupSettings,
+        overview: &BackupOverview,
+    ) -> Result<Option<FoundBackups>, String> {
+        let old = &overview.settings;
+        // The other settings can be changed while the repository is away, or on a node that does not have the disk.
+        if self.repository.is_none() && settings.key == old.key && settings.environment == old.environment {
+            return Ok(None);
+        }
+        if let RepositoryOrigin::Found(found) =
+            client::prepare_repository(settings, &self.store, &overview.mount)?
+        {
+            return Ok(Some(found));
+        }
+        // The key comes first, so that a failure of the next step does not lose it.
+        println!(
+            "The repository was created. This is its key:\n\n    {}\n\nKeep the key outside of the cluster, together with \
+             the address of the repository. Without the key, nobody can read the backups. Bramble does not show it again.\n",
+            settings.key
+        );
+        Ok(None)
+    }
+}
+
+fn utc_time_of_day_s(local_s: u64) -> u64 {
+    let utc_s = local_s.cast_signed() - calendar::utc_offset_s();
+    utc_s.rem_euclid(DAY_S.cast_signed()).cast_unsigned()
 }
 
 fn switch_on(args: &TargetArgs) -> CommandResult {
@@ -264,30 +324,24 @@ fn switch_on(args: &TargetArgs) -> CommandResult {
     if settings.repository.is_empty() {
         return Err("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble".into());
     }
-    if let Some(local_s) = args.at.or(old.repository.is_empty().then_some(old.start_s)) {
-        let utc_s = local_s.cast_signed() - calendar::utc_offset_s();
-        settings.start_s = utc_s.rem_euclid(DAY_S.cast_signed()).cast_unsigned();
+    if old.repository.is_empty() {
+        settings.start_s = utc_time_of_day_s(old.start_s);
     }
-    settings.retention = args.keep.unwrap_or(settings.retention);
-    if !args.ignore.is_empty() {
-        let relative = |path: &PathBuf| {
-            let path = path.strip_prefix(&overview.mount).unwrap_or(path);
-            path.to_string_lossy().trim_matches('/').to_owned()
-        };
-        settings.ignored = args.ignore.iter().map(relative).collect();
-    }
-    // The other settings can be changed while the repository is away, or on a node that does not have the disk.
-    let has_new_access = settings.key != old.key || settings.environment != old.environment;
-    if (args.repository.is_some() || has_new_access)
-        && client::prepare_repository(&mut settings, &args.store, &overview.mount)?
-            == RepositoryOrigin::Created
+    let found = args.prepare(&mut settings, &overview)?;
+    if found
+        .as_ref()
+        .is_some_and(|found| found.carry_over(&mut settings, old))
+        && args.keep.is_none()
     {
-        // The key comes first, so that a failure of the next step does not lose it.
         println!(
-            "The repository was created. This is its key:\n\n    {}\n\nKeep the key outside of the cluster, together with \
-             the address of the repository. Without the key, nobody can read the backups. Bramble does not show it again.\n",
-            settings.key
+            "WARNING: the repository has backups that were kept by other or unknown rules. Bramble deletes none until you \
+             repeat this command with rules, such as --keep {}.",
+            old.retention
         );
+    }
+    args.apply_policy(&mut settings, &overview.mount)?;
+    if let Some(found) = found {
+        found.check_versions(&settings, &overview)?;
     }
     settings.is_on = true;
     let overview = daemon.call(&BackupCall::Configure(settings))?;
@@ -383,6 +437,9 @@ fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResult {
             .iter()
             .map(|error| format!("the check of the repository has failed: {error}")),
     );
+    for warning in &results.warnings {
+        eprintln!("WARNING: {warning}");
+    }
     warn_of_outside(&overview);
     if errors.is_empty() {
         Ok(())
@@ -421,7 +478,7 @@ fn follow(daemon: &LocalDaemon<'_>, mut overview: BackupOverview) -> Result<Back
 }
 
 fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
-    let (overview, _, catalog) = source.open()?;
+    let (overview, _, catalog) = source.open(volume)?;
     if source.from.is_none() && overview.settings.is_on {
         println!("{}\n", describe(&overview.settings));
     }
@@ -453,14 +510,14 @@ fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
 }
 
 fn restore(args: &RestoreArgs) -> CommandResult {
-    let (overview, repository, catalog) = args.source.open()?;
+    let (overview, repository, catalog) = args.source.open(args.volume.as_deref())?;
     let _lock = lock_restores(&overview.mount)?;
     let restorer = VolumeRestorer {
         daemon: &LocalDaemon(&args.source.store),
         repository: &repository,
         mount: &overview.mount,
     };
-    let until_s = args.date.unwrap_or(i64::MAX);
+    let until_s = args.date;
     let Some(volume) = &args.volume else {
         restore_all(&restorer, &catalog, until_s, args.replace)?;
         if !overview.settings.is_on {
@@ -526,7 +583,7 @@ fn restore_one(
 fn restore_all(
     restorer: &VolumeRestorer<'_>,
     catalog: &BackupCatalog,
-    until_s: i64,
+    until_s: Option<i64>,
     may_replace: bool,
 ) -> CommandResult {
     let backups: Vec<_> = catalog
@@ -534,7 +591,7 @@ fn restore_all(
         .keys()
         .filter_map(|name| catalog.newest(name, until_s))
         .collect();
-    let last = backups.iter().max_by_key(|backup| backup.time);
+    let last = catalog.newest_of_all(until_s);
     let last = last.ok_or("the repository has no such backup: `bramble backup ls` lists the backups")?;
     let names = restorer.cluster_volumes(last)?;
     let mut errors = Vec::new();

@@ -1,5 +1,6 @@
 //! Real daemons save volumes with the real restic, and bring them back. The tests print what the administrator sees.
 
+mod expiry;
 mod faults;
 mod site;
 mod wordpress;
@@ -38,7 +39,7 @@ fn listing(dir: &Path) -> String {
 }
 
 /// Runs a command, prints it with its output, and checks whether it has succeeded.
-fn admin(node: &Node, command: &str, succeeds: bool) -> String {
+pub(super) fn admin(node: &Node, command: &str, succeeds: bool) -> String {
     let output = node.cli(&command.split(' ').collect::<Vec<_>>());
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     eprintln!("{}# bramble {command}\n{text}", node.name);
@@ -47,7 +48,7 @@ fn admin(node: &Node, command: &str, succeeds: bool) -> String {
 }
 
 #[track_caller]
-fn expect(node: &Node, command: &str, succeeds: bool, words: &str) -> String {
+pub(super) fn expect(node: &Node, command: &str, succeeds: bool, words: &str) -> String {
     let text = admin(node, command, succeeds);
     assert!(text.contains(words), "the output lacks {words:?}");
     text
@@ -75,7 +76,7 @@ fn time_in(delay: &str) -> String {
 }
 
 /// Switches backups on. No nightly run begins during the test.
-fn switch_on(cluster: &Cluster, node: &Node) -> PathBuf {
+pub(super) fn switch_on(cluster: &Cluster, node: &Node) -> PathBuf {
     let dir = cluster.local_dir("disk");
     let (repository, at) = (empty_repository(&dir), time_in("12 hours"));
     let command = format!(
@@ -118,7 +119,7 @@ fn definitions(node: &Node) -> Vec<String> {
     list["volumes"].as_array().unwrap().iter().map(describe).collect()
 }
 
-fn one_node() -> Options {
+pub(super) fn one_node() -> Options {
     Options {
         nodes: 1,
         ..Options::default()

@@ -1,5 +1,6 @@
 //! The commands of restic that Bramble uses.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -18,7 +19,7 @@ use crate::human::calendar::parse_rfc3339;
 
 /// The name of the snapshot that a run makes of each volume, and so of the top directory in each backup. restic
 /// compares files by their paths, so the name is always the same.
-pub(super) const SNAPSHOT_NAME: &str = "bramble-backup";
+pub const SNAPSHOT_NAME: &str = "bramble-backup";
 /// All nodes use this name, because any of them can make the next backup.
 const HOST: &str = "bramble";
 const CACHE_DIRECTORY: &str = "restic-cache";
@@ -69,9 +70,42 @@ impl ResticRepository {
 
     /// Takes no lock, so it also works if the repository is full or read-only.
     pub fn catalog(&self) -> Result<BackupCatalog, BackupError> {
+        self.catalog_with(&[])
+    }
+
+    /// The cache can have a good copy of a snapshot that is damaged in the repository.
+    pub(super) fn uncached_catalog(&self) -> Result<BackupCatalog, BackupError> {
+        self.catalog_with(&["--no-cache"])
+    }
+
+    fn catalog_with(&self, options: &[&str]) -> Result<BackupCatalog, BackupError> {
+        // `restic snapshots` skips what it cannot read, and succeeds. Its warning differs between versions.
+        let mut unreadable = self.snapshot_ids()?;
         let snapshots: Option<Vec<ResticSnapshot>> =
-            self.json(&["snapshots", "--json", "--no-lock", "--host", HOST])?;
-        Ok(BackupCatalog::of(&snapshots.unwrap_or_default()))
+            self.json(&[&["snapshots", "--json", "--no-lock"], options].concat())?;
+        let mut snapshots = snapshots.unwrap_or_default();
+        for snapshot in &snapshots {
+            unreadable.remove(&snapshot.id);
+        }
+        if !unreadable.is_empty() {
+            // Another restic may have deleted them between the two commands.
+            unreadable = &unreadable & &self.snapshot_ids()?;
+        }
+        snapshots.retain(|snapshot| snapshot.hostname == HOST);
+        let mut catalog = BackupCatalog::of(&snapshots);
+        catalog.unreadable.extend(unreadable);
+        Ok(catalog)
+    }
+
+    /// The names of the snapshots' files. restic does not read the files for this.
+    fn snapshot_ids(&self) -> Result<BTreeSet<String>, BackupError> {
+        self.0.run(
+            self.0.command(&["list", "snapshots", "--quiet", "--no-lock"]),
+            |output| {
+                let lines = output.take(JSON_BYTES_MAX).lines();
+                lines.collect::<Result<_, _>>().map_err(BackupError::output)
+            },
+        )
     }
 
     pub(super) fn description(&self, backup: &StoredBackup) -> Result<BackupDescription, BackupError> {
@@ -80,11 +114,14 @@ impl ResticRepository {
     }
 
     /// Saves the snapshot in `directory`. Reads only the files that differ from `parent`.
+    ///
+    /// Sets `written_id` if restic has written a snapshot. restic also does that if it fails to read some files.
     pub(super) fn save_files(
         &self,
         volume: &str,
         directory: &Path,
         parent: Option<&StoredBackup>,
+        written_id: &mut Option<String>,
     ) -> Result<SaveSummary, BackupError> {
         let tag = format!("volume:{volume}");
         let mut command = self
@@ -100,7 +137,9 @@ impl ResticRepository {
             .arg("--cleanup-cache")
             .arg(SNAPSHOT_NAME)
             .current_dir(directory);
-        self.0.run(command, |output| summary(output))
+        self.0.run(command, |output| {
+            summary(output).inspect(|files| *written_id = Some(files.snapshot_id.clone()))
+        })
     }
 
     /// Whether a file has changed although its size and its mtime are the same. With `--ignore-inode`, restic also ignores
@@ -139,17 +178,19 @@ impl ResticRepository {
         &self,
         files: &SaveSummary,
         description: &BackupDescription,
+        run_tags: &str,
     ) -> Result<(), BackupError> {
         let name = format!("{}.json", description.volume.name);
         let tags = format!(
-            "describes:{},files:{},bytes:{}",
+            "describes:{},files:{},bytes:{},{run_tags}",
             files.snapshot_id, files.total_files_processed, files.total_bytes_processed
         );
         let mut command = self
             .0
             .command(&["backup", "--quiet", "--host", HOST, "--tag", &tags]);
         let json = serde_json::to_vec_pretty(description).map_err(BackupError::output)?;
-        command.args(["--stdin", "--stdin-filename", &name]);
+        // Without --force, restic searches for a parent, and fails at any snapshot that it cannot read.
+        command.args(["--force", "--stdin", "--stdin-filename", &name]);
         command.stdin(restic::input(&json).map_err(BackupError::Process)?);
         self.0.run(command, |_| Ok(()))
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet};
+use bramble_proto::{VolumeCheckUnused, VolumeCreate, VolumeRemove, VolumeSet};
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
@@ -22,9 +22,11 @@ use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use crate::backup::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::human::calendar::format_time;
 use crate::human::human_bytes;
-use crate::volumes::VolumeStatus;
+use crate::volumes::{VolumeStatus, is_scheduled_name};
 
 const SCRATCH_PREFIX: &str = "restoring-";
+/// The daemon gives this advice for a volume in use. A restore has no such option.
+const FORCE_ADVICE: &str = "add --force";
 /// Linux allows no longer value of an extended attribute, and no longer list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
@@ -96,6 +98,7 @@ impl VolumeRestorer<'_> {
                     user.node
                 )));
             }
+            self.check_unused(name)?;
         }
         let mut volume = self.repository.description(backup)?.volume;
         if volume.name != name {
@@ -127,6 +130,7 @@ impl VolumeRestorer<'_> {
             .take(VOLUME_NAME_BYTES_MAX)
             .collect();
         let source = self.create_scratch(&scratch)?;
+        let had_directory = directory.exists();
         let place = self
             .fill(backup, &source)
             .and_then(|()| self.clear_place(name, &directory, may_replace));
@@ -153,6 +157,10 @@ impl VolumeRestorer<'_> {
                 BackupError::Daemon(text.trim_end().to_owned())
             })?;
         notes.extend(warnings);
+        if had_directory {
+            // Older nodes do not report bind mounts, and a directory that is no volume has no users.
+            notes.push("If a running container has a bind mount of this directory, restart it.".into());
+        }
         let mut cleaned = self.remove_scratch(&scratch);
         if let Some(earlier) = earlier.filter(|earlier| !earlier.has_files) {
             cleaned = cleaned.and(remove_snapshot(self.daemon, name, &earlier.snapshot));
@@ -176,7 +184,19 @@ impl VolumeRestorer<'_> {
         volume
             .path
             .as_ref()
-            .is_some_and(|path| !has_entries(&self.mount.join(path)))
+            .is_some_and(|path| is_empty_directory(&self.mount.join(path)))
+    }
+
+    /// Spares the download if the removal would be refused after it. An older daemon does not know this request.
+    fn check_unused(&self, name: &str) -> Result<(), BackupError> {
+        let name = name.to_owned();
+        match self
+            .daemon
+            .volume(Action::CheckUnused(VolumeCheckUnused { name }))
+        {
+            Err(error) if error.to_string().contains(FORCE_ADVICE) => Err(with_own_advice(&error)),
+            _ => Ok(()),
+        }
     }
 
     fn remove(&self, name: &str, force: bool) -> Result<(), BackupError> {
@@ -195,7 +215,7 @@ impl VolumeRestorer<'_> {
         for snapshot in list_volumes(self.daemon)?
             .left_over
             .iter()
-            .filter(|snapshot| snapshot.volume == scratch)
+            .filter(|snapshot| snapshot.volume == scratch && is_scheduled_name(&snapshot.name))
         {
             remove_snapshot(self.daemon, scratch, &snapshot.name)?;
         }
@@ -205,8 +225,11 @@ impl VolumeRestorer<'_> {
     fn create_scratch(&self, scratch: &str) -> Result<PathBuf, BackupError> {
         let directory = self.mount.join(VOLUMES_DIRECTORY).join(scratch);
         match self.find(scratch)? {
-            // An interrupted restore has left it.
-            Some(found) if found.labels.contains_key(RESTORING_LABEL) => self.remove_scratch(scratch)?,
+            // An interrupted restore has left it. The administrator may have given its files to a container since.
+            Some(found) if found.labels.contains_key(RESTORING_LABEL) => {
+                self.check_unused(scratch)?;
+                self.remove_scratch(scratch)?;
+            }
             None if !directory.exists() => {}
             _ => {
                 return Err(BackupError::Refused(format!(
@@ -260,6 +283,11 @@ impl VolumeRestorer<'_> {
     ) -> Result<Vec<String>, BackupError> {
         let attributes = source.metadata().map_err(BackupError::at(source))?;
         let (name, mut notes) = (volume.name, Vec::new());
+        // The daemon refuses a small size without a unit.
+        volume
+            .options
+            .entry("size".into())
+            .and_modify(|bytes| bytes.push('B'));
         // The new cluster can be smaller than a limit. That must not cost the files.
         let limits = ["size", "inodes"].map(|option| volume.options.remove_entry(option));
         self.daemon.volume(Action::Create(VolumeCreate {
@@ -296,8 +324,7 @@ impl VolumeRestorer<'_> {
             let _ = fs::remove_dir(directory);
             return Ok(None);
         };
-        let has_files = !self.is_empty(&existing);
-        if has_files && !may_replace {
+        if !self.is_empty(&existing) && !may_replace {
             return Err(BackupError::Refused(format!(
                 "volume {name} has got files during the restore"
             )));
@@ -311,15 +338,25 @@ impl VolumeRestorer<'_> {
             if self.find(name)?.is_some() {
                 remove_snapshot(self.daemon, name, &snapshot)?;
             }
-            // The refusal advises an option that this command does not have.
-            return Err(BackupError::Daemon(
-                error
-                    .to_string()
-                    .replace("add --force", "restore a copy with --as"),
-            ));
+            return Err(with_own_advice(&error));
         }
+        // A program can have created a file between the check and the snapshot.
+        let has_files = !is_empty_directory(&self.mount.join(".snapshots").join(name).join(&snapshot));
         Ok(Some(EarlierVolume { snapshot, has_files }))
     }
+}
+
+fn with_own_advice(refusal: &BackupError) -> BackupError {
+    BackupError::Daemon(
+        refusal
+            .to_string()
+            .replace(FORCE_ADVICE, "restore a copy with --as"),
+    )
+}
+
+/// False for a missing directory too, because the mount may be away.
+fn is_empty_directory(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// An unreadable directory may have entries too.

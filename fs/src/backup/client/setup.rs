@@ -4,19 +4,80 @@ use std::path::Path;
 
 use rand::TryRngCore as _;
 
+use super::catalog::BackupCatalog;
 use super::error::BackupError;
 use super::repository::ResticRepository;
-use crate::backup::settings::BackupSettings;
+use crate::backup::calls::BackupOverview;
+use crate::backup::retention::BackupRetention;
+use crate::backup::settings::{BackupPolicy, BackupSettings};
 use crate::data_dir::token::hex;
 
 const KEY_BYTES: usize = 20;
 /// The administrator waits for the answer.
 const TIMEOUT_S_MAX: u64 = 60;
+/// Below this feature level, the cluster can have nodes that delete each snapshot whose id has changed.
+const CHANGED_IDS_LEVEL: u32 = 7;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum RepositoryOrigin {
-    Found,
+    Found(FoundBackups),
     Created,
+}
+
+/// What an existing repository contains.
+#[derive(Debug)]
+pub struct FoundBackups {
+    pub(super) catalog: BackupCatalog,
+    /// `None` if the newest backup records none, or may be unreadable.
+    pub(super) policy: Option<BackupPolicy>,
+}
+
+impl FoundBackups {
+    /// Changes the settings so that the next run deletes only what the repository's own rules would delete. `old` are the
+    /// cluster's settings so far. Returns whether the deletion was switched off, because these rules are not certain.
+    pub fn carry_over(&self, settings: &mut BackupSettings, old: &BackupSettings) -> bool {
+        let catalog = &self.catalog;
+        let is_empty = catalog.volumes.is_empty() && catalog.unreadable.is_empty();
+        if is_empty || (settings.has_repository_of(old) && settings.key == old.key) {
+            return false;
+        }
+        let is_first = old.repository.is_empty();
+        let is_certain = match &self.policy {
+            Some(policy) if is_first => {
+                settings.adopt(policy.clone());
+                true
+            }
+            Some(policy) => policy.retention == old.retention,
+            None => {
+                !is_first
+                    && catalog
+                        .volumes
+                        .keys()
+                        .all(|name| catalog.expired(name, &old.retention).is_empty())
+            }
+        };
+        !is_certain
+            && std::mem::replace(&mut settings.retention, BackupRetention::ALL) != BackupRetention::ALL
+    }
+
+    /// Fails if a run on an older node would delete backups against the rules.
+    pub fn check_versions(
+        &self,
+        settings: &BackupSettings,
+        cluster: &BackupOverview,
+    ) -> Result<(), BackupError> {
+        if self.catalog.has_changed_ids
+            && cluster.feature_level < CHANGED_IDS_LEVEL
+            && settings.retention != BackupRetention::ALL
+        {
+            return Err(BackupError::Refused(
+                "the repository has copied or tagged backups, and nodes with an older version would delete them: install \
+                 this version everywhere and run `bramble upgrade`, or add --keep all"
+                    .into(),
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// Makes a key if the settings have none.
@@ -41,7 +102,13 @@ pub fn prepare_repository(
     };
     let repository = ResticRepository::new(impatient, store);
     match repository.catalog() {
-        Ok(_) => Ok(RepositoryOrigin::Found),
+        Ok(catalog) => {
+            let newest = catalog
+                .newest_of_all(None)
+                .filter(|_| catalog.unreadable.is_empty());
+            let policy = newest.and_then(|backup| repository.description(backup).ok()?.policy);
+            Ok(RepositoryOrigin::Found(FoundBackups { catalog, policy }))
+        }
         Err(error) if error.restic_says("wrong password") => Err(BackupError::WrongKey),
         // `init` refuses to replace a repository.
         Err(error) if error.restic_says("unable to open config file") => {

@@ -7,8 +7,8 @@ use std::process::Command;
 use proptest::prelude::*;
 
 use super::catalog::{BackupCatalog, ResticSnapshot};
-use super::{ResticRepository, tar, trial};
-use crate::backup::{BackupRetention, BackupSettings};
+use super::{FoundBackups, ResticRepository, tar, trial};
+use crate::backup::BackupSettings;
 use crate::human::calendar::parse_end_of_day;
 
 fn shell(dir: &Path, script: &str) -> Vec<u8> {
@@ -21,13 +21,24 @@ fn shell(dir: &Path, script: &str) -> Vec<u8> {
     output.stdout
 }
 
-#[test]
-fn only_a_described_snapshot_is_a_backup() {
-    let snapshot = |day: u32, id: &str, tag: &str| ResticSnapshot {
+fn snapshot(day: u32, id: &str, tags: &str) -> ResticSnapshot {
+    ResticSnapshot {
         id: id.into(),
         time: format!("2026-01-{day:02}T03:00:00Z"),
-        tags: Some(vec![tag.into()]),
-    };
+        tags: Some(tags.split(',').map(String::from).collect()),
+        ..ResticSnapshot::default()
+    }
+}
+
+fn expired<'a>(catalog: &'a BackupCatalog, rules: &str) -> Vec<&'a str> {
+    catalog
+        .expired("web", &rules.parse().unwrap())
+        .into_iter()
+        .collect()
+}
+
+#[test]
+fn only_a_described_snapshot_is_a_backup() {
     let catalog = BackupCatalog::of(&[
         snapshot(1, "old", "volume:web"),
         snapshot(1, "of-old", "describes:old"),
@@ -39,18 +50,91 @@ fn only_a_described_snapshot_is_a_backup() {
     ]);
     let newest = |date| {
         catalog
-            .newest("web", parse_end_of_day(date).unwrap())
+            .newest("web", parse_end_of_day(date).ok())
             .map(|backup| backup.short_id())
     };
     assert_eq!(
         ["2026-01-09", "2026-01-02", "2025-12-31"].map(newest),
         [Some("12345678"), Some("old"), None]
     );
+    assert_eq!(expired(&catalog, "last:1"), ["of-old", "old"]);
+    assert!(expired(&catalog, "all").is_empty());
     assert_eq!(
-        catalog.expired(&"last:1".parse().unwrap()),
-        ["of-old", "old", "broken"]
+        catalog.left_by("web", &["broken".into(), "old".into()]),
+        ["broken"]
     );
-    assert!(catalog.expired(&BackupRetention::ALL).is_empty());
+}
+
+#[test]
+fn a_rewritten_backup_keeps_the_description_of_its_original() {
+    let catalog = BackupCatalog::of(&[
+        snapshot(1, "a", "volume:web"),
+        ResticSnapshot {
+            original: Some("a".into()),
+            ..snapshot(1, "a2", "volume:web,rewrite")
+        },
+        snapshot(1, "of-a", "describes:a"),
+        snapshot(2, "b", "volume:web"),
+        snapshot(2, "of-b", "describes:b"),
+    ]);
+    assert_eq!(catalog.volumes["web"].len(), 3);
+    assert_eq!(expired(&catalog, "last:1"), ["a"]);
+}
+
+#[test]
+fn the_last_backup_is_the_newest_with_any_clock_and_beside_older_nodes() {
+    let mut snapshots = Vec::new();
+    for (day, is_older_node, warnings) in [
+        (10, true, 0),
+        (11, false, 0),
+        (2, false, 1),
+        (12, true, 0),
+        (30, true, 0),
+        (13, false, 1),
+        (14, false, 0),
+    ] {
+        let (id, mut tags) = (day.to_string(), format!("describes:{day}"));
+        if !is_older_node {
+            tags = format!("{tags},{}", BackupCatalog::of(&snapshots).next_tags(false));
+        }
+        snapshots.extend([snapshot(day, &id, "volume:web"), snapshot(day, "of", &tags)]);
+        let catalog = BackupCatalog::of(&snapshots);
+        assert_eq!(catalog.newest_of_all(None).unwrap().id, id);
+        assert_eq!(catalog.warnings().len(), warnings, "day {day}");
+    }
+}
+
+#[test]
+fn another_repository_gets_only_rules_that_are_certain() {
+    let settings = |repository: &str, rules: &str| BackupSettings {
+        repository: repository.into(),
+        retention: rules.parse().unwrap(),
+        ..BackupSettings::default()
+    };
+    let backups = [(1, "a"), (2, "b")].map(|(day, id)| {
+        [
+            snapshot(day, id, "volume:web"),
+            snapshot(day, "of", &format!("describes:{id}")),
+        ]
+    });
+    for (earlier, own, recorded, result) in [
+        ("", "last:5", Some("last:9"), "last:9"),
+        ("", "last:5", None, "all"),
+        ("/old", "last:5", Some("last:5"), "last:5"),
+        ("/old", "last:5", Some("last:9"), "all"),
+        ("/old", "all", Some("last:9"), "all"),
+        ("/old", "last:5", None, "last:5"),
+        ("/old", "last:1", None, "all"),
+        ("/new/", "last:1", Some("last:9"), "last:1"),
+    ] {
+        let found = FoundBackups {
+            catalog: BackupCatalog::of(backups.as_flattened()),
+            policy: recorded.map(|rules| settings("", rules).policy()),
+        };
+        let mut new = settings("/new", own);
+        found.carry_over(&mut new, &settings(earlier, own));
+        assert_eq!(new.retention.to_string(), result, "{earlier} {own} {recorded:?}");
+    }
 }
 
 #[test]

@@ -48,7 +48,7 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
             worker.save_and_prove(&volume.name, &catalog)?;
         }
     }
-    let outcome = worker.delete_expired(&overview.settings.retention);
+    let outcome = worker.review_and_expire();
     let is_trial = matches!(worker.run.task, BackupTask::Trial(_));
     if worker.run.is_weekly || is_trial || overview.results.check_error.is_some() {
         worker.step("checking the repository")?;
@@ -81,7 +81,8 @@ impl BackupWorker<'_> {
             return Ok(());
         };
         let directory = overview.mount.join(".snapshots").join(name);
-        let saved = self.save(volume, &directory, &overview, catalog);
+        let mut written_id = None;
+        let saved = self.save(volume, &directory, &overview, catalog, &mut written_id);
         let mut trial = None;
         if let Ok(id) = &saved
             && self.run.trials.iter().any(|trial| trial == name)
@@ -91,6 +92,7 @@ impl BackupWorker<'_> {
         }
         self.report(RunEvent::Volume {
             name: name.to_owned(),
+            failed_snapshot: written_id.filter(|_| saved.is_err()),
             saved: saved.map(|_| overview.now_s).map_err(String::from),
             trial,
         })?;
@@ -104,6 +106,7 @@ impl BackupWorker<'_> {
         directory: &Path,
         overview: &BackupOverview,
         catalog: &BackupCatalog,
+        written_id: &mut Option<String>,
     ) -> Result<String, BackupError> {
         let name = &volume.name;
         take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
@@ -113,8 +116,8 @@ impl BackupWorker<'_> {
             .volumes
             .get(name)
             .is_some_and(|result| result.trial_error.is_some());
-        let parent = catalog.newest(name, i64::MAX).filter(|_| !is_doubted);
-        let files = self.repository.save_files(name, directory, parent)?;
+        let parent = catalog.newest(name, None).filter(|_| !is_doubted);
+        let files = self.repository.save_files(name, directory, parent, written_id)?;
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
         self.step(&format!("saving {name}"))?;
         let description = BackupDescription {
@@ -125,28 +128,45 @@ impl BackupWorker<'_> {
                 .map(|volume| volume.name.clone())
                 .collect(),
             schedules_base64: BASE64_STANDARD.encode(&overview.schedules),
+            policy: Some(overview.settings.policy()),
         };
-        self.repository.save_description(&files, &description)?;
+        let tags = catalog.next_tags(!self.run.task.is_scheduled());
+        self.repository.save_description(&files, &description, &tags)?;
         Ok(files.snapshot_id)
     }
 
-    fn delete_expired(&self, retention: &BackupRetention) -> Result<(), BackupError> {
-        if *retention == BackupRetention::ALL || matches!(self.run.task, BackupTask::Trial(_)) {
-            return Ok(());
-        }
-        let results = self.step("deleting expired backups")?.results;
+    /// Reports the warnings about the list of backups, and deletes the expired ones.
+    fn review_and_expire(&self) -> Result<(), BackupError> {
+        let catalog = match self.step("listing the backups")?.settings.retention {
+            // Such a repository can have thousands of snapshots.
+            BackupRetention::ALL => self.repository.catalog()?,
+            _ => self.repository.uncached_catalog()?,
+        };
+        // The administrator may have changed the rules during the run.
+        let BackupOverview {
+            settings, results, ..
+        } = self.report(RunEvent::Listed(catalog.warnings()))?;
         // If the repository is damaged, an old backup may be the only good one.
-        if results.check_error.is_some() {
+        let is_damaged = results.check_error.is_some() || !catalog.unreadable.is_empty();
+        if is_damaged
+            || settings.retention == BackupRetention::ALL
+            || matches!(self.run.task, BackupTask::Trial(_))
+        {
             return Ok(());
         }
-        let mut catalog = self.repository.catalog()?;
-        catalog.volumes.retain(|name, _| {
-            results
-                .volumes
-                .get(name)
-                .is_some_and(|result| result.trial_error.is_none())
-        });
-        let expired = catalog.expired(retention);
+        self.step("deleting expired backups")?;
+        let mut expired = Vec::new();
+        for (name, result) in results
+            .volumes
+            .iter()
+            .filter(|(_, result)| result.trial_error.is_none())
+        {
+            expired.extend(catalog.expired(name, &settings.retention));
+            // Until a complete backup follows, an incomplete one has the newest copy of some files.
+            if result.save_error.is_none() {
+                expired.extend(catalog.left_by(name, &results.failed_snapshots));
+            }
+        }
         let deleted = self.repository.forget(&expired).and_then(|()| {
             // Pruning rewrites packs, so the nightly runs do it only once a week.
             if self.run.is_weekly || (self.run.task == BackupTask::Save && !expired.is_empty()) {

@@ -13,7 +13,9 @@ const NAMES_SHOWN: usize = 4;
 
 pub(super) fn all(status: &Status) -> impl Iterator<Item = Finding> {
     let backups = &status.backups;
-    let unproven = damaged(backups).or_else(|| untried(status));
+    let unproven = damaged(backups)
+        .or_else(|| doubtful(backups))
+        .or_else(|| untried(status));
     [failing(backups), overdue(status), unproven, outside(backups)]
         .into_iter()
         .flatten()
@@ -97,6 +99,15 @@ fn damaged(backups: &BackupsStatus) -> Option<Finding> {
     );
     let finding = Finding::new(FindingKind::BackupUnproven, "", format!("{text}: {error}"));
     Some(finding.in_public(text).advise(advice).run(command))
+}
+
+fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
+    (!backups.warnings.is_empty()).then(|| {
+        Finding::new(FindingKind::BackupUnproven, "", backups.warnings.join(" "))
+            .in_public("The backup repository has an unreadable snapshot, or a backup with a wrong date")
+            .advise("`bramble backup now` checks again")
+            .run("bramble backup now")
+    })
 }
 
 fn untried(status: &Status) -> Option<Finding> {

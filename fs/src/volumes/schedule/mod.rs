@@ -7,7 +7,7 @@ mod records;
 mod scheduler;
 mod value;
 
-pub(super) use period::is_scheduled_name;
+pub(crate) use period::is_scheduled_name;
 pub(super) use records::ScheduleTable;
 pub use scheduler::SnapshotScheduler;
 pub use value::ScheduleChoice;
