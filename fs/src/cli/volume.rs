@@ -9,11 +9,14 @@ use bramble_proto::{
     QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRequest, VolumeRestore, VolumeSet,
     VolumeSnapshot,
 };
+use raftstore::meta::Project;
 use serde::de::DeserializeOwned;
 
 use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
 use super::args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
+use crate::backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
+use crate::human::human_bytes;
 use crate::volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 
 /// A clone or a restore takes longer for more files. The daemon itself ends one that makes no progress.
@@ -29,17 +32,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             keep,
             purge,
             force,
-        } => {
-            let (name, snapshot) = split(&name);
-            let keep = (keep || purge).then_some(keep);
-            let action = VolumeRemove {
-                name,
-                snapshot,
-                keep,
-                force,
-            };
-            run(&store, Action::Remove(action)).map(drop)
-        }
+        } => remove(&store, &name, (keep || purge).then_some(keep), force),
         VolumeCommand::Ls { store, json } => list(&store, json),
         VolumeCommand::Set {
             store,
@@ -60,6 +53,11 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             let action = Action::Snapshot(VolumeSnapshot { volume, name });
             let taken: SnapshotStatus = parse(&run(&store, action)?)?;
             println!("{}@{}: {}", taken.volume, taken.name, taken.path);
+            if taken.name == BACKUP_SNAPSHOT {
+                eprintln!(
+                    "WARNING: each backup run removes the snapshots with this name. Take another snapshot."
+                );
+            }
             Ok(())
         }
         VolumeCommand::Restore {
@@ -87,19 +85,67 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
                         .into(),
                 );
             }
-            run(&store, Action::Quota(QuotaSet { path, options })).map(drop)
+            let Project { usage, limits, .. } =
+                parse(&run(&store, Action::Quota(QuotaSet { path, options }))?)?;
+            warn_of_excess([
+                (usage.allocated_bytes, limits.bytes),
+                (usage.inodes, limits.inodes),
+            ]);
+            Ok(())
         }
     }
 }
 
 /// Splits VOLUME@SNAPSHOT. The snapshot is empty if `name` is only that of a volume.
-fn split(name: &str) -> (String, String) {
+fn split(name: &str) -> Result<(String, String), String> {
     let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
-    (volume.to_owned(), snapshot.to_owned())
+    // The daemon takes an empty part for one that was not given. In a script, it is a variable without a value.
+    if volume.is_empty() || name.ends_with('@') {
+        let part = if volume.is_empty() { "volume" } else { "snapshot" };
+        return Err(format!(
+            "{name:?} lacks the name of the {part}: give VOLUME or VOLUME@SNAPSHOT. Nothing was changed"
+        ));
+    }
+    Ok((volume.to_owned(), snapshot.to_owned()))
+}
+
+fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> CommandResult {
+    let (name, snapshot) = split(given)?;
+    if keep == Some(true) && !snapshot.is_empty() {
+        return Err(
+            "--keep is for volumes: a removed snapshot cannot keep its files. Nothing was changed".into(),
+        );
+    }
+    let answer = run(
+        store,
+        Action::Remove(VolumeRemove {
+            name,
+            snapshot,
+            keep,
+            force,
+        }),
+    )?;
+    // The answer is empty for a snapshot, and from an older daemon.
+    let Ok(volume) = parse::<VolumeStatus>(&answer) else {
+        println!("{given}: removed");
+        return Ok(());
+    };
+    let verb = if keep.unwrap_or(volume.keep) {
+        "kept"
+    } else {
+        "deleted"
+    };
+    println!(
+        "{given}: removed; {verb} {} (files and directories: {}, size: {})",
+        volume.path.as_deref().unwrap_or("its directory"),
+        volume.inodes,
+        human_bytes(volume.used_bytes)
+    );
+    Ok(())
 }
 
 fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandResult {
-    let (source_volume, source_snapshot) = source.map(split).unwrap_or_default();
+    let (source_volume, source_snapshot) = source.map(split).transpose()?.unwrap_or_default();
     let mut labels = HashMap::new();
     for label in make.label {
         let (key, value) = label.split_once('=').unwrap_or((&label, ""));
@@ -164,19 +210,37 @@ fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
 
 /// Carries out `action` and prints the volume that it returns.
 fn show(store: &Path, action: Action) -> CommandResult {
-    let shows_schedule = match &action {
+    let [shows_size, shows_schedule] = ["size", "snapshots"].map(|option| match &action {
         Action::Create(VolumeCreate { options, .. }) | Action::Set(VolumeSet { options, .. }) => {
-            options.contains_key("snapshots")
+            options.contains_key(option)
         }
         _ => false,
-    };
+    });
     let volume: VolumeStatus = parse(&run(store, action)?)?;
     let path = volume.path.as_deref().unwrap_or("moved");
     println!("{}: {path}", volume.name);
+    if let Some(size) = volume.size_bytes.filter(|_| shows_size).map(human_bytes) {
+        println!("{}: {} of {size}", volume.name, human_bytes(volume.used_bytes));
+    }
     if shows_schedule {
         println!("snapshots: {}", volume.schedule_text());
     }
+    warn_of_excess([
+        (volume.used_bytes, volume.size_bytes.unwrap_or(0)),
+        (volume.inodes, volume.inodes_max.unwrap_or(0)),
+    ]);
     Ok(())
+}
+
+/// Takes the use and the limit of bytes, then of inodes. 0 means no limit.
+fn warn_of_excess(uses: [(u64, u64); 2]) {
+    for (option, (used, limit)) in ["--size", "--inodes"].into_iter().zip(uses) {
+        if (1..used).contains(&limit) {
+            eprintln!(
+                "WARNING: {option} is below the present use. All files stay, but programs cannot add more."
+            );
+        }
+    }
 }
 
 /// Sets the default schedule, and names the volumes for which it does not hold.

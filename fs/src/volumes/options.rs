@@ -10,6 +10,9 @@ use crate::human::parse::{self, ValueError};
 /// Marks a change as that of `bramble volume set --all`.
 pub const ALL_VOLUMES_OPTION: &str = "all";
 
+/// A smaller size without a unit is a mistake: it has no room for one block.
+const BARE_SIZE_BYTES_MIN: u64 = 4096;
+
 /// All options with their descriptions.
 pub const OPTIONS: [(&str, &str); 9] = [
     ("size", "largest size of the volume, such as 500M, 1.5G or none"),
@@ -51,7 +54,7 @@ pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, 
     for (name, value) in given {
         let named = |error| invalid(name, &error);
         match name.as_str() {
-            "size" => limits.bytes = limit(name, value, parse::size)?,
+            "size" => limits.bytes = size_limit(value)?,
             "inodes" => limits.inodes = limit(name, value, parse::count)?,
             "uid" => options.uid = Some(parse::user(value).map_err(named)?),
             "gid" => options.gid = Some(parse::group(value).map_err(named)?),
@@ -71,7 +74,7 @@ pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, St
     let mut change = VolumeChange::default();
     for (name, value) in given {
         match name.as_str() {
-            "size" => change.bytes = Some(limit(name, value, parse::size)?),
+            "size" => change.bytes = Some(size_limit(value)?),
             "inodes" => change.inodes = Some(limit(name, value, parse::count)?),
             "keep" => change.keep = Some(parse_bool(name, value)?),
             _ => {
@@ -97,6 +100,16 @@ fn unknown(name: &str) -> String {
 
 fn invalid(name: &str, error: &ValueError) -> String {
     format!("{name}: {error}")
+}
+
+fn size_limit(value: &str) -> Result<u64, String> {
+    let (bytes, number) = (limit("size", value, parse::size)?, parse::trim(value));
+    if bytes < BARE_SIZE_BYTES_MIN && !number.contains(char::is_alphabetic) {
+        return Err(format!(
+            "size: {number} has no unit: did you mean {number}G? For bytes, write {number}B"
+        ));
+    }
+    Ok(bytes)
 }
 
 /// Parses a limit. The state stores "no limit" as 0.
@@ -172,6 +185,19 @@ mod tests {
         assert_eq!(parse("size=none,inodes=None,keep=False"), parse(""));
         let typed = parse("size=1.5 GB,uid=root,gid=root,mode=750 ,keep=True").unwrap();
         assert_eq!(typed, parse("size=1536M,uid=0,gid=0,mode=0750,keep").unwrap());
+    }
+
+    #[test]
+    fn a_small_size_needs_a_unit() {
+        let bytes = |size| parse(&format!("size={size}")).map(|options| options.limits.bytes);
+        assert_eq!(["20B", "4096", "none"].map(bytes), [20, 4096, 0].map(Ok));
+        for size in ["20", "4095"] {
+            assert!(
+                bytes(size)
+                    .unwrap_err()
+                    .contains(&format!("did you mean {size}G?"))
+            );
+        }
     }
 
     #[test]

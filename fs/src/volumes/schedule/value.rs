@@ -59,6 +59,10 @@ impl FromStr for SnapshotSchedule {
         let malformed = || ScheduleError::Malformed(text.into());
         let mut counts = BTreeMap::new();
         for part in plain.split([',', ';']) {
+            // With the usual number in place of a script's empty variable, the schedule could remove snapshots.
+            if part.trim_end().ends_with([':', '=']) {
+                return Err(malformed());
+            }
             for (period, count) in period_counts(&words(part)).ok_or_else(malformed)? {
                 if counts.insert(period, count).is_some() {
                     return Err(ScheduleError::Repeated(period.word()));
@@ -179,6 +183,9 @@ mod tests {
         for typed in
             "|,|24|6h|6 hours|m:5|hourly:-1|hourly:1.5|daily:1,5|daily:7d|dayly:7|none,daily:7|é1".split('|')
         {
+            assert_eq!(error(typed), ScheduleError::Malformed(typed.into()));
+        }
+        for typed in ["daily:", "hourly= ,daily=7"] {
             assert_eq!(error(typed), ScheduleError::Malformed(typed.into()));
         }
         assert_eq!(error("daily:7,day:3"), ScheduleError::Repeated("daily"));
