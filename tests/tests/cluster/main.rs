@@ -20,6 +20,7 @@ mod contention;
 mod crashes;
 mod damage;
 mod databases;
+mod deletions;
 mod docker;
 mod files;
 mod growth;
