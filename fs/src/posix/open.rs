@@ -177,8 +177,9 @@ impl Vfs {
         if inode.project == NO_PROJECT {
             return Ok(());
         }
-        let project = self.backend.reader().project(inode.project)?;
-        if project.is_some_and(|project| project.is_read_only()) {
+        let reader = self.backend.reader();
+        let (project, level) = (reader.project(inode.project)?, reader.feature_level()?);
+        if project.is_some_and(|project| project.is_read_only(inode, level)) {
             return Err(Refusal::ReadOnly.into());
         }
         Ok(())

@@ -141,6 +141,14 @@ pub(crate) fn of_project(table: Table, id: ProjectId) -> Vec<u8> {
     Key::new(table).bytes(&id.to_be_bytes()).0
 }
 
+/// An entry of `project` whose file belongs to another project.
+pub(crate) fn foreign_name(project: ProjectId, directory: Ino, cookie: u64) -> Vec<u8> {
+    Key(of_project(Table::ForeignFiles, project))
+        .u64(directory)
+        .u64(cookie)
+        .0
+}
+
 /// The inode that a row belongs to. `None` for the tables that snapshots do not show.
 pub(crate) fn owner_of(row: &[u8]) -> Option<Ino> {
     let is_shown = (Table::Inode as u8..=Table::Extent as u8).contains(row.first()?);

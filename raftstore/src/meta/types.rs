@@ -34,6 +34,12 @@ pub const FEATURE_LEVEL: u32 = 7;
 /// From this feature level on, any node with room may stand in for a home of a chunk.
 pub const STAND_INS_LEVEL: u32 = 7;
 
+/// From this feature level on, programs can change a file of a removed volume while it has a name.
+pub const SURVIVING_FILES_LEVEL: u32 = 7;
+
+/// From this feature level on, the state lists each name that a project has for a file of another project.
+pub const FOREIGN_NAMES_LEVEL: u32 = 7;
+
 /// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
 /// [`super::VolumeOp::BeginCopy`] on.
 pub const SAVED_ROWS_LEVEL: u32 = 6;

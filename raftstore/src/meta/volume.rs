@@ -122,13 +122,17 @@ pub struct Project {
 }
 
 impl Project {
-    /// Whether programs may not change anything in it.
+    /// Whether programs may not change this inode of the project, at the cluster's feature `level`.
     #[must_use]
-    pub fn is_read_only(&self) -> bool {
-        matches!(
-            self.kind,
-            ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed | ProjectKind::Copy
-        )
+    pub fn is_read_only(&self, inode: &Inode, level: u32) -> bool {
+        match self.kind {
+            ProjectKind::Directory | ProjectKind::Volume => false,
+            ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Copy => true,
+            // A file may have another name outside. It stays in the project, because the snapshots need its old rows.
+            ProjectKind::Removed => {
+                level < SURVIVING_FILES_LEVEL || inode.kind == FileKind::Directory || inode.nlink == 0
+            }
+        }
     }
 }
 

@@ -138,7 +138,13 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         volume_directories::keep_adopted(step)?;
     }
     if old < SAVED_ROWS_LEVEL && level >= SAVED_ROWS_LEVEL {
-        super::sweeps::find_foreign_files(step)?;
+        super::foreign_names::begin_search(step)?;
+    }
+    if old < FOREIGN_NAMES_LEVEL && level >= FOREIGN_NAMES_LEVEL {
+        super::foreign_names::replace_marks(step)?;
+    }
+    if old < SURVIVING_FILES_LEVEL && level >= SURVIVING_FILES_LEVEL {
+        super::prune::lift_limits(step)?;
     }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);

@@ -8,6 +8,7 @@ mod copies;
 mod data;
 mod extents;
 mod flush;
+mod foreign_names;
 mod joins;
 mod locks;
 mod merge;

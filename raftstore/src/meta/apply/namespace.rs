@@ -66,6 +66,9 @@ impl Step<'_, '_> {
 
     fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         self.put_entry_rows(parent, name, entry)?;
+        if let Some(key) = self.foreign_name_key(parent, entry)? {
+            self.txn.put(key.into(), value::encode(&())?);
+        }
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),
@@ -99,6 +102,9 @@ impl Step<'_, '_> {
         old: Dirent,
         new: Dirent,
     ) -> Result<(), Fail> {
+        if let Some(key) = self.foreign_name_key(parent, old)? {
+            self.txn.delete(key.into());
+        }
         self.put_entry(
             parent,
             name,
@@ -110,6 +116,9 @@ impl Step<'_, '_> {
     }
 
     pub(super) fn remove_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
+        if let Some(key) = self.foreign_name_key(parent, entry)? {
+            self.txn.delete(key.into());
+        }
         self.txn.delete(keys::entry_by_name(parent, name).into());
         self.txn
             .delete(keys::entry_by_cookie(parent, entry.cookie).into());

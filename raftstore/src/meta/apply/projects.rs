@@ -126,7 +126,11 @@ impl Step<'_, '_> {
 
     /// EROFS if programs must not change the inode.
     pub(super) fn check_writable(&mut self, inode: &Inode) -> Result<(), Fail> {
-        if inode.project != NO_PROJECT && self.project(inode.project)?.is_read_only() {
+        if inode.project != NO_PROJECT
+            && self
+                .project(inode.project)?
+                .is_read_only(inode, self.context.level)
+        {
             return Err(Refusal::ReadOnly.into());
         }
         Ok(())

@@ -3,7 +3,8 @@
 
 use crate::meta::types::*;
 use crate::meta::{
-    NO_PROJECT, PRUNE_ENTRIES_MAX, Project, ProjectKind, Reply, keys, tables, value, volume_tables,
+    NO_PROJECT, PRUNE_ENTRIES_MAX, Project, ProjectKind, ProjectLimits, Reply, keys, tables, value,
+    volume_tables,
 };
 
 use super::step::{Fail, Step};
@@ -19,9 +20,16 @@ impl Step<'_, '_> {
         if project != NO_PROJECT {
             let record = self.project(project)?;
             if record.root == root {
+                let has_limits = self.context.level < SURVIVING_FILES_LEVEL;
                 self.put_project(Project {
                     root: 0,
                     kind: ProjectKind::Removed,
+                    // No command could change the limits for a file that outlives the tree.
+                    limits: if has_limits {
+                        record.limits
+                    } else {
+                        ProjectLimits::default()
+                    },
                     ..record
                 });
             }
@@ -29,6 +37,17 @@ impl Step<'_, '_> {
         self.txn.put(keys::doomed(root).into(), value::encode(&())?);
         Ok(())
     }
+}
+
+/// Removes the limits of removed projects, when the cluster reaches [`SURVIVING_FILES_LEVEL`].
+pub(super) fn lift_limits(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    for project in volume_tables::projects(step.txn)? {
+        if project.kind == ProjectKind::Removed {
+            let limits = ProjectLimits::default();
+            step.put_project(Project { limits, ..project });
+        }
+    }
+    Ok(())
 }
 
 /// Removes names in these directory trees. A file without other names becomes an orphan, since a program may

@@ -12,7 +12,7 @@ use super::step::{Fail, Step, unfit};
 /// The prefix of the rows that a sweep reads.
 fn prefix_of(id: ProjectId, kind: SweepKind) -> Vec<u8> {
     match kind {
-        SweepKind::ForeignFiles => keys::table(Table::EntryByName),
+        SweepKind::ForeignFiles | SweepKind::ForeignNames => keys::table(Table::EntryByName),
         SweepKind::Snapshot { .. } => keys::saved_key(id, b""),
         SweepKind::Copy => keys::of_project(Table::CopyWork, id),
     }
@@ -27,28 +27,6 @@ impl Step<'_, '_> {
         let key = keys::of_project(Table::Sweep, id);
         self.txn
             .put(key.into(), value::encode(&Sweep { kind, next_key })?);
-        Ok(())
-    }
-
-    /// Records that a project has a name for a file of another project.
-    pub(super) fn note_foreign_file(&mut self, project: ProjectId) -> Result<(), Fail> {
-        if self.context.level >= SAVED_ROWS_LEVEL {
-            let key = keys::of_project(Table::ForeignFiles, project);
-            self.txn.put(key.into(), value::encode(&())?);
-        }
-        Ok(())
-    }
-
-    fn check_for_foreign_file(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
-        let entry: Dirent = value::decode("a directory entry", coded)?;
-        let directory = self.find(tables::number("a directory entry", key, 1)?)?;
-        let project = directory.map_or(NO_PROJECT, |directory| directory.project);
-        if project != NO_PROJECT
-            && entry.kind != FileKind::Directory
-            && tables::inode(self.txn, entry.ino)?.is_some_and(|file| file.project != project)
-        {
-            self.note_foreign_file(project)?;
-        }
         Ok(())
     }
 
@@ -68,14 +46,6 @@ impl Step<'_, '_> {
     }
 }
 
-/// Begins the search for foreign files, when the cluster reaches [`SAVED_ROWS_LEVEL`].
-pub(super) fn find_foreign_files(step: &mut Step<'_, '_>) -> Result<(), Fail> {
-    if volume_tables::projects(step.txn)?.len() > 1 {
-        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)?;
-    }
-    Ok(())
-}
-
 /// Continues the sweep with the lowest number. So no removed snapshot is older than the one that is being swept.
 pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let Some((id, Sweep { kind, next_key })) = history::first_sweep(step.txn)? else {
@@ -84,7 +54,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
     step.budget = step.budget.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
     let mut points = match kind {
         SweepKind::Snapshot { source } => history::points(step.txn, source)?,
-        SweepKind::ForeignFiles | SweepKind::Copy => Vec::new(),
+        SweepKind::ForeignFiles | SweepKind::ForeignNames | SweepKind::Copy => Vec::new(),
     };
     let heir = points.iter().rfind(|point| point.snapshot < id).copied();
     let (_, end) = prefix_range(&prefix_of(id, kind));
@@ -99,14 +69,18 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
         }
         step.spend(1);
         match kind {
-            SweepKind::ForeignFiles => step.check_for_foreign_file(pair)?,
+            SweepKind::ForeignFiles | SweepKind::ForeignNames => step.check_for_foreign_name(pair)?,
             SweepKind::Snapshot { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
             SweepKind::Copy => step.txn.delete(key.clone()),
         }
     }
-    if let SweepKind::Snapshot { source } = kind {
-        points.retain(|point| point.snapshot != id);
-        step.put_history(source, &points)?;
+    match kind {
+        SweepKind::ForeignFiles | SweepKind::ForeignNames => step.end_foreign_search()?,
+        SweepKind::Snapshot { source } => {
+            points.retain(|point| point.snapshot != id);
+            step.put_history(source, &points)?;
+        }
+        SweepKind::Copy => {}
     }
     step.txn.delete(keys::of_project(Table::Sweep, id).into());
     Ok(Reply::Done)

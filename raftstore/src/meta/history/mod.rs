@@ -99,6 +99,8 @@ pub(super) enum SweepKind {
     Snapshot { source: ProjectId },
     /// Deletes the working rows of a [`TreeCopy`] that has ended.
     Copy,
+    /// As `ForeignFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
+    ForeignNames,
 }
 
 /// The sweep with the lowest number, and that number.
@@ -123,8 +125,18 @@ pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, Kv
     let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
     Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
         && next < SNAPSHOT_NUMBER_MAX
-        && kv.get(&keys::of_project(Table::Sweep, NO_PROJECT))?.is_none()
-        && kv.get(&keys::of_project(Table::ForeignFiles, project))?.is_none())
+        && !is_searching_foreign_files(kv)?
+        && !has_rows(kv, &keys::of_project(Table::ForeignFiles, project))?)
+}
+
+/// Whether any project may still have an unknown name for a file of another one.
+pub(super) fn is_searching_foreign_files(kv: &dyn Read) -> Result<bool, KvError> {
+    let sweep: Option<Sweep> = get(kv, "a sweep", &keys::of_project(Table::Sweep, NO_PROJECT))?;
+    Ok(sweep.is_some_and(|sweep| sweep.kind == SweepKind::ForeignFiles))
+}
+
+pub(super) fn has_rows(kv: &dyn Read, prefix: &[u8]) -> Result<bool, KvError> {
+    Ok(prefixed(kv, prefix).next().transpose()?.is_some())
 }
 
 /// The copies that have neither become a volume nor been dropped.

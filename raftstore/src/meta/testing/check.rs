@@ -11,8 +11,9 @@ use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
-    CHARGED_ROWS_LEVEL, ChunkId, EXTENT_CHARGE_BYTES, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId,
-    ProjectKind, ROOT_INO, Reader, SessionId, Source, Usage, VolumeHold, name_charge_bytes, value,
+    CHARGED_ROWS_LEVEL, ChunkId, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode, Lock,
+    NO_PROJECT, ProjectId, ProjectKind, ROOT_INO, Reader, SessionId, Source, Usage, VolumeHold,
+    name_charge_bytes, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -37,6 +38,7 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
         check.inodes.insert(inode.ino, inode);
     }
     check.entries()?;
+    check.foreign_names()?;
     check.orphans()?;
     check.extents()?;
     check.xattrs()?;
@@ -105,6 +107,30 @@ impl Check<'_> {
             Some(_) => tables::inode(self.kv, ino),
             None => Ok(self.inodes.get(&ino).cloned()),
         }
+    }
+
+    fn foreign_names(&mut self) -> Result<(), KvError> {
+        let is_searching = self
+            .kv
+            .get(&keys::of_project(Table::Sweep, NO_PROJECT))?
+            .is_some();
+        if is_searching || tables::feature_level(self.kv)? < FOREIGN_NAMES_LEVEL {
+            return Ok(());
+        }
+        let project_of = |ino| self.inodes.get(&ino).map_or(NO_PROJECT, |inode| inode.project);
+        let mut expected = BTreeSet::new();
+        for (key, entry) in rows::<NamedEntry>(self.kv, Table::EntryByCookie)? {
+            let project = project_of(part(&key, 1));
+            if project != NO_PROJECT && entry.kind != FileKind::Directory && project_of(entry.ino) != project
+            {
+                expected.insert(keys::foreign_name(project, part(&key, 1), part(&key, 9)));
+            }
+        }
+        let listed = rows::<()>(self.kv, Table::ForeignFiles)?;
+        self.rule(listed.iter().map(|(key, ())| key).eq(&expected), || {
+            "the list of foreign names differs from the entries".into()
+        });
+        Ok(())
     }
 
     /// Checks that both tables of entries match, and that link counts and parents are right.

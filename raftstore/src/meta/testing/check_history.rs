@@ -72,7 +72,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         match sweep.kind {
             SweepKind::Snapshot { source } => _ = swept.insert((last_project(&key)?, source)),
             SweepKind::Copy => _ = working.insert(last_project(&key)?),
-            SweepKind::ForeignFiles => {}
+            SweepKind::ForeignFiles | SweepKind::ForeignNames => {}
         }
     }
     rule(swept == removed, "the sweeps differ from the removed snapshots");

@@ -3,6 +3,7 @@
 mod actions;
 mod attributes;
 mod batch;
+mod border_links;
 mod damage;
 mod data;
 mod entry_limits;

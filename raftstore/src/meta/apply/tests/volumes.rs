@@ -444,9 +444,13 @@ fn a_snapshot_takes_the_place_of_the_volume() {
     // The old contents no longer count. Programs with an open directory can still read them, but not change
     // them.
     assert_eq!(used(&bench, restored.root), (2, 600));
-    assert_eq!(write(&bench, file, 0, 1), refused(Refusal::ReadOnly));
     let deep = bench.rename((dir, "deep"), (volume.root, "x"), RenameMode::Replace);
     assert_eq!(deep, refused(Refusal::ReadOnly));
+    // Only the removal of the names shows that the file has none outside.
+    while bench.inode(file).nlink > 0 {
+        bench.volume(VolumeOp::Prune { entries_max: 1 }).unwrap();
+    }
+    assert_eq!(write(&bench, file, 0, 1), refused(Refusal::ReadOnly));
     bench.prune_all();
     assert_eq!(bench.reader().inode(file).unwrap(), None);
     assert_eq!(

@@ -1,0 +1,94 @@
+//! Lists the names that a project has for files of other projects.
+//!
+//! Such hard links date from before a directory became a project. While one exists, a snapshot of the project must be
+//! a copy. Below [`FOREIGN_NAMES_LEVEL`], a project only gets a mark, which outlasts the names.
+
+use crate::kv::Pair;
+use crate::meta::history::{self, SweepKind};
+use crate::meta::keys::{self, Table};
+use crate::meta::*;
+
+use super::step::{Fail, Step};
+
+impl Step<'_, '_> {
+    /// The project of `directory`, if the entry's file belongs to another one.
+    fn host_project(&mut self, directory: Ino, entry: Dirent) -> Result<Option<ProjectId>, Fail> {
+        let project = self.find(directory)?.map_or(NO_PROJECT, |inode| inode.project);
+        let is_foreign = project != NO_PROJECT
+            && entry.kind != FileKind::Directory
+            && self.find(entry.ino)?.is_some_and(|file| file.project != project);
+        Ok(is_foreign.then_some(project))
+    }
+
+    /// The key under which the entry is listed while it exists.
+    pub(super) fn foreign_name_key(
+        &mut self,
+        directory: Ino,
+        entry: Dirent,
+    ) -> Result<Option<Vec<u8>>, Fail> {
+        if self.context.speculative || self.context.level < FOREIGN_NAMES_LEVEL {
+            return Ok(None);
+        }
+        let project = self.host_project(directory, entry)?;
+        Ok(project.map(|project| keys::foreign_name(project, directory, entry.cookie)))
+    }
+
+    /// Records that an entry of `project` names a file of another project.
+    pub(super) fn note_foreign_name(
+        &mut self,
+        project: ProjectId,
+        directory: Ino,
+        entry: Dirent,
+    ) -> Result<(), Fail> {
+        let key = match self.context.level {
+            FOREIGN_NAMES_LEVEL.. => keys::foreign_name(project, directory, entry.cookie),
+            SAVED_ROWS_LEVEL => keys::of_project(Table::ForeignFiles, project),
+            _ => return Ok(()),
+        };
+        self.txn.put(key.into(), value::encode(&())?);
+        Ok(())
+    }
+
+    /// Checks one row of the table of names, for a sweep.
+    pub(super) fn check_for_foreign_name(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
+        let entry: Dirent = value::decode("a directory entry", coded)?;
+        let directory = tables::number("a directory entry", key, 1)?;
+        match self.host_project(directory, entry)? {
+            Some(project) => self.note_foreign_name(project, directory, entry),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the marks of whole projects, once a sweep has listed all names.
+    pub(super) fn end_foreign_search(&mut self) -> Result<(), Fail> {
+        if self.context.level >= FOREIGN_NAMES_LEVEL {
+            for project in volume_tables::projects(self.txn)? {
+                let mark = keys::of_project(Table::ForeignFiles, project.id);
+                if self.txn.get(&mark)?.is_some() {
+                    self.txn.delete(mark.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Begins the first search, when the cluster reaches [`SAVED_ROWS_LEVEL`].
+pub(super) fn begin_search(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    if volume_tables::projects(step.txn)?.len() > 1 {
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)?;
+    }
+    Ok(())
+}
+
+/// Begins to replace the marks with names, when the cluster reaches [`FOREIGN_NAMES_LEVEL`].
+pub(super) fn replace_marks(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    if history::is_searching_foreign_files(step.txn)? {
+        // The first search has left only marks for the rows that it has passed.
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)
+    } else if history::has_rows(step.txn, &keys::table(Table::ForeignFiles))? {
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignNames)
+    } else {
+        Ok(())
+    }
+}
