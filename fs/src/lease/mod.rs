@@ -17,6 +17,7 @@
 pub mod cache;
 mod kernel_answers;
 mod link;
+mod project;
 mod range;
 pub mod range_requests;
 pub mod table;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use raftstore::meta::{Ino, SessionId};
 
 pub use link::{GrantCount, LINK_MESSAGES_MAX, LeaseLink, LinkReceiver};
+pub use project::{leased_project, project_lease};
 pub use range::{inodes_of, is_range, range_of};
 
 /// Leases that one session may hold. The leader recalls the oldest ones beyond that.

@@ -45,7 +45,7 @@ pub struct LoggedChange {
     /// The kernel's request that made the change, if any.
     pub request: Option<u64>,
     pub time: Timestamp,
-    /// The inodes whose leases it needed.
+    /// The leases that it needed: those of inodes, and that of their project.
     pub inodes: Vec<Ino>,
     pub op: Op,
     pub reply: Reply,

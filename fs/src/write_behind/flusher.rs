@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use raftstore::meta::{
-    BatchItem, ChunkId, FLUSH_PIECES_MAX, Ino, MetaError, Op, Piece, PieceData, Refusal, Reply, SessionId,
+    BatchItem, ChunkId, FLUSH_PIECES_MAX, Ino, MetaError, Op, Piece, PieceData, Reply, SessionId,
 };
 use tokio::task::{JoinError, JoinHandle};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
 use super::dirty_file::{Contents, FileFlush, StoredBytes};
-use super::pending::{Batch, Entry, StoreJob, inodes_of};
+use super::pending::{Batch, Entry, StoreJob};
+use super::refusals;
 use super::schedule::{FlushPlan, RunningTasks};
 use crate::backend::{BackendError, ChunkGuard};
 use crate::mount_log::{LoggedBatch, for_batch};
@@ -279,7 +280,9 @@ impl WriteBehindShared {
                     done = index.min(done);
                     break;
                 }
-                self.refused(items.get(index), &error);
+                if let Some(item) = items.get(index) {
+                    refusals::note(&self.losses, &self.inner.reader(), &item.op, error);
+                }
             }
             items.drain(..done);
             if let Some(committed) = logged.items.drain(..done).max().filter(|_| !items.is_empty()) {
@@ -287,26 +290,6 @@ impl WriteBehindShared {
             }
         }
         Ok(())
-    }
-
-    /// Handles a change that this node has acknowledged and the cluster refuses.
-    fn refused(&self, item: Option<&BatchItem>, error: &MetaError) {
-        let (inodes, names) = match item.map(|item| &item.op) {
-            Some(Op::Flush { ino, .. }) => (vec![*ino], false),
-            Some(op) => (inodes_of(op), true),
-            None => (Vec::new(), true),
-        };
-        // Another node has removed all these inodes, for example with their volume. So nothing is lost.
-        let reader = self.inner.reader();
-        let is_gone = |ino: &Ino| matches!(reader.inode(*ino), Ok(None));
-        if *error == MetaError::Refused(Refusal::Stale) && inodes.iter().all(is_gone) {
-            return;
-        }
-        let op = item.map(|item| item.op.to_string());
-        tracing::error!(op, %error, "the cluster has refused a change that this node had acknowledged");
-        if !inodes.is_empty() {
-            self.losses.add(inodes, names, BackendError::Meta(error.clone()));
-        }
     }
 
     /// Stores the bytes as chunks. Returns where each file's bytes are, in the order of `files`.

@@ -29,6 +29,7 @@ mod preallocation;
 mod queue_limit;
 mod quota;
 mod recall;
+mod refusals;
 mod removal_runs;
 mod required_leases;
 mod schedule;

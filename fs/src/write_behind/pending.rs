@@ -19,6 +19,7 @@ pub(super) use self::batch::{Batch, Entry, StoreJob, WaitingName};
 use self::usage::PendingUsage;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use crate::backend::Unflushed;
+use crate::lease::leased_project;
 use crate::mount_log::MountLog;
 
 /// Estimated memory for a queued change, in addition to its rows in the overlay.
@@ -162,9 +163,17 @@ impl Pending {
         self.queue.len().saturating_sub(self.batched)
     }
 
-    /// Whether the inode has uncommitted changes. `last_change` is the number of its last change.
-    pub(super) fn has_uncommitted(&self, ino: Ino, last_change: u64) -> bool {
-        last_change > self.committed || self.dirty.contains_key(&ino)
+    /// Whether changes under this lease are uncommitted. `last_change` is the number of the last one.
+    pub(super) fn has_uncommitted(&self, lease: Ino, last_change: u64) -> bool {
+        last_change > self.committed || !self.dirty_files_under(lease).is_empty()
+    }
+
+    /// The files whose uncommitted bytes rely on the lease of this inode or project.
+    pub(super) fn dirty_files_under(&self, lease: Ino) -> BTreeSet<Ino> {
+        match leased_project(lease) {
+            Some(project) => self.files_of_project(project),
+            None => self.is_dirty(lease).then_some(lease).into_iter().collect(),
+        }
     }
 
     /// When the oldest uncommitted change was made.

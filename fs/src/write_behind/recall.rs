@@ -126,8 +126,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
             RecallStep::PagesCached => {}
             RecallStep::InUse => changed.await,
             RecallStep::Cached => shared.forget_kernel_answers(ino, Duration::MAX).await,
-            RecallStep::Flush => {
-                let files = Files::These(std::iter::once(ino).collect());
+            RecallStep::Flush(files) => {
                 // The session has ended, and the lease with it.
                 if let Err(error) = shared.flush(&files).await {
                     tracing::debug!(ino, %error, "a recalled lease ended before its changes were committed");
@@ -150,7 +149,7 @@ enum RecallStep {
     /// The kernel must forget answers that rely on it.
     Cached,
     /// Changes that were made under the lease must be committed.
-    Flush,
+    Flush(Files),
 }
 
 impl WriteBehindShared {
@@ -209,7 +208,7 @@ impl WriteBehindShared {
             return RecallStep::PagesCached;
         }
         if state.pending.has_uncommitted(ino, number) {
-            return RecallStep::Flush;
+            return RecallStep::Flush(Files::These(state.pending.dirty_files_under(ino)));
         }
         // Once this lease is released, other nodes can find new files by name. So the leader must know their
         // leases first.

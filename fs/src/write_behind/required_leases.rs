@@ -2,10 +2,11 @@
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, Op, ROOT_INO, Reader, SNAPSHOTS_DIRECTORY, SessionId, VolumeOp,
+    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ROOT_INO, Reader, SNAPSHOTS_DIRECTORY,
+    SessionId, VolumeOp,
 };
 
-use crate::lease::{Lease, LeaseMode};
+use crate::lease::{Lease, LeaseMode, project_lease};
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
 /// batches can commit in between.
@@ -25,6 +26,8 @@ pub(super) enum Route {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RequiredLeases {
     pub(super) leases: Vec<Lease>,
+    /// For a queued change: the shared lease of its project.
+    pub(super) project: Option<Lease>,
     pub(super) route: Route,
 }
 
@@ -118,8 +121,18 @@ pub(super) fn of(
         Op::Volume(op) => leases.add_volume(op, reader)?,
         _ => Route::Unleased,
     };
+    // `apply` checks the project of the first inode: the changed one, or the directory of a name.
+    let owner = match (op, route, leases.0.first()) {
+        (Op::Lock { .. } | Op::Unlock { .. }, ..) => None,
+        (_, Route::Queue, Some(first)) => reader.inode(first.ino)?,
+        _ => None,
+    };
     Ok(RequiredLeases {
         leases: leases.0,
+        project: owner.map(|inode| Lease {
+            ino: project_lease(inode.project),
+            mode: LeaseMode::Shared,
+        }),
         route,
     })
 }
@@ -143,17 +156,21 @@ impl LeaseList {
         self.add(ino, LeaseMode::Shared);
     }
 
-    /// Adds the directories whose entries an operation on volumes changes. The files that it copies need no
-    /// lease: `apply` reads them from the committed state, and no node knows the copies before.
+    /// Adds the directories whose entries an operation on volumes changes, and the project that loses inodes. The
+    /// files that it copies need no lease: `apply` reads them from the committed state, and no node knows the
+    /// copies before.
     fn add_volume(&mut self, op: &VolumeOp, reader: &Reader) -> Result<Route, KvError> {
         match op {
             VolumeOp::Create { parent, entry, .. } => {
-                self.add_entry(reader, *parent, entry)?;
+                if let Some(existing) = self.add_entry(reader, *parent, entry)? {
+                    self.add_project_root(reader, existing.ino)?;
+                }
             }
             VolumeOp::Remove { name, .. }
             | VolumeOp::Restore { volume: name, .. }
             | VolumeOp::RestoreCopy { volume: name, .. } => {
                 if let Some(volume) = reader.volume(name)? {
+                    self.add_exclusive(project_lease(volume.project));
                     self.add_exclusive(volume.root);
                     self.add_exclusive(reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent));
                 }
@@ -174,7 +191,7 @@ impl LeaseList {
                     self.add_entry(reader, directory.ino, name.as_bytes())?;
                 }
             }
-            VolumeOp::SetQuota { directory, .. } => self.add_exclusive(*directory),
+            VolumeOp::SetQuota { directory, .. } => self.add_project_root(reader, *directory)?,
             VolumeOp::Change { .. }
             | VolumeOp::Hold { .. }
             | VolumeOp::Release { .. }
@@ -187,6 +204,18 @@ impl LeaseList {
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)
+    }
+
+    /// Adds a directory that becomes a project, unless it is in one already.
+    fn add_project_root(&mut self, reader: &Reader, directory: Ino) -> Result<(), KvError> {
+        self.add_exclusive(directory);
+        if reader
+            .inode(directory)?
+            .is_some_and(|inode| inode.project == NO_PROJECT)
+        {
+            self.add_exclusive(project_lease(NO_PROJECT));
+        }
+        Ok(())
     }
 
     fn add_entry(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<Option<Dirent>, KvError> {

@@ -17,11 +17,12 @@ use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
 use super::preallocation;
 use super::queue_limit::QueueLimit;
+use super::refusals;
 use super::removal_runs::RemovalRun;
 use super::required_leases::{self, Route};
 use crate::backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
 use crate::lease::cache::{LeaseCache, Pinned};
-use crate::lease::{CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader};
+use crate::lease::{CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader, leased_project};
 use crate::mount_log::{EarlierLog, MountLog};
 
 /// Inodes that are remembered because other nodes wait for their locks. If this node forgets one, the other
@@ -438,21 +439,23 @@ impl WriteBehindState {
         if required.route == Route::Unleased {
             return Ok(Attempt::Unleased);
         }
-        let inodes: Vec<Ino> = required.leases.iter().map(|lease| lease.ino).collect();
-        match self
-            .leases
-            .usable(required.leases.iter().copied(), requested.pinned)
-        {
+        let all = required.leases.iter().copied().chain(required.project);
+        let mut inodes: Vec<Ino> = required.leases.iter().map(|lease| lease.ino).collect();
+        match self.leases.usable(all, requested.pinned) {
             None if requested.writes_back && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, inodes));
             }
             None => {
                 self.request_ahead(requested.op)?;
-                return Ok(Attempt::Acquire(required.leases));
+                // A repeated grant of the project's lease would make all changes in the project wait for the log.
+                let groups = [&required.leases[..], required.project.as_slice()].into_iter();
+                let missing = groups.filter(|group| self.leases.usable(group.iter().copied(), &[]).is_none());
+                return Ok(Attempt::Acquire(missing.flatten().copied().collect()));
             }
             Some(since) if since > requested.applied => return Ok(Attempt::CatchUp(since)),
             Some(_) => {}
         }
+        inodes.extend(required.project.map(|lease| lease.ino));
         if inodes.iter().any(|ino| self.gated.contains(ino)) {
             return Ok(Attempt::Wait);
         }
@@ -654,11 +657,7 @@ impl WriteBehindState {
             };
             match self.pending.change(&proposal, &change.inodes, now)? {
                 Ok((reply, _)) => self.record(&proposal, &change.inodes, &reply),
-                Err(error) => {
-                    tracing::error!(op = %change.op, %error, "a change of the last daemon is lost");
-                    self.losses
-                        .add(change.inodes.iter().copied(), true, BackendError::Meta(error));
-                }
+                Err(error) => refusals::note(&self.losses, &self.reader, &change.op, error),
             }
             self.leases
                 .note_change(change.inodes.iter().copied(), self.pending.number());
@@ -668,7 +667,10 @@ impl WriteBehindState {
 
     /// The session of an earlier daemon has ended, and its uncommitted changes are lost.
     pub(super) fn note_lost(&mut self, session: SessionId, earlier: &EarlierLog) {
-        let (files, others) = earlier.mount.uncommitted_inodes();
+        let (mut files, mut others) = earlier.mount.uncommitted_inodes();
+        for leases in [&mut files, &mut others] {
+            leases.retain(|lease| leased_project(*lease).is_none());
+        }
         if files.is_empty() && others.is_empty() {
             return;
         }

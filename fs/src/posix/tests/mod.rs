@@ -16,6 +16,7 @@ mod ranges;
 mod replaced;
 mod sessions;
 mod successors;
+mod volume_commands;
 mod wal_index;
 mod xattrs;
 

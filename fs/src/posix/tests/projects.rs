@@ -10,11 +10,11 @@ use raftstore::meta::{
 use super::*;
 use crate::backend::BackendError;
 
-async fn submit(vfs: &Vfs, op: VolumeOp) -> Result<Reply, BackendError> {
+pub(super) async fn submit(vfs: &Vfs, op: VolumeOp) -> Result<Reply, BackendError> {
     vfs.backend.submit(Op::Volume(op), Bytes::new()).await
 }
 
-async fn volume(vfs: &Vfs, name: &str, bytes: u64, inodes: u64) -> Volume {
+pub(super) async fn volume(vfs: &Vfs, name: &str, bytes: u64, inodes: u64) -> Volume {
     let op = VolumeOp::Create {
         name: name.into(),
         parent: ROOT_INO,
@@ -32,14 +32,14 @@ async fn volume(vfs: &Vfs, name: &str, bytes: u64, inodes: u64) -> Volume {
     }
 }
 
-async fn file_in(vfs: &Vfs, parent: Ino, name: &str) -> Ino {
+pub(super) async fn file_in(vfs: &Vfs, parent: Ino, name: &str) -> Ino {
     let new = new(FileKind::Regular, 0o644);
     let made = vfs.make(parent, name.as_bytes(), new).await.unwrap();
     made.ino
 }
 
 /// Writes all bytes, in as many calls as necessary.
-async fn try_write(vfs: &Vfs, ino: Ino, offset: u64, len: usize) -> Result<(), FsError> {
+pub(super) async fn try_write(vfs: &Vfs, ino: Ino, offset: u64, len: usize) -> Result<(), FsError> {
     let mut done = 0;
     while done < len {
         let data = vec![7; len - done];

@@ -459,6 +459,46 @@ fn a_file_that_lost_bytes_replaces_no_other_under_the_next_daemon() {
     node.run(replace).unwrap();
 }
 
+#[test]
+fn bytes_of_a_freed_file_are_no_loss_for_the_next_daemon() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let (database, removed) = node.run(async |vfs| (file(vfs, "db").await, file(vfs, "removed").await));
+    // A daemon drops the bytes at once only if it has created the file.
+    node.crash();
+    cluster.set_chunks_flow(false);
+    node.run(async |vfs| {
+        write(vfs, removed, 0, &[7; 5000]).await;
+        vfs.unlink(ROOT_INO, b"removed").await.unwrap();
+        vfs.sync(database, None).await.unwrap();
+    });
+    cluster
+        .system(Op::Reap {
+            inodes: vec![removed],
+        })
+        .unwrap();
+    assert_eq!(cluster.reader().inode(removed).unwrap(), None);
+    node.crash();
+    for ino in [database, ROOT_INO] {
+        node.run(async |vfs| vfs.sync(ino, None).await.unwrap());
+    }
+}
+
+#[test]
+fn changes_in_a_removed_volume_are_no_loss_for_the_next_daemon() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let directory = node.run(async |vfs| volume_commands::volume_with_files(vfs).await);
+    cluster.set_quorum(false);
+    node.run(async |vfs| volume_commands::change_everything(vfs, directory).await);
+    cluster.system(Op::Volume(volume_commands::removal())).unwrap();
+    cluster.set_quorum(true);
+    node.crash();
+    node.run(async |vfs| vfs.sync(ROOT_INO, None).await.unwrap());
+}
+
 /// On older kernels, no daemon can continue the mount. Then the failed one must still commit what it can.
 #[test]
 fn a_failed_chunk_store_loses_only_its_own_bytes_if_no_daemon_follows() {
