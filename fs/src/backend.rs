@@ -38,6 +38,8 @@ pub enum BackendError {
     NoQuorum(String),
     #[error("no space left on a majority of the chunk's nodes")]
     NoSpace,
+    #[error("the file has lost bytes, so it cannot get this name: write it again")]
+    Incomplete,
     #[error(transparent)]
     Kv(#[from] KvError),
     /// The node is shutting down, or its journal has failed.

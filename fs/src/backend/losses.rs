@@ -17,6 +17,8 @@ use crate::mount_log::{KeptLoss, KeptLosses, LossRecord, LossSubject, MountLog};
 const INODES_MAX: usize = 65_536;
 /// Subjects of losses that are no inode.
 const COMMON_SUBJECTS: usize = 3;
+/// In place of a `data_version`: the file's writer may go on without knowing of the loss, so a write repairs nothing.
+const UNNOTICED: Option<u64> = Some(u64::MAX);
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,8 +38,8 @@ struct LossTable {
     log: Arc<MountLog>,
     newest: u64,
     losses: BTreeMap<LossSubject, Loss>,
-    /// Files that lost bytes with a session, with the `data_version` of what is left of them. The version is
-    /// `None` until this node has applied everything that the session committed.
+    /// Files that lost bytes, with the `data_version` of what is left of them, or [`UNNOTICED`]. After the end of a
+    /// session, the version is `None` until this node has applied everything that the session committed.
     incomplete: BTreeMap<Ino, Option<u64>>,
 }
 
@@ -96,8 +98,25 @@ impl Losses {
     /// Records files that lost bytes with a session. Call [`Losses::settle_incomplete`] once the next session
     /// is open.
     pub fn add_incomplete(&self, files: Vec<Ino>) {
+        self.mark_incomplete(files, None);
+    }
+
+    /// Records files with bytes that the cluster could not store.
+    pub fn add_unstored(&self, files: Vec<Ino>, cause: BackendError) {
+        self.add(files.iter().copied(), false, cause);
+        self.mark_incomplete(files, UNNOTICED);
+    }
+
+    /// A program has truncated the file to nothing, so it misses no lost bytes.
+    pub fn note_emptied(&self, ino: Ino) {
+        self.lock().set_complete(ino);
+    }
+
+    fn mark_incomplete(&self, files: Vec<Ino>, version: Option<u64>) {
         let mut table = self.lock();
-        files.into_iter().for_each(|ino| table.set_incomplete(ino, None));
+        files
+            .into_iter()
+            .for_each(|ino| table.set_incomplete(ino, version));
         // The files with the lowest inode numbers are the oldest. Most likely they have been removed or
         // written again.
         while table.incomplete.len() > INODES_MAX
@@ -128,22 +147,31 @@ impl Losses {
         Ok(())
     }
 
-    /// Whether [`Losses::is_incomplete`] can be true for any file.
+    /// Whether [`Losses::refuses_name`] can be true for any file.
     #[must_use]
     pub fn has_incomplete(&self) -> bool {
         !self.lock().incomplete.is_empty()
     }
 
-    /// Whether the file lost bytes with a session and nobody has written to it since.
+    /// Whether a rename or link of the file must fail, because it has lost bytes and no program has repaired it.
+    /// `is_rotation` is true for a rename to a free name.
     #[must_use]
-    pub fn is_incomplete(&self, inode: &Inode) -> bool {
+    pub fn refuses_name(&self, inode: &Inode, is_rotation: bool) -> bool {
         let mut table = self.lock();
-        let left = table.incomplete.get(&inode.ino);
-        let is_incomplete = left.is_some_and(|left| left.is_none_or(|version| version == inode.data_version));
-        if !is_incomplete {
-            table.set_complete(inode.ino);
+        match table.incomplete.get(&inode.ino).copied() {
+            None => false,
+            // The name may be free because the program has moved the old version aside. This error tells it of the loss.
+            Some(UNNOTICED) => {
+                table.set_incomplete(inode.ino, Some(inode.data_version));
+                true
+            }
+            Some(Some(version)) if version != inode.data_version => {
+                table.set_complete(inode.ino);
+                false
+            }
+            // If a log could not be rotated, its program would never open a new one.
+            Some(_) => !is_rotation,
         }
-        is_incomplete
     }
 
     /// The losses that a newly opened file need not report: all of them, unless a loss that concerns it was

@@ -53,7 +53,7 @@ pub struct LoggedChange {
 }
 
 /// A batch that is about to be proposed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedBatch {
     /// The number of the queued change in each item. 0 for an item that commits bytes of a file.
     pub items: Vec<u64>,

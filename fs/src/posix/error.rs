@@ -117,6 +117,7 @@ fn backend_errno(error: &BackendError) -> i32 {
         BackendError::Meta(_)
         | BackendError::ChunkGone(_)
         | BackendError::ChunkLost(_)
+        | BackendError::Incomplete
         | BackendError::NoQuorum(_)
         | BackendError::Kv(_)
         | BackendError::Stopped(_) => libc::EIO,

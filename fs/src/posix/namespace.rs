@@ -4,7 +4,6 @@ use raftstore::meta::{FileKind, Ino, Inode, NewInode, Op, Refusal, RenameMode, S
 
 use super::vfs::{ENTRY_BYTES, check_name_length};
 use super::{FsError, Vfs};
-use crate::backend::{Losses, ReadSet};
 
 impl Vfs {
     /// Creates a file, directory, symlink, pipe, socket or device. EEXIST if the name is taken.
@@ -33,7 +32,6 @@ impl Vfs {
         check_name_length(name)?;
         self.check_space(ENTRY_BYTES).await?;
         let fence = self.fence_now();
-        self.check_complete(ino).await?;
         let name = name.to_vec().into();
         self.submit_fenced_for_inode(fence, Op::Link { ino, parent, name })
             .await
@@ -65,8 +63,6 @@ impl Vfs {
         check_name_length(name)?;
         check_name_length(new_name)?;
         let fence = self.fence_now();
-        self.check_replacement((parent, name), (new_parent, new_name))
-            .await?;
         let op = Op::Rename {
             parent,
             name: name.to_vec().into(),
@@ -75,41 +71,5 @@ impl Vfs {
             mode,
         };
         self.submit_fenced_for_nothing(fence, op).await
-    }
-
-    /// EIO if an incomplete file would replace another one. A rename to a free name is allowed: if a log
-    /// could not be rotated, its program would never open a new one.
-    async fn check_replacement(&self, from: (Ino, &[u8]), to: (Ino, &[u8])) -> Result<(), FsError> {
-        let may_be = self.backend.losses().is_some_and(Losses::has_incomplete);
-        if !may_be {
-            return Ok(());
-        }
-        self.refresh(ReadSet::whole(&[from.0])).await?;
-        self.refresh(ReadSet::whole(&[to.0])).await?;
-        let reader = self.backend.reader();
-        let replaced = reader.lookup(to.0, to.1)?;
-        let file = reader.lookup(from.0, from.1)?.filter(|_| replaced.is_some());
-        match file {
-            Some(file) => self.check_complete(file.ino).await,
-            None => Ok(()),
-        }
-    }
-
-    /// EIO for a file that lost bytes with a session and was not written since. A program that does not call
-    /// fsync does not know of the loss, and would publish an incomplete file.
-    async fn check_complete(&self, ino: Ino) -> Result<(), FsError> {
-        let may_be = self.backend.losses().is_some_and(Losses::has_incomplete);
-        if !may_be {
-            return Ok(());
-        }
-        let inode = self.getattr(ino).await?;
-        if self
-            .backend
-            .losses()
-            .is_some_and(|losses| losses.is_incomplete(&inode))
-        {
-            return Err(FsError::SessionLost);
-        }
-        Ok(())
     }
 }

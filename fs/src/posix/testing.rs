@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -30,6 +30,7 @@ pub struct LocalCluster {
     space: Mutex<ClusterSpace>,
     quorum: watch::Sender<bool>,
     chunks_flow: watch::Sender<bool>,
+    is_full: AtomicBool,
     nodes: AtomicU64,
 }
 
@@ -54,6 +55,7 @@ impl LocalCluster {
             }),
             quorum: watch::Sender::new(true),
             chunks_flow: watch::Sender::new(true),
+            is_full: AtomicBool::new(false),
             nodes: AtomicU64::new(0),
         }))
     }
@@ -113,6 +115,11 @@ impl LocalCluster {
     /// Lets chunks be written, or makes them wait as on a busy device.
     pub fn set_chunks_flow(&self, flow: bool) {
         self.chunks_flow.send_replace(flow);
+    }
+
+    /// Makes the devices refuse chunks. statfs does not show it, as in the first seconds on a real cluster.
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Sets what statfs reports.
@@ -287,6 +294,9 @@ impl Backend for LocalBackend {
         self.cluster.wait_for_quorum().await;
         let _ = self.cluster.chunks_flow.subscribe().wait_for(|flow| *flow).await;
         self.check_device()?;
+        if self.cluster.is_full.load(Ordering::Relaxed) {
+            return Err(BackendError::NoSpace);
+        }
         let id = ChunkId {
             session: self.session().0,
             seq: self.chunk_seq.fetch_add(1, Ordering::Relaxed),

@@ -52,6 +52,8 @@ enum PartProgress {
     /// The store operation with this number is storing it as chunks.
     Storing(u64),
     Stored(StoredBytes),
+    /// No chunk could take it, and a rename or link needs it. It counts as stored, and a batch carries it at any size.
+    ForLog,
     /// The batch with this number is committing it.
     Committing(u64),
 }
@@ -84,7 +86,7 @@ impl Part {
     }
 
     fn is_stored(&self) -> bool {
-        matches!(self.progress, PartProgress::Stored(_))
+        matches!(self.progress, PartProgress::Stored(_) | PartProgress::ForLog)
     }
 
     fn is_storing(&self) -> bool {
@@ -423,16 +425,18 @@ impl DirtyFile {
         part.name_change
     }
 
-    /// The store operation `store` has failed, so the file's bytes are dropped. Returns the renames and links
-    /// that needed them.
-    pub(super) fn lost(&mut self, store: u64) -> Vec<u64> {
-        let mut names = Vec::new();
-        self.parts.retain(|part| {
-            let is_lost = matches!(part.progress, PartProgress::Storing(by) if by == store);
-            names.extend(part.name_change.filter(|_| is_lost));
-            !is_lost
+    /// The store operation `store` has failed. Drops its bytes, unless a rename or link needs them. Returns whether it
+    /// has dropped any.
+    pub(super) fn store_failed(&mut self, store: u64) -> bool {
+        let before = self.parts.len();
+        self.parts.retain_mut(|part| {
+            if !matches!(part.progress, PartProgress::Storing(by) if by == store) {
+                return true;
+            }
+            part.progress = PartProgress::ForLog;
+            part.name_change.is_some()
         });
-        names
+        self.parts.len() < before
     }
 
     /// Batch `batch` is committed. Returns whether it had bytes of this file.

@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use raftstore::meta::{
-    BatchItem, ChunkId, FLUSH_PIECES_MAX, Ino, MetaError, Op, Piece, PieceData, Reply, SessionId,
-};
+use raftstore::meta::{ChunkId, Ino, MetaError, Op, PieceData, Reply, SessionId};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
-use super::dirty_file::{Contents, FileFlush, StoredBytes};
-use super::pending::{Batch, Entry, StoreJob};
+use super::dirty_file::StoredBytes;
+use super::log_entries::{BatchProposal, assemble, piece_of};
+use super::pending::{Batch, StoreJob};
 use super::refusals;
 use super::schedule::{FlushPlan, RunningTasks};
-use crate::backend::{BackendError, ChunkGuard};
-use crate::mount_log::{LoggedBatch, for_batch};
+use crate::backend::BackendError;
+use crate::mount_log::for_batch;
 use crate::task;
 
 /// How often the flusher checks the age of pending changes and the memory of the process.
@@ -161,38 +160,36 @@ impl WriteBehindShared {
         self.state().complete_flushes();
     }
 
-    /// Stores files' bytes as chunks. If the cluster cannot store them, the bytes are lost.
+    /// Stores files' bytes as chunks. If the cluster cannot store them, they are lost, unless a rename or link needs
+    /// them.
     ///
     /// # Errors
     /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next daemon stores
     /// them.
     async fn store(self: Arc<Self>, session: SessionId, job: StoreJob) -> Result<(), BackendError> {
         let stored = self.store_chunks(&job.files).await;
-        let is_lost = stored.is_err();
+        let has_failed = stored.is_err();
         {
             let mut state = self.state();
             // If the session has ended, its changes are lost already.
             if state.session == Some(session) {
+                state.is_storing_refused = has_failed;
                 match stored {
                     Ok(stored) => state.pending.stored(job.number, stored),
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
-                        tracing::error!(
-                            files = job.files.len(),
-                            %error,
-                            "written data could not be stored and is lost"
-                        );
-                        let named = state.pending.lost(job.number);
-                        let names = !named.is_empty();
-                        let files = job.files.iter().map(|(ino, _)| *ino);
-                        self.losses.add(files.chain(named), names, error);
+                        let files = state.pending.store_failed(job.number);
+                        if !files.is_empty() {
+                            tracing::error!(files = files.len(), %error, "written data could not be stored and is lost");
+                            self.losses.add_unstored(files, error);
+                        }
                     }
                 }
                 state.complete_flushes();
             }
         }
-        if let Some(kernel_cache) = self.kernel_cache().filter(|_| is_lost) {
-            // The kernel may have cached a name that will not be committed.
+        if let Some(kernel_cache) = self.kernel_cache().filter(|_| has_failed) {
+            // The kernel may have cached bytes that will not be committed.
             kernel_cache.drop_all_pages();
         }
         self.changed.notify_waiters();
@@ -202,27 +199,19 @@ impl WriteBehindShared {
     /// Commits a batch, and completes the flushes that waited for it.
     async fn commit(self: Arc<Self>, session: SessionId, batch: Batch) -> Result<(), BackendError> {
         let began = self.now();
-        let BatchProposal {
-            items,
-            changes,
-            payload,
-            chunks,
-        } = assemble(batch.entries);
+        let (number, upto) = (batch.number, batch.upto);
+        let proposals = assemble(batch);
         // A batch with chunks shares the devices with the next ones, so its duration says little about the queue.
-        let measured_changes = if chunks.is_empty() { items.len() } else { 0 };
-        let logged = LoggedBatch {
-            items: changes,
-            upto: batch.upto,
-            files: batch.files,
+        let measured_changes = match &proposals[..] {
+            [only] if only.chunks.is_empty() => only.items.len(),
+            _ => 0,
         };
-        let answer = self.propose(session, items, payload, logged).await;
-        drop(chunks);
-        match answer {
+        match self.propose_all(session, proposals).await {
             Ok(()) => {
                 let now = self.now();
                 let mut state = self.state();
                 if state.session == Some(session) {
-                    state.pending.commit(batch.number, batch.upto);
+                    state.pending.commit(number, upto);
                     // Other nodes can see the new files now, so the leader must know who has their leases.
                     if let Some(claim) = state.leases.claim() {
                         state.send_to_leader(claim);
@@ -253,15 +242,32 @@ impl WriteBehindShared {
         Ok(())
     }
 
-    /// Proposes a batch. If it does not fit into one log entry, the rest follows in further ones. All of it
-    /// was acknowledged, so nothing may be left out and the order must stay.
-    async fn propose(
+    async fn propose_all(
         &self,
         session: SessionId,
-        mut items: Vec<BatchItem>,
-        payload: Bytes,
-        mut logged: LoggedBatch,
+        proposals: Vec<BatchProposal>,
     ) -> Result<(), BackendError> {
+        let mut committed = None;
+        for proposal in proposals {
+            // The mount's log keeps only the last proposal.
+            if let Some(upto) = committed.replace(proposal.logged.upto) {
+                self.log.queue_committed(upto);
+            }
+            self.propose(session, proposal).await?;
+        }
+        Ok(())
+    }
+
+    /// If the items do not fit into one log entry, the rest follows in further ones. All of them were acknowledged,
+    /// so none may be left out and the order must stay.
+    async fn propose(&self, session: SessionId, proposal: BatchProposal) -> Result<(), BackendError> {
+        let BatchProposal {
+            mut items,
+            payload,
+            mut logged,
+            chunks: _guards,
+        } = proposal;
+        let payload = payload.freeze();
         while !items.is_empty() {
             let op = Op::Batch { items: items.clone() };
             self.log.batch(logged.clone());
@@ -307,14 +313,14 @@ impl WriteBehindShared {
         let chunks = Arc::new(chunks);
         let mut places = places.into_iter();
         let stored = files.iter().map(|(ino, runs)| {
-            let pieces = pieces_of(runs, |_| {
+            let pieces = runs.iter().map(|run| {
                 let (pack, offset) = places.next().unwrap_or_default();
-                let id = chunks.get(pack).map(|chunk| chunk.id);
-                PieceData::Chunk {
-                    id: id.unwrap_or(ChunkId { session: 0, seq: 0 }),
-                    offset,
-                }
+                let id = chunks
+                    .get(pack)
+                    .map_or(ChunkId { session: 0, seq: 0 }, |chunk| chunk.id);
+                piece_of(run, PieceData::Chunk { id, offset })
             });
+            let pieces = pieces.collect();
             let chunks = Arc::clone(&chunks);
             (*ino, StoredBytes { pieces, chunks })
         });
@@ -324,86 +330,6 @@ impl WriteBehindShared {
 
 /// A file's runs of bytes by offset.
 type FileRuns = (Ino, Vec<(u64, Bytes)>);
-
-/// The contents of a proposal that commits a batch.
-#[derive(Default)]
-struct BatchProposal {
-    items: Vec<BatchItem>,
-    /// The number of the queued change in each item. 0 for a flush.
-    changes: Vec<u64>,
-    payload: Bytes,
-    /// Protects the chunks to which the items refer.
-    chunks: Vec<Arc<Vec<ChunkGuard>>>,
-}
-
-fn assemble(entries: Vec<Entry>) -> BatchProposal {
-    let mut items = Vec::with_capacity(entries.len());
-    let mut changes = Vec::with_capacity(entries.len());
-    let mut payload = BytesMut::new();
-    let mut chunks = Vec::new();
-    for entry in entries {
-        let mut flush = match entry {
-            Entry::Change(number, item) => {
-                items.push(item);
-                changes.push(number);
-                continue;
-            }
-            Entry::Bytes(flush) => flush,
-        };
-        let pieces = match std::mem::replace(&mut flush.contents, Contents::InMemory(Vec::new())) {
-            Contents::InMemory(runs) => pieces_of(&runs, |run| {
-                let offset = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-                payload.extend_from_slice(run);
-                PieceData::Inline { offset }
-            }),
-            Contents::Stored(stored) => {
-                chunks.push(stored.chunks);
-                stored.pieces
-            }
-        };
-        items.extend(flush_ops(&flush, &pieces));
-        changes.resize(items.len(), 0);
-    }
-    BatchProposal {
-        items,
-        changes,
-        payload: payload.freeze(),
-        chunks,
-    }
-}
-
-/// Describes where the bytes of each run are. `place` returns the location of a run.
-fn pieces_of(runs: &[(u64, Bytes)], mut place: impl FnMut(&Bytes) -> PieceData) -> Vec<Piece> {
-    let piece = |(offset, run): &(u64, Bytes)| Piece {
-        offset: *offset,
-        len: u32::try_from(run.len()).unwrap_or(u32::MAX),
-        data: place(run),
-    };
-    runs.iter().map(piece).collect()
-}
-
-/// The operations that commit a file's bytes. A file with many pieces needs several.
-fn flush_ops(file: &FileFlush, pieces: &[Piece]) -> Vec<BatchItem> {
-    let mut cut = file.cut;
-    let mut items = Vec::new();
-    let mut rest = pieces;
-    loop {
-        let (now, later) = rest.split_at(rest.len().min(FLUSH_PIECES_MAX));
-        items.push(BatchItem {
-            time: file.state.mtime.max(file.state.ctime),
-            op: Op::Flush {
-                ino: file.ino,
-                cut: cut.take(),
-                pieces: now.to_vec(),
-                state: file.state,
-            },
-        });
-        rest = later;
-        if rest.is_empty() {
-            return items;
-        }
-    }
-}
 
 /// Joins the runs of all files into packs of at most `bytes_max`. Returns the packs, and the pack and offset
 /// of each run. A run that does not fit begins a new pack. A run that fills a pack alone is not copied.

@@ -114,6 +114,11 @@ impl Pending {
         self.sizes.cost_bytes
     }
 
+    /// Estimated memory for the written bytes of one file.
+    pub(super) fn dirty_bytes_of(&self, ino: Ino) -> usize {
+        self.dirty.get(&ino).map_or(0, |file| file.sizes().cost_bytes)
+    }
+
     /// Written bytes alone, without the memory that is needed to manage them.
     pub(super) fn written_bytes(&self) -> usize {
         self.sizes.written_bytes
@@ -256,7 +261,7 @@ impl Pending {
         now: Duration,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
-        let named = self.files_named_by(&proposal.op)?;
+        let named = self.dirty_files_named_by(&proposal.op)?;
         let inverse = self.inverse_of(&proposal.op)?;
         let (reply, events) = match self.overlay.apply(number, proposal)? {
             Ok(done) => done,
@@ -343,30 +348,9 @@ impl Pending {
 
     /// The files that get a name through `op` and have uncommitted bytes, with their present attributes.
     /// Other nodes must find these bytes under the new name.
-    fn files_named_by(&self, op: &Op) -> Result<Vec<(Ino, FileState)>, KvError> {
+    fn dirty_files_named_by(&self, op: &Op) -> Result<Vec<(Ino, FileState)>, KvError> {
         let reader = self.overlay.reader();
-        let mut files = Vec::new();
-        let places = match op {
-            Op::Link { ino, .. } => {
-                files.push(*ino);
-                [None, None]
-            }
-            Op::Rename {
-                parent,
-                name,
-                new_parent,
-                new_name,
-                mode,
-            } => {
-                let is_exchange = *mode == RenameMode::Exchange;
-                let exchanged = is_exchange.then_some((*new_parent, new_name));
-                [Some((*parent, name)), exchanged]
-            }
-            _ => return Ok(Vec::new()),
-        };
-        for (parent, name) in places.into_iter().flatten() {
-            files.extend(reader.lookup(parent, name)?.map(|entry| entry.ino));
-        }
+        let files = files_named_by(op, &reader)?;
         let mut named = Vec::new();
         for ino in files.into_iter().filter(|ino| self.dirty.contains_key(ino)) {
             named.extend(reader.inode(ino)?.map(|inode| (ino, FileState::from(&inode))));
@@ -649,4 +633,26 @@ pub(super) fn inodes_of(op: &Op) -> Vec<Ino> {
         Op::SetAttr { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => vec![*ino],
         _ => Vec::new(),
     }
+}
+
+/// The files that get a name through `op`.
+pub(super) fn files_named_by(op: &Op, reader: &Reader) -> Result<Vec<Ino>, KvError> {
+    Ok(match op {
+        Op::Link { ino, .. } => vec![*ino],
+        Op::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            mode,
+        } => {
+            let exchanged = match mode {
+                RenameMode::Exchange => reader.lookup(*new_parent, new_name)?,
+                _ => None,
+            };
+            let entries = reader.lookup(*parent, name)?.into_iter().chain(exchanged);
+            entries.map(|entry| entry.ino).collect()
+        }
+        _ => Vec::new(),
+    })
 }

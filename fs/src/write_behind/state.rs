@@ -63,7 +63,7 @@ pub(super) enum Attempt {
     Direct(SessionId, Pinned),
     /// The change needs no lease. The caller must propose it.
     Unleased,
-    /// These files must be flushed first. Then their exact usage is known, which the quota needs.
+    /// These files must be flushed first. Then this node knows their exact usage, and whether they found room.
     Flush(BTreeSet<Ino>),
 }
 
@@ -120,6 +120,8 @@ pub(super) struct WriteBehindState {
     pub(super) queue_due: u64,
     /// A writer waits for memory. Only a flush frees it, even if there is less than a full batch.
     pub(super) is_writer_waiting: bool,
+    /// The last store operation has failed.
+    pub(super) is_storing_refused: bool,
 }
 
 impl WriteBehindState {
@@ -149,6 +151,7 @@ impl WriteBehindState {
             due: BTreeSet::new(),
             queue_due: 0,
             is_writer_waiting: false,
+            is_storing_refused: false,
         }
     }
 
@@ -459,6 +462,9 @@ impl WriteBehindState {
         if inodes.iter().any(|ino| self.gated.contains(ino)) {
             return Ok(Attempt::Wait);
         }
+        if let Some(attempt) = self.check_new_names(requested.op)? {
+            return Ok(attempt);
+        }
         if required.route == Route::Direct {
             return Ok(self.gate(session, inodes));
         }
@@ -602,6 +608,11 @@ impl WriteBehindState {
         };
         self.record(&proposal, inodes, &reply);
         self.note_renamed(&proposal.op, requested.now);
+        if let Op::SetAttr { ino, change } = &proposal.op
+            && change.size == Some(0)
+        {
+            self.losses.note_emptied(*ino);
+        }
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
             self.leases.add_created(inode.ino, requested.now);

@@ -14,14 +14,14 @@ use super::leases::{leased_pair, opened};
 use super::{LocalCluster, Vfs, read_all, write};
 
 /// Creates a closed file with these contents, without a sync.
-async fn written(vfs: &Vfs, name: &str, data: &[u8]) -> Ino {
+pub(super) async fn written(vfs: &Vfs, name: &str, data: &[u8]) -> Ino {
     let (ino, handle) = opened(vfs, name).await;
     write(vfs, ino, 0, data).await;
     vfs.release(ino, handle).await.unwrap();
     ino
 }
 
-async fn rename(vfs: &Vfs, from: &str, to: &str, mode: RenameMode) {
+pub(super) async fn rename(vfs: &Vfs, from: &str, to: &str, mode: RenameMode) {
     let (from, to) = (from.as_bytes(), to.as_bytes());
     vfs.rename(ROOT_INO, from, ROOT_INO, to, mode).await.unwrap();
 }

@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, BATCH_ITEMS_MAX, BatchItem, FileState, Ino, Op};
+use raftstore::meta::{BATCH_ITEMS_MAX, BatchItem, FileState, Ino, Op};
 
-use super::{Pending, inodes_of};
+use super::Pending;
 use crate::write_behind::dirty_file::{DirtyFile, FileFlush, StoredBytes};
 
 /// Queued changes in one batch.
@@ -237,7 +237,7 @@ impl Pending {
     /// Takes bytes of `files` that must be stored and that no rename or link needs. Takes at most
     /// `bytes_max`, unless a single file has more. `None` if there are none.
     ///
-    /// [`Pending::stored`] or [`Pending::lost`] must follow.
+    /// [`Pending::stored`] or [`Pending::store_failed`] must follow.
     pub(in crate::write_behind) fn store_files(
         &mut self,
         files: impl Iterator<Item = Ino>,
@@ -310,35 +310,22 @@ impl Pending {
         file.is_some_and(|file| file.is_unreadable_after(self.number))
     }
 
-    /// The bytes of store operation `job` could not be stored, so they are dropped. Renames and links that
-    /// need them are cancelled: they would replace the only contents that are left. Returns the directories
-    /// and files of the cancelled changes.
-    pub(in crate::write_behind) fn lost(&mut self, job: u64) -> Vec<Ino> {
-        let mut inodes = Vec::new();
-        let mut names = BTreeSet::new();
+    /// Store operation `job` has failed. Bytes that a rename or link needs travel in the log instead, and the others
+    /// are dropped. Returns the files in which a program can miss them.
+    pub(in crate::write_behind) fn store_failed(&mut self, job: u64) -> Vec<Ino> {
+        let mut incomplete = Vec::new();
         for (ino, file) in &mut self.dirty {
-            let lost = file.lost(job);
-            names.extend(lost.into_iter().map(|number| (number, *ino)));
-        }
-        for (number, ino) in names {
-            self.names.remove(&(number, ino));
-            let index = self.queue.binary_search_by_key(&number, |queued| queued.number);
-            let queued = index.ok().filter(|index| *index >= self.batched);
-            if let Some(queued) = queued.and_then(|index| self.queue.get_mut(index)) {
-                // The change becomes an operation without effect. It keeps its place in the queue, since
-                // bytes of another file can belong to the same number.
-                let change = AttrChange::default();
-                let op = std::mem::replace(&mut queued.item.op, Op::SetAttr { ino, change });
-                tracing::error!(
-                    ino,
-                    %op,
-                    "a file's data is lost, so its rename or link is cancelled"
-                );
-                inodes.extend(inodes_of(&op));
+            if file.store_failed(job) && !file.is_unreadable_after(self.number) {
+                incomplete.push(*ino);
+            }
+            if file.is_stored() {
+                self.stored.insert(*ino);
             }
         }
         self.recount();
-        inodes
+        // The overlay still shows the sizes with the dropped bytes.
+        self.drop_overlay_rows(self.newest_unqueued());
+        incomplete
     }
 }
 
