@@ -1,4 +1,4 @@
-//! An administrator who takes, clones and removes snapshots of a volume while it changes and faults happen.
+//! An administrator who takes, clones, restores and removes snapshots of a volume while it changes and faults happen.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::ProgramHost;
 use rand::Rng as _;
@@ -53,6 +53,10 @@ impl Archive {
                     break;
                 }
                 self.administer(node, step, &contents);
+                // After a failed restore, the contents are unknown.
+                if os::random(|rng| rng.random_bool(0.15)) && self.restore(node, &mut contents).is_err() {
+                    break;
+                }
                 self.hosts[node.host]
                     .pause(Duration::from_millis(os::random(|rng| rng.random_range(10..300))));
             }
@@ -110,6 +114,20 @@ impl Archive {
             }
             _ => {}
         }
+    }
+
+    /// The next snapshot shows whether the restore was right.
+    fn restore(&self, node: &Node, contents: &mut Vec<u8>) -> admin::CommandResult<()> {
+        let Some((snapshot, old)) = os::random(|rng| self.snapshots.iter().choose(rng)) else {
+            return Ok(());
+        };
+        contents.clone_from(old);
+        let restore = VolumeRestore {
+            volume: self.volume.clone(),
+            snapshot: snapshot.clone(),
+            force: true,
+        };
+        admin::volume(node, Action::Restore(restore))
     }
 
     /// Reads all snapshots and clones. Returns their number.

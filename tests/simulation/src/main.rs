@@ -8,6 +8,7 @@
 )]
 
 mod admin;
+mod administrator;
 mod archivist;
 mod cluster;
 mod device;
@@ -18,9 +19,11 @@ mod injector;
 mod kernel;
 mod node;
 mod os;
+mod publisher;
 mod report;
 mod round;
 mod search;
+mod tenant;
 mod trace;
 mod witness;
 

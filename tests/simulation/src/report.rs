@@ -17,6 +17,8 @@ pub struct Report {
     pub compared_checksums: u64,
     /// Snapshots and clones that were read after their round.
     pub snapshots: u64,
+    /// Volume commands that succeeded beside uncommitted changes.
+    pub volume_commands: u64,
     /// Faults that have met a call, a packet or a process, by their kind.
     pub faults: BTreeMap<String, u64>,
     /// The longest call on a healthy node during a single fault, by its kind.
@@ -31,6 +33,7 @@ impl Report {
         self.undecided_objects += run.undecided_objects;
         self.compared_checksums += run.compared_checksums;
         self.snapshots += run.snapshots;
+        self.volume_commands += run.volume_commands;
         self.traffic.messages += run.traffic.messages;
         for (kind, count) in run.faults {
             *self.faults.entry(kind).or_default() += count;
@@ -59,13 +62,14 @@ impl fmt::Display for Report {
         write!(
             f,
             "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared, \
-             {} snapshots read",
+             {} snapshots read, {} volume commands",
             self.hours(),
             self.traffic.messages,
             self.calls,
             self.undecided_objects,
             self.compared_checksums,
-            self.snapshots
+            self.snapshots,
+            self.volume_commands
         )
     }
 }

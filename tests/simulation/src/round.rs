@@ -25,7 +25,7 @@ use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
 use crate::witness::Testimony;
-use crate::{os, trace};
+use crate::{administrator, os, publisher, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -203,11 +203,28 @@ impl<'a> Round<'a> {
                 let node = cluster.nodes.choose(self.rng).unwrap();
                 scope.spawn(move || archive.fill(node, stop))
             });
+            let hosts = &hosts;
+            let administers = self.rng.random_bool(0.5);
+            let administrator =
+                administers.then(|| scope.spawn(move || administrator::work(cluster, hosts, dir, stop)));
+            let fills = self
+                .faults
+                .iter()
+                .any(|fault| fault.kind == FaultKind::FullDevice);
+            let publisher = (fills || self.rng.random_bool(0.1))
+                .then(|| scope.spawn(move || publisher::work(hosts, dir, stop)));
             let consequences = self.inject(report);
             stop.store(true, Ordering::Relaxed);
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
+            join_within(LOOK_TIME_MAX, "the publisher's calls", Vec::from_iter(publisher));
+            let commands = join_within(
+                LOOK_TIME_MAX,
+                "the volume commands",
+                Vec::from_iter(administrator),
+            );
+            report.volume_commands += commands.iter().sum::<u64>();
             (
                 consequences,
                 join_within(RECOVERY_TIME_MAX, "the witness's calls", witnesses),

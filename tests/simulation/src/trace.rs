@@ -21,7 +21,7 @@ const IGNORED: [&str; 3] = [
 const FORBIDDEN: [(&str, &str); 2] = [
     (
         "the cluster has refused a change that this node had acknowledged",
-        "invariant 4",
+        "invariant 11",
     ),
     ("the metadata of this node differed", "invariant 7"),
 ];

@@ -212,11 +212,28 @@ impl Kernel {
         self.retrying(|revalidates| self.locked(dir, true, || remove(revalidates)))
     }
 
-    pub(super) fn rename(&self, dir: u64, from: &str, to: &str, flags: RenameFlags) -> Result<(), Errno> {
+    /// The directory of a path, and its last name.
+    fn parent_of<'a>(&self, start: u64, path: &'a str, revalidates: bool) -> Result<(u64, &'a str), Errno> {
+        let mut names = path.split('/');
+        let last = names.next_back().unwrap();
+        let dir = names.try_fold(start, |dir, name| {
+            self.existing(dir, name, Walk::unlocked(revalidates))
+        })?;
+        Ok((dir, last))
+    }
+
+    pub(super) fn rename(&self, start: u64, from: &str, to: &str, flags: RenameFlags) -> Result<(), Errno> {
         os::set_renaming(true);
         let renamed = self.retrying(|revalidates| {
-            self.locked(dir, true, || {
-                self.rename_locked(dir, [from, to], flags, revalidates)
+            let from = self.parent_of(start, from, revalidates)?;
+            let to = self.parent_of(start, to, revalidates)?;
+            let rename = || self.rename_locked([from, to], flags, revalidates);
+            self.locked(from.0.min(to.0), true, || {
+                if from.0 == to.0 {
+                    rename()
+                } else {
+                    self.locked(from.0.max(to.0), true, rename)
+                }
             })
         });
         os::set_renaming(false);
@@ -225,14 +242,13 @@ impl Kernel {
 
     fn rename_locked(
         &self,
-        dir: u64,
-        [from, to]: [&str; 2],
+        [(dir, from), (new_dir, to)]: [(u64, &str); 2],
         flags: RenameFlags,
         revalidates: bool,
     ) -> Result<(), Errno> {
         let exchanges = flags.contains(RenameFlags::EXCHANGE);
         let source = self.existing(dir, from, Walk::locked(revalidates))?;
-        let target = self.lookup(dir, to, Walk::locked(revalidates || !exchanges))?;
+        let target = self.lookup(new_dir, to, Walk::locked(revalidates || !exchanges))?;
         match target {
             Some(_) if flags.contains(RenameFlags::NOREPLACE) => return Err(libc::EEXIST),
             None if exchanges => return Err(libc::ENOENT),
@@ -240,18 +256,18 @@ impl Kernel {
             _ => {}
         }
         let request = Request::new(Opcode::Rename, dir)
-            .u64(dir)
+            .u64(new_dir)
             .u32(flags.bits())
             .u32(0);
         let reply = self.connection.call(request.name(from).name(to));
         let mut caches = self.caches.lock();
         if matches!(reply, Ok(_) | Err(libc::ENOENT)) {
-            let (moved, replaced) = (caches.remove_name(dir, from), caches.remove_name(dir, to));
+            let (moved, replaced) = (caches.remove_name(dir, from), caches.remove_name(new_dir, to));
             reply.as_ref().map_err(|error| *error)?;
             // Each name keeps its time to live.
             caches
                 .names
-                .extend(moved.map(|moved| ((dir, to.to_owned()), moved)));
+                .extend(moved.map(|moved| ((new_dir, to.to_owned()), moved)));
             caches.names.extend(
                 replaced
                     .filter(|_| exchanges)
@@ -261,6 +277,7 @@ impl Kernel {
                 caches.inode(ino).valid_until = Duration::ZERO;
             }
             caches.directory_changed(dir);
+            caches.directory_changed(new_dir);
         }
         reply.map(drop)
     }
