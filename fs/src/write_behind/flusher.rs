@@ -179,7 +179,9 @@ impl WriteBehindShared {
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
                         let files = state.pending.store_failed(job.number);
-                        if !files.is_empty() {
+                        if files.is_empty() {
+                            tracing::warn!(%error, "written data could not be stored as chunks: the journal takes what is needed");
+                        } else {
                             tracing::error!(files = files.len(), %error, "written data could not be stored and is lost");
                             self.losses.add_unstored(files, error);
                         }

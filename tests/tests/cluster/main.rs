@@ -7,6 +7,7 @@
     reason = "tests use the real clock, disk and randomness, and a failed step is a failed test"
 )]
 
+mod acknowledged;
 mod alerts;
 mod ansible;
 mod backups;
