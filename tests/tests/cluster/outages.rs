@@ -147,12 +147,9 @@ fn fail_leader(cluster: &Cluster, failure: &Failure) {
     (failure.end)(cluster, leader);
     cluster.wait_healthy();
     let path = cluster.node(leader).path("leased");
-    assert_eq!(
-        wait_for_ok("the failed leader to read", PATIENCE, || fs::read_to_string(
-            &path
-        )),
-        "new"
-    );
+    let read = || fs::read_to_string(&path);
+    assert_eq!(wait_for_ok("the failed leader to read", PATIENCE, read), "new");
+    // Even a refused connection does not prove that the leader has stopped using its leases.
     assert!(took >= LEASE_VALIDITY, "{}: it took only {took:?}", failure.what);
     assert_in_time!(took < WAIT_MAX, "{}: it took {took:?}", failure.what);
 }

@@ -201,6 +201,9 @@ fn a_forbidden_log_line_fails_every_kind_of_cluster() {
     ] {
         let run = judge(case);
         let is_quoted = FORBIDDEN.iter().any(|message| run.first_output.contains(message));
+        // Only these two start programs that a busy machine can delay.
+        let may_be_late = matches!(case, "shared cluster" | "machine");
+        assert_in_time!(is_quoted || !may_be_late || !run.passes, "{case}: {run:?}");
         assert!(
             is_quoted && !run.passes && run.seeds.len() == 1,
             "{case}: {run:?}"

@@ -20,6 +20,7 @@ pub struct Phases<'a> {
     /// The directory of `tree` that the probe on node 1 uses.
     pub shared_dir: AtomicUsize,
     probe_files: AtomicUsize,
+    /// The rows above a limit. The flag marks those above the limit for memory.
     exceeded: std::sync::Mutex<Vec<(bool, String)>>,
 }
 
