@@ -7,6 +7,7 @@
 
 mod leftovers;
 mod read_points;
+mod table_list;
 mod table_writes;
 mod workers;
 
@@ -56,6 +57,7 @@ struct MemtableStats {
 impl FjallEngine {
     /// Opens or creates a tree in `dir`.
     pub(super) fn open(dir: &Path, options: &EngineOptions) -> Result<Self, KvError> {
+        table_list::verify(dir)?;
         let numbers = SequenceNumberCounter::default();
         let cache = Arc::new(Cache::with_capacity_bytes(options.cache_bytes_max));
         let open = || config(dir, &numbers, &cache).open();
