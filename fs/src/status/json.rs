@@ -9,6 +9,7 @@ use super::findings::Finding;
 struct JudgedStatus<'a> {
     urgency: Urgency,
     findings: Vec<Finding>,
+    nodes_may_fail: usize,
     #[serde(flatten)]
     status: &'a Status,
 }
@@ -18,6 +19,7 @@ impl Status {
         serde_json::to_string_pretty(&JudgedStatus {
             urgency: self.urgency(),
             findings: self.findings(),
+            nodes_may_fail: self.cluster.nodes_may_fail(),
             status: self,
         })
     }

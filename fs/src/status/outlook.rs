@@ -21,6 +21,14 @@ pub enum FaultTolerance {
 
 impl ClusterStatus {
     #[must_use]
+    pub fn nodes_may_fail(&self) -> usize {
+        match self.fault_tolerance() {
+            FaultTolerance::MayFail(nodes) if self.quorum => nodes,
+            _ => 0,
+        }
+    }
+
+    #[must_use]
     pub fn fault_tolerance(&self) -> FaultTolerance {
         let voters = self.nodes.iter().filter(|node| node.votes());
         let (reachable, away): (Vec<_>, Vec<_>) = voters.partition(|node| node.reachable);

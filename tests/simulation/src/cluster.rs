@@ -1,15 +1,16 @@
 //! The nodes of one run.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raftstore::meta::FEATURE_LEVEL;
+use raftstore::meta::{FEATURE_LEVEL, STAND_INS_LEVEL};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use serde_json::json;
 
-use crate::device::{Device, SPEEDS};
+use crate::device::{CAPACITIES_BYTES, Device, SPEEDS};
 use crate::node::{MOUNT_PATH, Node};
 use crate::{admin, os, trace};
 
@@ -22,6 +23,8 @@ pub struct Cluster {
     pub nodes: Vec<Arc<Node>>,
     /// With a short log, nodes that return need a snapshot.
     journal_entries_max: u64,
+    founding_level: u32,
+    synced_copies_min: AtomicUsize,
 }
 
 /// Calls `check` until it succeeds. Fails the run if that takes longer than `limit`.
@@ -34,21 +37,31 @@ pub fn wait_until(limit: Duration, mut check: impl FnMut() -> Result<(), String>
     }
 }
 
+fn voters_of(nodes: usize) -> usize {
+    if nodes < 5 { 3 } else { 5 }
+}
+
 impl Cluster {
     /// Sets a cluster up as an administrator does, and waits until it is healthy.
-    pub fn found(rng: &mut StdRng) -> Self {
-        let count = *[3, 3, 3, 3, 4, 5].choose(rng).unwrap();
+    pub fn found(rng: &mut StdRng, nodes: Option<u8>) -> Self {
+        let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = FEATURE_LEVEL - u32::from(rng.random_bool(0.3));
         let node = |host| {
             Node::new(
                 host,
-                Device::new(host, *SPEEDS.choose(rng).unwrap()),
+                Device::new(
+                    host,
+                    *SPEEDS.choose(rng).unwrap(),
+                    *CAPACITIES_BYTES.choose(rng).unwrap(),
+                ),
                 feature_level,
             )
         };
         let cluster = Self {
             nodes: (0..count).map(node).collect(),
             journal_entries_max: *[1_000, 200_000].choose(rng).unwrap(),
+            founding_level: feature_level,
+            synced_copies_min: AtomicUsize::default(),
         };
         trace::line(
             None,
@@ -73,6 +86,26 @@ impl Cluster {
         });
         json!({"name": node.name(), "listen": node.address(), "mount": MOUNT_PATH, "limits": limits})
             .to_string()
+    }
+
+    /// Decides what fsync must promise in the next round. Other programs may take or free a part of a device.
+    pub fn begin_round(&self, rng: &mut StdRng, may_lose_member: bool) {
+        let copies = if trace::raised_level().max(self.founding_level) >= STAND_INS_LEVEL {
+            voters_of(self.nodes.len() - usize::from(may_lose_member)) / 2 + 1
+        } else {
+            // An older program waits for two of a chunk's three homes.
+            2
+        };
+        self.synced_copies_min.store(copies, Ordering::Relaxed);
+        if rng.random_ratio(1, 3) {
+            let device = &self.nodes.choose(rng).unwrap().device;
+            device.set_used_by_others(rng.random_range(0..60));
+        }
+    }
+
+    /// Devices that must have the bytes when fsync returns: a majority of the voters.
+    pub fn synced_copies_min(&self) -> usize {
+        self.synced_copies_min.load(Ordering::Relaxed)
     }
 
     pub fn other_than(&self, node: &Node) -> &Arc<Node> {
@@ -111,7 +144,7 @@ impl Cluster {
             "invariant 10: the journal of {} has {journal_bytes} bytes",
             node.name()
         );
-        let (cluster, voters) = (&status.0["cluster"], if self.nodes.len() < 5 { 3 } else { 5 });
+        let (cluster, voters) = (&status.0["cluster"], voters_of(self.nodes.len()) as u64);
         let members = cluster["nodes"].as_array().unwrap();
         let is_well = |member: &serde_json::Value| {
             member["reachable"] == true && member["available_bytes"].as_u64() > Some(JOURNAL_BYTES_MAX)

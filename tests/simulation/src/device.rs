@@ -13,7 +13,9 @@ use rand::Rng as _;
 use crate::os::{self, HostId};
 use crate::witness;
 
-const CAPACITY_BYTES: u64 = 2 << 30;
+pub const CAPACITIES_BYTES: [u64; 4] = [1 << 30, 2 << 30, 2 << 30, 4 << 30];
+/// The write rate of a cheap stick whose cache is full.
+const THROTTLED_BYTES_PER_S: u64 = 1 << 20;
 /// How often a call looks whether its device still hangs.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,6 +53,7 @@ pub enum Trap {
 #[derive(Default)]
 struct DeviceState {
     disk: SimDisk,
+    is_throttled: bool,
     is_stalled: bool,
     /// Calls that have met a stall.
     stalled_calls: u64,
@@ -64,13 +67,19 @@ struct DeviceState {
 pub struct Device {
     host: HostId,
     speed: DeviceSpeed,
+    capacity_bytes: u64,
     state: Arc<Mutex<DeviceState>>,
 }
 
 impl Device {
-    pub fn new(host: HostId, speed: DeviceSpeed) -> Self {
+    pub fn new(host: HostId, speed: DeviceSpeed, capacity_bytes: u64) -> Self {
         let state = Arc::default();
-        let device = Self { host, speed, state };
+        let device = Self {
+            host,
+            speed,
+            capacity_bytes,
+            state,
+        };
         device.replace_contents(SimDisk::new());
         device
     }
@@ -82,7 +91,7 @@ impl Device {
 
     /// No daemon may run meanwhile.
     pub fn replace_contents(&self, disk: SimDisk) {
-        disk.set_capacity_bytes(CAPACITY_BYTES);
+        disk.set_capacity_bytes(self.capacity_bytes);
         self.state.lock().disk = disk;
     }
 
@@ -99,16 +108,31 @@ impl Device {
         std::mem::take(&mut state.stalled_calls)
     }
 
-    /// Another program fills the device, or frees its space again.
-    pub fn set_full(&self, is_full: bool) {
-        let (disk, filler) = (self.contents(), Path::new("/filler"));
-        if is_full {
-            let free_bytes = disk.space(filler).unwrap().available_bytes;
-            disk.open(filler, Open::New).unwrap().set_len(free_bytes).unwrap();
-        } else {
-            disk.remove(filler).unwrap();
-            disk.sync_dir(Path::new("/")).unwrap();
-        }
+    pub fn set_throttled(&self, is_throttled: bool) {
+        self.state.lock().is_throttled = is_throttled;
+    }
+
+    /// Another program takes all free space but `left_bytes`.
+    pub fn fill(&self, left_bytes: u64) {
+        let free_bytes = self.contents().space(Path::new("/")).unwrap().available_bytes;
+        self.resize("/filler", free_bytes.saturating_sub(left_bytes));
+    }
+
+    /// Undoes [`Device::fill`].
+    pub fn free(&self) {
+        self.resize("/filler", 0);
+    }
+
+    pub fn set_used_by_others(&self, percent: u64) {
+        self.resize("/others", self.capacity_bytes / 100 * percent);
+    }
+
+    fn resize(&self, path: &str, bytes: u64) {
+        let disk = self.contents();
+        let file = disk.open(Path::new(path), Open::Any).unwrap();
+        file.set_len(bytes).unwrap();
+        file.sync_data().unwrap();
+        disk.sync_dir(Path::new("/")).unwrap();
     }
 
     /// Returns whether the last trap was still waiting.
@@ -155,7 +179,13 @@ impl Device {
     }
 
     fn write_time(&self, bytes: u64) -> Duration {
-        Duration::from_secs_f64(bytes as f64 / self.speed.bytes_per_s as f64)
+        let is_throttled = self.state.lock().is_throttled;
+        let bytes_per_s = if is_throttled {
+            THROTTLED_BYTES_PER_S
+        } else {
+            self.speed.bytes_per_s
+        };
+        Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64)
     }
 
     fn sync(&self, unwritten_bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {

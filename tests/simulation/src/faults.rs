@@ -14,6 +14,8 @@ pub enum FaultKind {
     PowerCut(Option<Trap>),
     /// A power cut of all nodes.
     Blackout,
+    /// Right after an fsync, as many nodes lose power as `status` allows. One device is slow meanwhile.
+    DeathsAfterSync,
     /// The service is stopped and started.
     Stop,
     /// The daemon is killed, and so are some of its successors during their start.
@@ -34,6 +36,8 @@ pub enum FaultKind {
     Refusal(Trap),
     StalledDevice,
     FullDevice,
+    /// Other programs fill several devices at the same moment.
+    FullDevices,
     /// Bits of chunks flip on the device.
     Damage,
     /// The node returns with an older copy of its store.
@@ -62,12 +66,14 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 33] = [
+const KINDS: [FaultKind; 37] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
     Blackout,
     Blackout,
+    DeathsAfterSync,
+    DeathsAfterSync,
     Stop,
     Crash,
     Crash,
@@ -83,6 +89,8 @@ const KINDS: [FaultKind; 33] = [
     StalledDevice,
     FullDevice,
     FullDevice,
+    FullDevices,
+    FullDevices,
     Damage,
     OldStore,
     Replacement,
@@ -104,6 +112,8 @@ pub struct Fault {
     pub node: usize,
     /// For faults between two nodes.
     pub other: usize,
+    /// For faults of several nodes: one bit for each node that is hit besides these two.
+    pub further: u8,
     pub lasts: Duration,
 }
 
@@ -121,6 +131,7 @@ impl Fault {
             kind: *kinds.choose(rng).unwrap(),
             node,
             other: (node + rng.random_range(1..nodes)) % nodes,
+            further: rng.random::<u8>() & rng.random::<u8>(),
             lasts: Duration::from_millis(rng.random_range(lasts_ms.clone())),
         }
     }
@@ -144,10 +155,24 @@ impl Fault {
     fn can_overlap(self, other: Self) -> bool {
         let has_one_target = match (self.is_about_links(), other.is_about_links()) {
             (true, true) => true,
-            (false, false) => self.node == other.node || self.kind == Blackout || other.kind == Blackout,
+            (false, false) => self.node == other.node || self.has_many_hosts() || other.has_many_hosts(),
             _ => false,
         };
-        !has_one_target && !self.loses_copies() && !other.loses_copies()
+        let uses_all_margin = |fault: Self| fault.loses_copies() || fault.kind == DeathsAfterSync;
+        !has_one_target && !uses_all_margin(self) && !uses_all_margin(other)
+    }
+
+    fn has_many_hosts(self) -> bool {
+        matches!(self.kind, Blackout | FullDevices)
+    }
+
+    /// Whether another program fills the device of `node`.
+    pub fn fills(self, node: usize) -> bool {
+        match self.kind {
+            FullDevice => node == self.node,
+            FullDevices => [self.node, self.other].contains(&node) || self.further & (1 << node) != 0,
+            _ => false,
+        }
     }
 
     /// Data that was synced on two nodes is lost if one loses its copy and the other fails.
@@ -170,16 +195,16 @@ impl Fault {
         )
     }
 
-    /// Whether a daemon of the node may end with an error.
-    pub fn may_end_daemon(self) -> bool {
-        matches!(self.kind, Refusal(_) | FullDevice | OldStore | Removal)
+    /// Whether a daemon of `node` may end with an error.
+    pub fn may_end_daemon(self, node: usize) -> bool {
+        self.fills(node) || (node == self.node && matches!(self.kind, Refusal(_) | OldStore | Removal))
     }
 
     /// Whether calls on `node` may wait for as long as this fault lasts.
     pub fn hits(self, node: usize) -> bool {
         match self.kind {
             Damage | ClockJump => false,
-            Blackout | AllLinks | Resets | BadLink => true,
+            Blackout | DeathsAfterSync | FullDevices | AllLinks | Resets | BadLink => true,
             CutPair | OneWay => [self.node, self.other].contains(&node),
             _ => self.node == node,
         }
@@ -189,8 +214,8 @@ impl Fault {
     pub fn endangers(self, node: usize) -> bool {
         let is_silent = matches!(
             self.kind,
-            Pause | StalledDevice | FullDevice | CutOff | Firewall | CutPair | OneWay | Removal
+            Pause | StalledDevice | CutOff | Firewall | CutPair | OneWay | Removal
         );
-        (is_silent && self.hits(node)) || self.kind == BadLink
+        (is_silent && self.hits(node)) || self.fills(node) || self.kind == BadLink
     }
 }

@@ -27,9 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STOP_TIME_MAX: Duration = Duration::from_secs(35);
 /// A trap that no call has sprung by then is removed.
 const TRAP_TIME_MAX: Duration = Duration::from_secs(10);
+/// With this much free space, a node refuses chunks, but its journal can grow.
+const JOURNAL_ROOM_BYTES: u64 = 12 << 20;
 const YEAR_S: i64 = 365 * 24 * 3600;
 
-fn pick<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+pub fn pick<T: SampleUniform>(range: impl SampleRange<T>) -> T {
     os::random(|rng| rng.random_range(range))
 }
 
@@ -57,6 +59,7 @@ impl Injector<'_> {
         match fault.kind {
             FaultKind::PowerCut(trap) => return self.cut_power(node, trap, fault.lasts),
             FaultKind::Blackout => self.blackout(fault.lasts),
+            FaultKind::DeathsAfterSync => return self.kill_after_sync(fault),
             FaultKind::Stop => {
                 self.stop(node);
                 sleep(fault.lasts);
@@ -139,10 +142,12 @@ impl Injector<'_> {
                 sleep(fault.lasts);
                 return node.device.set_stalled(false) > 0;
             }
-            FaultKind::FullDevice => {
-                node.device.set_full(true);
+            FaultKind::FullDevice | FaultKind::FullDevices => {
+                let filled = || self.cluster.nodes.iter().filter(|node| fault.fills(node.host));
+                let left_bytes = pick(0..2) * JOURNAL_ROOM_BYTES;
+                filled().for_each(|node| node.device.fill(left_bytes));
                 sleep(fault.lasts);
-                node.device.set_full(false);
+                filled().for_each(|node| node.device.free());
                 return true;
             }
             FaultKind::Damage => return Self::damage_chunks(node),
@@ -220,12 +225,12 @@ impl Injector<'_> {
         }
     }
 
-    fn power_off(&self, node: &Node) {
+    pub fn power_off(&self, node: &Node) {
         self.consequences.lock().killed(node.host, now_us());
         node.power_off();
     }
 
-    fn power_on(&self, node: &Arc<Node>) {
+    pub fn power_on(&self, node: &Arc<Node>) {
         node.power_on();
         self.start(node);
     }

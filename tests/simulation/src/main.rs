@@ -11,6 +11,7 @@ mod admin;
 mod administrator;
 mod archivist;
 mod cluster;
+mod deaths;
 mod device;
 mod faults;
 mod fragments;
@@ -40,7 +41,7 @@ use crate::faults::Fault;
 use crate::report::Report;
 use crate::round::Round;
 
-/// Simulates clusters of three to five nodes, with faults. The same seed and options give the same run.
+/// Simulates clusters of three to seven nodes, with faults. The same seed and options give the same run.
 #[derive(Debug, Parser)]
 #[command(name = "scripts/simulate")]
 struct Options {
@@ -77,6 +78,9 @@ struct Options {
     /// Shortens the pauses between rounds to a few seconds. This plays more faults a minute
     #[arg(long)]
     busy: bool,
+    /// Nodes of each cluster. Without it, the seed chooses
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=8))]
+    nodes: Option<u8>,
 }
 
 impl Options {
@@ -85,6 +89,7 @@ impl Options {
         let mut options = vec![format!("--rounds={}", self.rounds)];
         options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
         options.extend(self.busy.then(|| "--busy".to_owned()));
+        options.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         options
     }
 }
@@ -164,7 +169,7 @@ fn prepare(seed: u64, options: &Options) {
 
 fn simulate(seed: u64, options: &Options) -> Report {
     let (mut rng, mut report) = (StdRng::seed_from_u64(seed), Report::default());
-    let cluster = Cluster::found(&mut rng);
+    let cluster = Cluster::found(&mut rng, options.nodes);
     for _ in 0..options.rounds {
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
         // Idle nodes move payloads out of the journal, free chunks and return leases. Some of their timers run for an hour.

@@ -184,7 +184,9 @@ impl<'a> Round<'a> {
         if self.faults[0].kind == FaultKind::FailedUpgrade {
             self.upgrade_others(self.faults[0]);
         }
-        if self.faults.iter().any(|fault| fault.loses_copies()) {
+        let loses_copies = self.faults.iter().any(|fault| fault.loses_copies());
+        self.cluster.begin_round(self.rng, loses_copies);
+        if loses_copies {
             self.cluster.wait_until_replicated();
         }
         self.run_part(Part::Prepare, 1);
@@ -302,7 +304,7 @@ impl<'a> Round<'a> {
                 consequences.may_have_expired(node.host, begun_us[first], now_us());
             }
             let errors = std::mem::take(&mut node.state().errors);
-            let is_expected = |fault: &Fault| fault.may_end_daemon() && fault.node == node.host;
+            let is_expected = |fault: &Fault| fault.may_end_daemon(node.host);
             assert!(
                 errors.is_empty() || self.faults.iter().any(is_expected),
                 "a daemon of {} has failed without a cause: {errors:?}",
@@ -321,7 +323,9 @@ impl<'a> Round<'a> {
                 && other.kind != FaultKind::ClockJump
                 && (!other.hands_over() || is_slow(other.node))
         };
-        let lacks_space = fault.kind == FaultKind::FullDevice && self.faults.iter().any(takes_space);
+        let full = (0..self.hosts.len()).filter(|node| fault.fills(*node)).count();
+        let lacks_space =
+            full >= self.cluster.synced_copies_min() || (full > 0 && self.faults.iter().any(takes_space));
         let is_slow_takeover = fault.node == node.host && is_slow(node.host);
         fault.endangers(node.host) || is_slow_takeover || lacks_space
     }

@@ -15,11 +15,16 @@ use crate::os;
 
 /// Begins each record in the bytes on a device. The number of the record follows.
 const RECORD_MARK: &[u8; 8] = b"witness:";
-/// A chunk has three copies in each cluster, so this is the smallest majority.
-const DURABLE_COPIES_MIN: usize = 2;
 const NAMES_MAX: usize = 200;
 /// Stands for the witness's files in the model. No other program uses it.
 const OBJECT: Object = Object::Register(u8::MAX);
+
+/// A large record is stored as a chunk, and a small one in the journal.
+pub fn record_bytes(record: u64, is_large: bool) -> Vec<u8> {
+    let mut bytes = [*RECORD_MARK, record.to_le_bytes()].concat();
+    bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
+    bytes
+}
 
 /// The records in bytes that a daemon writes.
 pub fn records_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
@@ -115,10 +120,7 @@ impl Testimony {
         if !syncs {
             return Ok(());
         }
-        let mut bytes = [*RECORD_MARK, record.to_le_bytes()].concat();
-        // A large record is stored as a chunk, and a small one in the journal.
-        bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
-        file.write_all(&bytes)?;
+        file.write_all(&record_bytes(record, is_large))?;
         sync(host, node, &*file, opened_us)?;
         self.synced = self.created;
         let copies = cluster
@@ -127,7 +129,7 @@ impl Testimony {
             .filter(|node| node.device.has_durable_record(record))
             .count();
         assert!(
-            copies >= DURABLE_COPIES_MIN,
+            copies >= cluster.synced_copies_min(),
             "invariants 1 and 2: fsync has returned, and {copies} devices have synced the bytes"
         );
         Ok(())
