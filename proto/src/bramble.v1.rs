@@ -876,6 +876,12 @@ pub struct NodeStats {
     /// Whether the device has no space for the missing chunks.
     #[prost(bool, tag = "8")]
     pub full: bool,
+    /// Chunks that the node keeps until all their homes have them.
+    #[prost(uint64, tag = "9")]
+    pub chunks_foreign: u64,
+    /// The node's weight for the placement: the size of its device less what other programs use. 0 if unknown.
+    #[prost(uint64, tag = "10")]
+    pub weight_bytes: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: "Former nodes run a second cluster"
           description: "`bramble status` says how to keep one cluster."
+      - alert: BrambleDataUnreachable
+        expr: max by (job) (bramble_finding{name="data_unreachable"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "All nodes with a part of the data are away"
+          description: "`bramble status` names the nodes to start."
       - alert: BrambleDeviceFailed
         expr: max by (job, subject) (bramble_finding{name="device_failed"})
         for: 1m

@@ -127,6 +127,24 @@ zabbix_export:
               priority: HIGH
               description: '`bramble status` says how to keep one cluster.'
               manual_close: 'YES'
+        - uuid: '234014b307474acb8855c040fd0ed466'
+          name: 'Bramble: Finding data_unreachable'
+          type: DEPENDENT
+          key: bramble.finding.data_unreachable
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="data_unreachable"}', function, count]
+          triggers:
+            - uuid: '6c42f66d3be844eabef6f0b24272318d'
+              name: 'Bramble: All nodes with a part of the data are away'
+              expression: 'min(/Bramble by HTTP/bramble.finding.data_unreachable,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.data_unreachable,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              priority: HIGH
+              description: '`bramble status` names the nodes to start.'
+              manual_close: 'YES'
         - uuid: b70a13577c184cd09fc58f9bb10ad432
           name: 'Bramble: Finding alerts_failing'
           type: DEPENDENT

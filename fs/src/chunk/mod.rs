@@ -1,12 +1,13 @@
 //! Chunks: the local store, replication, repair, reclaiming and merging.
 //!
-//! [`store`] keeps this node's chunks. [`ChunkReplicator`] writes a chunk to a majority of its placement
-//! group's nodes, reads it from the nearest good copy, and serves the other nodes. [`ChunkMaintenance`]
+//! [`store`] keeps this node's chunks. [`ChunkReplicator`] writes a chunk to enough nodes for an fsync,
+//! reads it from the nearest good copy, and serves the other nodes. [`ChunkMaintenance`]
 //! fetches missing and damaged chunks and drops unneeded ones. [`Merger`] moves payloads out of old journal
 //! segments, and live bytes out of sparse chunks.
 
 mod arriving;
 mod floor;
+mod foreign;
 mod ids;
 mod local_reads;
 mod maintenance;
@@ -16,18 +17,20 @@ mod payload;
 mod promises;
 mod rate_limit;
 mod read;
+mod replication;
 mod replicator;
 mod serve;
 mod silent;
 mod sparse;
 pub mod store;
+mod targets;
 mod transport;
 mod view;
 mod watcher;
 mod write;
 
 pub use self::ids::ChunkNamer;
-pub use self::maintenance::{ChunkMaintenance, MaintenanceOptions, ScrubPass, ScrubProgress};
+pub use self::maintenance::{ChunkMaintenance, CopiesReport, MaintenanceOptions, ScrubPass, ScrubProgress};
 pub use self::merger::{Merger, MergerOptions};
 pub use self::options::ReplicatorOptions;
 pub use self::payload::{PayloadError, PayloadSource};

@@ -7,16 +7,18 @@ use std::time::Duration;
 pub struct ReplicatorOptions {
     /// Memory for chunks that are being written. Further writes wait.
     pub inflight_bytes_max: usize,
-    /// Memory for copies that continue after a majority has the chunk. Beyond that, copies are cancelled, and
+    /// Memory for copies that continue after the chunk is durable. Beyond that, copies are cancelled, and
     /// the slow nodes repair them later.
     pub laggard_bytes_max: usize,
     /// Reads of this node's device that run at the same time.
     pub local_reads_max: usize,
     /// How long one copy to another node may take.
     pub put_timeout: Duration,
-    /// If there is no majority after this time, the nodes that have not answered get the chunk directly
+    /// If the chunk is not durable after this time, the nodes that have not answered get the chunk directly
     /// instead of through the chain.
     pub put_hedge_after: Duration,
+    /// Another node stands in for a node that is this much slower than the others.
+    pub stand_in_after: Duration,
     /// First wait before a write or read is tried again; doubles up to `backoff_max`.
     pub backoff_min: Duration,
     /// Longest wait before a write or read is tried again.
@@ -37,6 +39,7 @@ impl Default for ReplicatorOptions {
             local_reads_max: 16,
             put_timeout: Duration::from_secs(30),
             put_hedge_after: Duration::from_secs(3),
+            stand_in_after: Duration::from_millis(250),
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(2),
             read_hedge_after: Duration::from_secs(1),

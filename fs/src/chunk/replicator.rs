@@ -12,12 +12,13 @@ use raftstore::meta::{ChunkId, Ino, NodeId};
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::arriving::Arriving;
+use super::foreign::ForeignChunks;
 use super::local_reads::LocalReads;
 use super::options::ReplicatorOptions;
 use super::payload::PayloadSource;
 use super::promises::Promises;
 use super::silent::SilentNodes;
-use super::store::{ChunkStore, ReadError};
+use super::store::{ChunkStore, ChunkStoreError, ReadError};
 use super::transport::ChunkTransport;
 use super::view::StateView;
 
@@ -77,6 +78,7 @@ pub struct ChunkReplicator {
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) arriving: Arriving,
     pub(super) silent: SilentNodes,
+    pub(super) foreign: Arc<ForeignChunks>,
     pub(super) promises: Promises,
     /// Notified when a chunk without references is not below the floor of its session.
     pub(super) floor_needed: Notify,
@@ -106,6 +108,7 @@ impl ChunkReplicator {
             fetching: Mutex::default(),
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
+            foreign: Arc::default(),
             promises: Promises::new(options.promise_time),
             floor_needed: Notify::new(),
             foreground: AtomicUsize::new(0),
@@ -170,6 +173,23 @@ impl ChunkReplicator {
         GroupHomes {
             replicator: self,
             groups: BTreeMap::new(),
+        }
+    }
+
+    /// Writes this node's copy of a new chunk, as a home or as a stand-in.
+    pub(super) fn store_new(
+        &self,
+        id: ChunkId,
+        data: Bytes,
+        is_home: bool,
+    ) -> impl Future<Output = Result<(), ChunkStoreError>> + use<> {
+        let (store, foreign) = (Arc::clone(&self.store), Arc::clone(&self.foreign));
+        async move {
+            store.put(id, data).await?;
+            if !is_home {
+                foreign.add();
+            }
+            Ok(())
         }
     }
 

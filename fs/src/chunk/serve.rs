@@ -4,6 +4,7 @@ use crate::task::SpawnBoxed as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftstore::kv::KvError;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId};
 use tokio::task::JoinSet;
 
@@ -17,7 +18,7 @@ type StoredNodes = Result<Vec<NodeId>, TransportError>;
 impl ChunkReplicator {
     /// Stores a chunk here, and at the same time passes it on along `chain`. A node that fails is skipped.
     /// Returns the nodes that have the chunk on their device, as soon as there are `enough` (0: all), or all
-    /// have been tried.
+    /// have been tried. If a node is late, the answer names fewer, so that the writer can ask a stand-in.
     ///
     /// # Errors
     /// If no node could store the chunk.
@@ -32,6 +33,14 @@ impl ChunkReplicator {
             let error = ChunkStoreError::BadLength(data.len());
             return Err(TransportError::Failed(self.node, error.to_string()));
         }
+        let failed = |error: KvError| TransportError::Failed(self.node, error.to_string());
+        let is_home = self.is_home(id).map_err(failed)?;
+        // The writer may not know yet that this node leaves.
+        if !is_home && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
+            let why = "a temporary or leaving node does not stand in";
+            return Err(TransportError::Failed(self.node, why.into()));
+        }
+        let allows_stand_ins = self.allows_stand_ins().map_err(failed)?;
         let len = data.len();
         let enough = if enough == 0 {
             chain.len() + 1
@@ -44,9 +53,9 @@ impl ChunkReplicator {
             let rest = enough.saturating_sub(1).max(1) as u32;
             copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest));
         }
-        let (node, store) = (self.node, Arc::clone(&self.store));
+        let (node, stored) = (self.node, self.store_new(id, data, is_home));
         copies.spawn_boxed(async move {
-            match store.put(id, data).await {
+            match stored.await {
                 Ok(()) => Ok(vec![node]),
                 Err(ChunkStoreError::NoSpace) => Err(TransportError::NoSpace(node)),
                 Err(error) => Err(TransportError::Failed(node, error.to_string())),
@@ -54,17 +63,21 @@ impl ChunkReplicator {
         });
         let mut durable = Vec::new();
         let mut failure = TransportError::Failed(node, "shutting down".into());
-        while let Some(copy) = copies.join_next().await {
+        while durable.len() < enough {
+            // Each missing copy adds to the time, so that a node further down the chain gives up first.
+            let patience = self.options.stand_in_after * (enough - durable.len()) as u32;
+            let copy = tokio::select! {
+                copy = copies.join_next() => copy,
+                () = tokio::time::sleep(patience), if allows_stand_ins && !durable.is_empty() => None,
+            };
             match copy {
-                Ok(Ok(nodes)) => durable.extend(nodes),
-                Ok(Err(error)) => failure = error,
-                Err(_) => {}
-            }
-            if durable.len() >= enough {
-                self.finish_in_background(copies, len);
-                return Ok(durable);
+                Some(Ok(Ok(nodes))) => durable.extend(nodes),
+                Some(Ok(Err(error))) => failure = error,
+                Some(Err(_)) => {}
+                None => break,
             }
         }
+        self.finish_in_background(copies, len);
         if durable.is_empty() {
             Err(failure)
         } else {
@@ -126,7 +139,7 @@ impl ChunkReplicator {
                     present.push(id);
                 }
             }
-            Ok::<_, raftstore::kv::KvError>(present)
+            Ok::<_, KvError>(present)
         };
         match tokio::task::spawn_blocking(present).await {
             Ok(Ok(present)) => Ok(present),

@@ -1,5 +1,7 @@
 //! The part of the replicated metadata that chunk storage needs.
 
+use std::sync::Arc;
+
 use raftstore::kv::KvError;
 use raftstore::meta::{
     CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, LivePayload, MetaStore, NodeId, REPLICAS_DEFAULT,
@@ -18,6 +20,10 @@ pub trait StateView: Send + Sync + 'static {
     /// first nodes of the cluster.
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError>;
     fn nodes(&self) -> Result<Vec<NodeId>, KvError>;
+    /// Nodes that may not stand in: a temporary node has its store in memory, and a leaving one will soon be gone.
+    fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError>;
+    /// Number of voters. While the voters change, the larger group counts.
+    fn voters(&self) -> usize;
     /// Whether any file refers to the chunk or log payload.
     fn is_live(&self, id: ChunkId) -> Result<bool, KvError>;
     /// Bytes that files use of the chunk or log payload, at most [`CHUNK_BYTES_MAX`]. Bytes that several
@@ -77,6 +83,7 @@ pub enum Fate {
 
 /// The [`StateView`] of a node's [`MetaStore`].
 pub struct MetaView {
+    meta: Arc<MetaStore>,
     reader: Reader,
     applied: watch::Receiver<u64>,
 }
@@ -84,8 +91,9 @@ pub struct MetaView {
 impl MetaView {
     /// Always reads the newest state, even after a snapshot has replaced it.
     #[must_use]
-    pub fn new(meta: &MetaStore) -> Self {
+    pub fn new(meta: &Arc<MetaStore>) -> Self {
         Self {
+            meta: Arc::clone(meta),
             reader: meta.reader(),
             applied: meta.applied(),
         }
@@ -117,6 +125,18 @@ impl StateView for MetaView {
 
     fn nodes(&self) -> Result<Vec<NodeId>, KvError> {
         Ok(self.reader.nodes()?.into_iter().map(|node| node.id).collect())
+    }
+
+    fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError> {
+        let nodes = self.reader.nodes()?.into_iter();
+        let transient = nodes.filter(|node| node.leaving || node.is_temporary());
+        Ok(transient.map(|node| node.id).collect())
+    }
+
+    fn voters(&self) -> usize {
+        let applied = self.meta.applied_state();
+        let groups = applied.membership.membership().get_joint_config();
+        groups.iter().map(|group| group.len()).max().unwrap_or(0)
     }
 
     fn is_live(&self, id: ChunkId) -> Result<bool, KvError> {

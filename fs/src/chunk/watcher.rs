@@ -29,6 +29,10 @@ struct PendingChecks {
     is_outdated: bool,
     /// Index of the last log entry that changed the placement.
     placed_at: u64,
+    /// Index of the last log entry that added a chunk.
+    added_at: u64,
+    /// Repair has not finished its check of the added chunks.
+    has_unchecked: bool,
 }
 
 /// What repair or reclaiming must check.
@@ -51,6 +55,8 @@ impl ChunkWatcher {
         loop {
             let changed = {
                 let mut pending = self.pending();
+                // Repair calls again once it has checked the last chunks.
+                pending.has_unchecked = !pending.added.is_empty() || pending.walk_for_missing;
                 ChunksToCheck {
                     chunks: pending.added.drain(..).collect(),
                     walk: std::mem::take(&mut pending.walk_for_missing),
@@ -95,6 +101,14 @@ impl ChunkWatcher {
         self.pending().placed_at
     }
 
+    pub(super) fn added_at(&self) -> u64 {
+        self.pending().added_at
+    }
+
+    pub(super) fn has_unchecked(&self) -> bool {
+        self.pending().has_unchecked
+    }
+
     fn pending(&self) -> MutexGuard<'_, PendingChecks> {
         self.pending.lock()
     }
@@ -108,6 +122,7 @@ impl Observer for ChunkWatcher {
             match event {
                 Event::ChunkAdded { id } => {
                     repair = true;
+                    (pending.added_at, pending.has_unchecked) = (index, true);
                     let overflow = enqueue(&mut pending.added, *id);
                     pending.walk_for_missing |= overflow;
                 }

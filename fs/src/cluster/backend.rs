@@ -14,7 +14,7 @@ use super::client::wire::WireError;
 use super::coalesce::Coalescer;
 use super::proposer::Proposer;
 use super::session::{SessionKeeper, SessionState};
-use super::view::space_of;
+use super::view::{space_of, space_with_stand_ins};
 use crate::backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
 use crate::chunk::ChunkReplicator;
 
@@ -143,6 +143,18 @@ impl Backend for NodeBackend {
         let view = view.map_err(|_| BackendError::stopped("shutting down"))?;
         let reader = self.meta.reader();
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
+        let (mut storing, homes) = (reader.nodes()?, replicas as usize);
+        storing.retain(|node| !node.leaving && !node.is_temporary());
+        let needed = self.chunks.durable_copies(homes)?;
+        if self.chunks.allows_stand_ins()? && storing.len() > homes {
+            let storing: Vec<_> = storing.iter().map(|node| node.id).collect();
+            return Ok(space_with_stand_ins(
+                &view,
+                &storing,
+                needed..=homes,
+                self.reserve_percent,
+            ));
+        }
         let mut held = BTreeMap::new();
         for node in reader.placement_table()?.into_iter().flatten() {
             *held.entry(node).or_default() += 1;

@@ -1,6 +1,7 @@
 //! What the leader reports about all nodes, and how much space follows from that.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bramble_proto::{NodeReport, NodeStats};
@@ -82,10 +83,10 @@ pub(super) fn space_of(
         .filter(|node| !is_silent(node))
         .filter_map(|node| Some((node.node_id, node.stats.as_ref()?)))
         .map(|(node, stats)| {
-            let reserve = stats.capacity_bytes / 100 * u64::from(reserve_percent);
+            let device = without_reserve(stats, reserve_percent);
             ClusterSpace {
-                capacity_bytes: to_all_data(node, stats.capacity_bytes - reserve),
-                available_bytes: to_all_data(node, stats.available_bytes.saturating_sub(reserve)),
+                capacity_bytes: to_all_data(node, device.capacity_bytes),
+                available_bytes: to_all_data(node, device.available_bytes),
             }
         })
         .collect();
@@ -101,6 +102,55 @@ pub(super) fn space_of(
         },
         None => ClusterSpace::default(),
     }
+}
+
+fn without_reserve(stats: &NodeStats, reserve_percent: u8) -> ClusterSpace {
+    let reserve = stats.capacity_bytes / 100 * u64::from(reserve_percent);
+    ClusterSpace {
+        capacity_bytes: stats.capacity_bytes - reserve,
+        available_bytes: stats.available_bytes.saturating_sub(reserve),
+    }
+}
+
+/// Returns the space for file data if each of the `storing` nodes can take any chunk. `copies` reaches from those that
+/// fsync needs to those that a chunk should have.
+pub(super) fn space_with_stand_ins(
+    view: &ClusterView,
+    storing: &[NodeId],
+    copies: RangeInclusive<usize>,
+    reserve_percent: u8,
+) -> ClusterSpace {
+    let answering = view
+        .nodes
+        .iter()
+        .filter(|node| storing.contains(&node.node_id) && !view.is_silent(node));
+    let devices: Vec<_> = answering
+        .map(|node| Some(without_reserve(node.stats.as_ref()?, reserve_percent)))
+        .collect();
+    let total = |bytes_of: fn(ClusterSpace) -> u64| {
+        let bytes = || devices.iter().map(|device| device.map(bytes_of));
+        // As in `space_of`, an unknown device counts as the roomiest.
+        let presumed = bytes().flatten().fold(PRESUMED_BYTES, u64::max);
+        fitting_bytes(bytes().map(|bytes| bytes.unwrap_or(presumed)).collect(), &copies)
+    };
+    ClusterSpace {
+        capacity_bytes: total(|device| device.capacity_bytes),
+        available_bytes: total(|device| device.available_bytes),
+    }
+}
+
+/// How much data fits on devices of these sizes.
+fn fitting_bytes(mut sizes: Vec<u64>, copies: &RangeInclusive<usize>) -> u64 {
+    sizes.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
+    // The largest devices take one copy each. The other copies must fit on the rest.
+    let without_largest = |largest: usize| {
+        let rest = sizes.iter().skip(largest).copied().fold(0, u64::saturating_add);
+        rest / (copies.end() - largest) as u64
+    };
+    let with_all_copies = (0..*copies.end()).map(without_largest).min();
+    // With fewer devices than fsync needs, programs wait. They do not lack space.
+    let with_needed_copies = sizes.iter().take(*copies.start()).min().copied();
+    with_all_copies.max(with_needed_copies).unwrap_or(0)
 }
 
 #[cfg(test)]

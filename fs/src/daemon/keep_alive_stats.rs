@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bramble_proto::NodeStats;
+use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::disk::Space;
 use raftstore::journal::Journal;
@@ -14,6 +15,7 @@ use crate::chunk::store::ChunkStore;
 use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::session::StatsSource;
 use crate::data_dir::layout::Layout;
+use crate::device::weight::DeviceWeight;
 use crate::status::process::{WriteRate, memory_resident_bytes, written_bytes};
 
 pub struct ProcessStats {
@@ -30,6 +32,7 @@ pub struct ProcessStats {
     pub stall: Arc<StallDetector>,
     /// Has the checksum of this node's metadata.
     pub checksums: Arc<MetaChecksums>,
+    pub weight: Mutex<DeviceWeight>,
 }
 
 impl StatsSource for ProcessStats {
@@ -41,6 +44,9 @@ impl StatsSource for ProcessStats {
         let written_bytes = written_bytes(&self.journal, &self.chunks);
         self.rate.sample(self.clock.monotonic(), written_bytes);
         let sum = self.checksums.newest();
+        let chunks = self.chunks.stats();
+        let usable_bytes =
+            available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
         NodeStats {
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,
@@ -62,6 +68,14 @@ impl StatsSource for ProcessStats {
             state_log_index: sum.map_or(0, |sum| sum.log_index),
             state_sum: sum.map_or(0, |sum| sum.sum),
             lacks_space: self.stall.lacks_space(),
+            chunks_foreign: self
+                .maintenance
+                .get()
+                .map_or(0, |maintenance| maintenance.foreign_chunks()),
+            weight_bytes: self
+                .weight
+                .lock()
+                .update(self.clock.monotonic(), capacity_bytes, usable_bytes),
         }
     }
 

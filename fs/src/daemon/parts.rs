@@ -167,6 +167,7 @@ pub(crate) fn build(
             drain: Arc::clone(&drain),
             stall: Arc::clone(&stall),
             checksums: Arc::clone(&checksums),
+            weight: Default::default(),
         }),
         environment
             .earlier

@@ -6,7 +6,7 @@ use raftstore::latency::Latencies;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupsStatus;
-use crate::chunk::ScrubProgress;
+use crate::chunk::{CopiesReport, ScrubProgress};
 use crate::data_dir::config::Config;
 use crate::human::{human_bytes, human_time};
 
@@ -168,6 +168,18 @@ pub struct ClusterStatus {
     /// Former members that run a second cluster since a recovery.
     #[serde(default)]
     pub rivals: Vec<String>,
+    /// `null` if the daemon is an older program, or cannot read the metadata.
+    #[serde(default)]
+    pub copies: Option<CopiesStatus>,
+}
+
+/// The copies of file data.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct CopiesStatus {
+    /// Devices that have new data when fsync returns.
+    pub synced: usize,
+    /// Reachable homes of the placement group that has the fewest.
+    pub reachable_homes_min: usize,
 }
 
 /// A node of the cluster.
@@ -195,6 +207,12 @@ pub struct MemberStatus {
     /// Chunks that it is known to lack. It may find more.
     #[serde(default)]
     pub chunks_missing: u64,
+    /// Whether copies of chunks that were written just now may still be on their way to it.
+    #[serde(default)]
+    pub awaits_chunks: bool,
+    /// Chunks that it keeps until all their homes have them.
+    #[serde(default)]
+    pub chunks_foreign: u64,
     /// Whether its device has no space for the missing chunks.
     #[serde(default)]
     pub full: bool,
@@ -226,6 +244,8 @@ pub struct NodeVitals {
     pub chunks_damaged: u64,
     /// Files with bytes of which this node has found no good copy on any node.
     pub files_damaged: u64,
+    /// `null` from an older program.
+    pub copies: Option<CopiesReport>,
     pub times: NodeTimes,
     pub wear: WearStatus,
 }

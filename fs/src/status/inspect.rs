@@ -15,11 +15,12 @@ use raftstore::meta::{MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 
 use super::alerts::AlertState;
+use super::copies;
 use super::device_space::full_devices;
 use super::document::{
-    ChunksStatus, ClusterStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover, MeasuredStatus,
-    MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals, PendingStatus, RaftStatus,
-    Status, VolumeUse, WebStatus,
+    ChunksStatus, ClusterStatus, CopiesStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover,
+    MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals,
+    PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
 };
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
@@ -198,6 +199,7 @@ impl Inspector {
                 .collect(),
             chunks_damaged: parts.chunks.store().stats().damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
+            copies: Some(parts.maintenance.copies_report()),
             times,
             wear,
         }
@@ -289,7 +291,11 @@ impl Inspector {
             let record = records.iter().find(|node| node.id == **id);
             !record.is_some_and(NodeInfo::is_temporary)
         });
-        let nodes: Vec<MemberStatus> = own.map(member).collect();
+        let mut nodes: Vec<MemberStatus> = own.map(member).collect();
+        copies::apply_reports(&mut nodes);
+        let synced = parts
+            .chunks
+            .durable_copies(table.iter().map(Vec::len).max().unwrap_or(0));
         let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
         let usage = reader.usage().unwrap_or_default();
         let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
@@ -299,6 +305,9 @@ impl Inspector {
             quorum: waiting_for.is_none(),
             waiting_for,
             full_devices: full_devices(&nodes),
+            copies: synced
+                .ok()
+                .and_then(|synced| CopiesStatus::count(&table, &nodes, synced)),
             rivals: parts.directory.rivals(),
             nodes,
             inodes: usage.inodes,
@@ -538,6 +547,7 @@ fn member_status(
         capacity_bytes: stats.capacity_bytes,
         chunks_complete: stats.chunks_complete,
         chunks_missing: stats.chunks_missing,
+        chunks_foreign: stats.chunks_foreign,
         draining: stats.draining,
         lacks_space: stats.lacks_space,
         full: stats.full,

@@ -3,6 +3,7 @@
 //! `inspect` collects one value, the [`Status`]. `findings` judges it. Text, JSON, metrics, page and alerts show both.
 
 pub mod alerts;
+mod copies;
 mod device_space;
 mod document;
 mod findings;

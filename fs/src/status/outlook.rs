@@ -10,10 +10,10 @@ impl MemberStatus {
     }
 }
 
-/// How many voters may fail now.
+/// How many nodes may fail now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultTolerance {
-    /// Any voters up to this number may fail, and the rest still serves all data.
+    /// Any nodes up to this number may fail, and the rest still serves all data.
     MayFail(usize),
     /// None may fail, for this reason.
     None(String),
@@ -51,10 +51,16 @@ impl ClusterStatus {
             .iter()
             .filter(|node| node.reachable && !node.chunks_complete)
             .collect();
-        if copying.is_empty() {
-            FaultTolerance::MayFail(may_fail)
-        } else {
-            FaultTolerance::None(format!("{} has not got all chunks yet", names(&copying)))
+        if !copying.is_empty() {
+            return FaultTolerance::None(format!("{} has not got all chunks yet", names(&copying)));
+        }
+        match (self.reachable_copies_min(), self.spare_nodes()) {
+            (Some(0 | 1), _) => {
+                FaultTolerance::None("some data has no second copy on the reachable nodes".into())
+            }
+            (_, Some(0)) => FaultTolerance::None("writes need all nodes that are not leaving".into()),
+            (Some(copies), Some(spare)) => FaultTolerance::MayFail(may_fail.min(copies - 1).min(spare)),
+            _ => FaultTolerance::MayFail(may_fail),
         }
     }
 }
@@ -85,14 +91,14 @@ impl Status {
         let has_damage = self.chunks.damaged > 0
             || vitals.any(|vitals| vitals.files_damaged > 0 || vitals.chunks_damaged > 0);
         let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();
-        let files = if !has_damage && !has_warning && !self.volumes.iter().any(VolumeUse::is_full) {
+        let files = if cluster.has_unreachable_data() {
+            "The other files are"
+        } else if !has_damage && !has_warning && !self.volumes.iter().any(VolumeUse::is_full) {
             "All files are"
         } else {
             "The filesystem is"
         };
-        let voters = || cluster.nodes.iter().filter(|node| node.votes());
-        let roomy = voters().filter(|node| node.reachable && !node.full && !node.lacks_space);
-        let usable = if roomy.count() > voters().count() / 2 {
+        let usable = if cluster.has_room() {
             "available and writable"
         } else {
             "available, but there is no space for new data"

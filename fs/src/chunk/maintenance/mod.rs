@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftstore::meta::ChunkId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -125,6 +126,24 @@ impl Maintainer {
     }
 }
 
+/// What a node knows about its copies at this moment. The figures of its keep-alives are seconds old.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopiesReport {
+    /// The report covers the chunks of all log entries up to this one.
+    pub applied_index: u64,
+    /// The last of these entries that has added a chunk; 0 if there was none since the daemon started.
+    pub last_chunk_index: u64,
+    /// Copies of new chunks are still on their way to the node.
+    pub awaits_chunks: bool,
+    /// Older chunks are missing or damaged on the node, or it has not checked that yet.
+    pub lacks_chunks: bool,
+    /// No node that it can reach has some of the missing chunks.
+    pub lacks_source: bool,
+    /// Its device takes no new data.
+    pub lacks_room: bool,
+}
+
 /// Repairs, reclaims, scrubs and compacts until it is dropped.
 pub struct ChunkMaintenance {
     maintainer: Arc<Maintainer>,
@@ -178,6 +197,26 @@ impl ChunkMaintenance {
         !self.maintainer.watcher.is_outdated()
             && self.repair_progress().is_clean()
             && !self.maintainer.has_damage()
+    }
+
+    #[must_use]
+    pub fn copies_report(&self) -> CopiesReport {
+        let maintainer = &self.maintainer;
+        // The order matters: a chunk is first applied, then awaited, and then counted as missing.
+        CopiesReport {
+            applied_index: maintainer.replicator.view.applied(),
+            last_chunk_index: maintainer.watcher.added_at(),
+            awaits_chunks: maintainer.awaits_chunks(),
+            lacks_chunks: !self.is_clean(),
+            lacks_source: maintainer.progress().has_lost(),
+            lacks_room: maintainer.replicator.store.is_full(),
+        }
+    }
+
+    /// Chunks that this node keeps until all their homes have them.
+    #[must_use]
+    pub fn foreign_chunks(&self) -> u64 {
+        self.maintainer.replicator.foreign.count()
     }
 
     /// Index of the last log entry that changed the placement. A node that has not applied it does not know

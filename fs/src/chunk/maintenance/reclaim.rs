@@ -1,7 +1,7 @@
 //! Reclaiming: drops copies of chunks that no file will ever refer to, and copies that only other nodes
 //! should store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,8 @@ use crate::chunk::view::Fate;
 
 /// Chunks that a walk checks together.
 const PAGE_CHUNKS: usize = 512;
+/// A walk that must be repeated pauses for this many times its own duration. A home can be away for days.
+const WALK_PAUSE_FACTOR: u32 = 10;
 
 /// Copies that this node can drop.
 #[derive(Debug, Default)]
@@ -22,14 +24,20 @@ pub(crate) struct Garbage {
     pub(crate) dead: Vec<ChunkId>,
     /// This node should not store these, and all nodes that should have them.
     pub(crate) surplus: Vec<ChunkId>,
+    /// Live chunks that this node should not store, the surplus ones included.
+    foreign: u64,
+    /// This node stands in for a chunk that no file refers to yet.
+    has_undecided_foreign: bool,
 }
 
 impl Maintainer {
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
         let mut dead = DelayedChunks::default();
         let mut walk_at = Instant::now() + self.options.dead_grace;
+        let mut pause = self.options.dead_grace;
         loop {
             tokio::select! {
+                () = self.replicator.foreign.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
                 changed = self.watcher.dead() => {
                     let fits = dead.add(changed.chunks, self.options.dead_grace);
                     if changed.walk || !fits {
@@ -43,8 +51,10 @@ impl Maintainer {
                     dead.add(undecided, self.options.dead_grace);
                 }
                 () = tokio::time::sleep_until(walk_at) => {
+                    let begun = Instant::now();
                     let complete = self.reclaim_walk(&mut dead).await;
-                    let wait = if complete { self.options.walk_every } else { self.options.dead_grace };
+                    pause = (begun.elapsed() * WALK_PAUSE_FACTOR).min(self.options.walk_every).max(self.options.dead_grace);
+                    let wait = if complete { self.options.walk_every } else { pause };
                     walk_at = Instant::now() + wait;
                 }
             }
@@ -52,24 +62,30 @@ impl Maintainer {
     }
 
     /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
-    /// `dead_grace`. Returns false if `dead` is full, or the metadata could not be read.
+    /// `dead_grace`. Returns false if foreign chunks remain, `dead` is full, or the metadata could not be read.
     async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
-        let mut after = None;
+        let (mut after, mut kept, mut has_undecided) = (None, 0, false);
+        self.replicator.foreign.walk_begins();
         loop {
-            let (mut garbage, next) = match self.garbage(after).await {
+            let (garbage, next) = match self.garbage(after).await {
                 Ok(found) => found,
                 Err(error) => {
                     tracing::warn!(%error, "cannot look for chunks to drop");
                     return false;
                 }
             };
-            for id in garbage.surplus.drain(..) {
-                self.replicator.drop_surplus(id);
+            kept += garbage.foreign;
+            for id in garbage.surplus {
+                kept -= u64::from(self.replicator.drop_surplus(id));
             }
-            let fits = dead.add(garbage.dead, self.options.dead_grace);
+            has_undecided |= garbage.has_undecided_foreign;
+            if !dead.add(garbage.dead, self.options.dead_grace) {
+                return false;
+            }
             after = next;
-            if after.is_none() || !fits {
-                return fits;
+            if after.is_none() {
+                self.replicator.foreign.walk_ends(kept);
+                return kept == 0 && !has_undecided;
             }
         }
     }
@@ -79,19 +95,22 @@ impl Maintainer {
         self: &Arc<Self>,
         after: Option<ChunkId>,
     ) -> Result<(Garbage, Option<ChunkId>), KvError> {
-        let (dead, foreign, last) = self
+        let (mut garbage, foreign, last) = self
             .blocking(move |maintainer| maintainer.unwanted(after))
             .await?;
-        let mut surplus = Vec::new();
         for (homes, chunks) in foreign {
+            garbage.foreign += chunks.len() as u64;
+            // While a cluster grows, a group can have fewer homes than fsync promises copies.
+            if homes.len() < self.replicator.durable_copies(homes.len())? {
+                continue;
+            }
             let asked = Instant::now();
-            if self.all_have(&homes, &chunks).await
-                && asked.elapsed() < self.replicator.promises.reliable_for()
-            {
-                surplus.extend(chunks);
+            let surplus = self.on_all(&homes, chunks).await;
+            if asked.elapsed() < self.replicator.promises.reliable_for() {
+                garbage.surplus.extend(surplus);
             }
         }
-        Ok((Garbage { dead, surplus }, last))
+        Ok((garbage, last))
     }
 
     /// Checks one page of this node's chunks. Returns the dead ones, the live ones that only other nodes
@@ -100,10 +119,10 @@ impl Maintainer {
     fn unwanted(
         &self,
         after: Option<ChunkId>,
-    ) -> Result<(Vec<ChunkId>, BTreeMap<Vec<NodeId>, Vec<ChunkId>>, Option<ChunkId>), KvError> {
+    ) -> Result<(Garbage, BTreeMap<Vec<NodeId>, Vec<ChunkId>>, Option<ChunkId>), KvError> {
         let page = self.replicator.store.chunks(after, PAGE_CHUNKS);
         let last = page.last().map(|(id, _)| *id);
-        let mut dead = Vec::new();
+        let mut garbage = Garbage::default();
         let mut foreign: BTreeMap<Vec<NodeId>, Vec<ChunkId>> = BTreeMap::new();
         let live = self.live_after(after, last)?;
         let mut homes = self.replicator.group_homes();
@@ -113,14 +132,15 @@ impl Maintainer {
                 Err(_) => self.replicator.view.fate(id)?,
             };
             match fate {
-                Fate::Dead => dead.push(id),
+                Fate::Dead => garbage.dead.push(id),
                 Fate::Live if !homes.is_here(id)? => {
                     foreign.entry(homes.of(id)?.to_vec()).or_default().push(id);
                 }
-                Fate::Live | Fate::Undecided => {}
+                Fate::Undecided => garbage.has_undecided_foreign |= !homes.is_here(id)?,
+                Fate::Live => {}
             }
         }
-        Ok((dead, foreign, last))
+        Ok((garbage, foreign, last))
     }
 
     /// Live chunks after `after`, in order. Most chunks of a node are live, and one list is much cheaper than
@@ -134,18 +154,26 @@ impl Maintainer {
         }
     }
 
-    async fn all_have(&self, homes: &[NodeId], chunks: &[ChunkId]) -> bool {
+    /// Returns those of `chunks` that all `homes` have.
+    async fn on_all(&self, homes: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+        let transport = &self.replicator.transport;
+        // Each question to a dead node would wait for its timeout.
+        if transport.nearest(homes).len() < homes.len() {
+            return Vec::new();
+        }
         for home in homes {
-            match self.replicator.transport.has(*home, chunks.to_vec()).await {
-                Ok(present) if chunks.iter().all(|id| present.contains(id)) => {}
-                Ok(_) => return false,
+            match transport.has(*home, chunks.clone()).await {
+                Ok(present) => {
+                    let present = BTreeSet::from_iter(present);
+                    chunks.retain(|id| present.contains(id));
+                }
                 Err(error) => {
                     tracing::debug!(node = home, %error, "cannot ask a node for its copies");
-                    return false;
+                    return Vec::new();
                 }
             }
         }
-        !homes.is_empty()
+        chunks
     }
 
     /// Drops the chunks that are dead. Returns those that an op may still refer to.

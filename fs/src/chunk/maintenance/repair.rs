@@ -45,6 +45,8 @@ pub struct RepairProgress {
     pub late: u64,
     /// The device has no room for the missing chunks.
     pub full: bool,
+    /// The number of the last walk during or after which no reachable node had some chunk.
+    lost_in_walk: Option<u64>,
     /// A walk is under way, or none has been finished yet.
     pub walking: bool,
     /// Walks that were finished.
@@ -58,6 +60,11 @@ impl RepairProgress {
     #[must_use]
     pub fn pending(&self) -> u64 {
         self.missing.saturating_sub(self.fetched) + self.late
+    }
+
+    /// Whether no reachable node has some chunk. This holds until a whole walk has found no such chunk.
+    pub(super) fn has_lost(&self) -> bool {
+        self.lost_in_walk.is_some_and(|walk| walk >= self.walks)
     }
 
     /// Whether all chunks were checked, and none is missing.
@@ -197,6 +204,11 @@ impl Maintainer {
         damaged.into_iter().any(|id| self.is_wanted(id).unwrap_or(true))
     }
 
+    pub(super) fn awaits_chunks(&self) -> bool {
+        let is_missing = |(_, id): &(Instant, ChunkId)| !self.replicator.store.is_good(*id);
+        self.watcher.has_unchecked() || self.awaited().queue.iter().any(is_missing)
+    }
+
     fn awaited(&self) -> MutexGuard<'_, DelayedChunks> {
         self.awaited.lock()
     }
@@ -207,6 +219,7 @@ impl Maintainer {
             *progress = RepairProgress {
                 walking: true,
                 walks: progress.walks,
+                lost_in_walk: progress.lost_in_walk,
                 ..RepairProgress::default()
             };
         });
@@ -368,6 +381,11 @@ impl Maintainer {
             }
             Err(BackendError::ChunkGone(_)) => Some(0),
             Err(error) => {
+                if matches!(error, BackendError::ChunkLost(_)) {
+                    self.note(|progress| {
+                        progress.lost_in_walk = Some(progress.walks + u64::from(progress.walking))
+                    });
+                }
                 tracing::warn!(chunk = %id, %error, "cannot repair a chunk; trying again later");
                 None
             }

@@ -5,5 +5,6 @@ mod model;
 mod reading;
 mod reclaiming;
 mod repairing;
+mod standing_in;
 mod support;
 mod writing;

@@ -187,6 +187,16 @@ impl Liveness {
         }
     }
 
+    /// As [`Liveness::storage_node`], without the part of the device that other programs use.
+    #[must_use]
+    pub fn weighted_node(&self, node: NodeId) -> StorageNode {
+        let weight_bytes = self.last_keep_alive(node).map(|last| last.stats.weight_bytes);
+        StorageNode {
+            node,
+            capacity_bytes: weight_bytes.filter(|bytes| *bytes > 0),
+        }
+    }
+
     /// Returns the highest feature level that all of `nodes` support. A node that has not called this leader
     /// counts as level 0: its program may be older than feature levels.
     #[must_use]

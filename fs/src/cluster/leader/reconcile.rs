@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, VolumeOp};
+use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
 use raftstore::raft::Member;
 
 use super::error::RoundError;
@@ -350,12 +350,18 @@ impl Reconciler {
     async fn place(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let members = members_of(&self.raft);
         let liveness = self.leadership.liveness();
+        let reader = self.meta.reader();
+        // An older leader knows only sizes, and would move the groups back.
+        let weigh = if reader.feature_level()? >= STAND_INS_LEVEL {
+            Liveness::weighted_node
+        } else {
+            Liveness::storage_node
+        };
         let candidates: Vec<StorageNode> = nodes
             .iter()
             .filter(|node| members.contains(&node.id) && !node.is_temporary())
-            .map(|node| liveness.storage_node(node.id))
+            .map(|node| weigh(liveness, node.id))
             .collect();
-        let reader = self.meta.reader();
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);
         let leaving = |node| is_being_removed(node) || (node != self.id && liveness.is_lost(node));

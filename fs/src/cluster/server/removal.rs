@@ -37,6 +37,7 @@ impl Removals {
     /// # Errors
     /// [`WireError::Refused`] while they are copying.
     pub(super) async fn give_away(&self, node: &NodeInfo) -> Result<(), WireError> {
+        self.check_foreign_chunks(node)?;
         if !self.can_give_away(node)? {
             return self.others_have_all(node).await;
         }
@@ -55,6 +56,29 @@ impl Removals {
         };
         let done = tokio::time::timeout(GIVE_AWAY_TIMEOUT, given_away).await;
         done.unwrap_or_else(|_| Err(WireError::Refused(still_leaving(&node.name))))
+    }
+
+    /// Refuses while `node` may stand in for a home that is away. Live homes report their missing chunks themselves,
+    /// and the removal waits for those.
+    fn check_foreign_chunks(&self, node: &NodeInfo) -> Result<(), WireError> {
+        let liveness = self.leadership.liveness();
+        let foreign = liveness
+            .last_keep_alive(node.id)
+            .map_or(0, |last| last.stats.chunks_foreign);
+        // A leaving node has passed this check, and all its chunks have become foreign since.
+        if foreign == 0 || node.leaving || !liveness.is_live(node.id) {
+            return Ok(());
+        }
+        for home in self.meta.reader().nodes()? {
+            if !liveness.is_live(home.id) && self.holds_groups(home.id)? {
+                let (node, home) = (&node.name, &home.name);
+                return Err(WireError::Refused(format!(
+                    "node {node} was not removed: it keeps {foreign} chunks for other nodes, and {home} is away. Start \
+                     {home} again, or remove it first with `bramble node rm {home}`"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the node is live, and enough other live nodes remain to hold all copies of all chunks.

@@ -138,3 +138,27 @@ fn an_unknown_device_is_not_a_full_one() {
         "the node is down"
     );
 }
+
+#[test]
+fn with_stand_ins_there_is_space_while_enough_devices_have_room() {
+    let available = |free: &[u64], needed| {
+        let report = |(node_id, free): (NodeId, &u64)| NodeReport {
+            node_id,
+            ..node(1000, *free)
+        };
+        let view = ClusterView {
+            nodes: (1..).zip(free).map(report).collect(),
+            ..ClusterView::default()
+        };
+        space_with_stand_ins(&view, &[1, 2, 3, 4, 5, 6], needed..=3, 0).available_bytes
+    };
+    assert_eq!(available(&[0, 0, 900, 900, 900, 900], 3), 1200);
+    assert_eq!(available(&[10, 10, 10, 900, 900], 3), 30);
+    assert_eq!(available(&[0, 0, 0, 900, 900], 3), 0);
+    assert_eq!(available(&[0, 0, 500, 900], 2), 500);
+    assert_eq!(
+        available(&[0, 0, 0, 0, 900, 900, 900], 3),
+        0,
+        "the last node stores nothing"
+    );
+}

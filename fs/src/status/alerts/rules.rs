@@ -16,9 +16,10 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 17] = [
+pub(super) const RULES: [AlertRule; 18] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
+    rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
     rule(FindingKind::DeviceFailed,   60,    "{} has a working device again."),
@@ -43,14 +44,18 @@ impl AlertRule {
 
     pub(super) fn is_about_node(&self) -> bool {
         use FindingKind::{
-            AlertsFailing, BackupFailing, BackupOverdue, BackupUnproven, FilesNotSaved, NoQuorum,
-            SecondCluster, VolumeFull,
+            AlertsFailing, BackupFailing, BackupOverdue, BackupUnproven, DataUnreachable, FilesNotSaved,
+            NoQuorum, SecondCluster, VolumeFull,
         };
         let is_about_backups = matches!(
             self.kind,
             BackupFailing | BackupOverdue | BackupUnproven | FilesNotSaved
         );
-        !is_about_backups && !matches!(self.kind, NoQuorum | SecondCluster | VolumeFull | AlertsFailing)
+        !is_about_backups
+            && !matches!(
+                self.kind,
+                NoQuorum | SecondCluster | DataUnreachable | VolumeFull | AlertsFailing
+            )
     }
 
     /// Whether the finding compares a measured value with a threshold, which the value can cross each day.

@@ -31,6 +31,20 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
     )))
 }
 
+pub(super) fn unreachable_data(status: &Status) -> Option<Finding> {
+    status.cluster.has_unreachable_data().then(|| {
+        let away = status.cluster.nodes.iter().filter(|node| !node.reachable);
+        let away: Vec<_> = away.map(|node| node.name.as_str()).collect();
+        let text = "Some files may be unreadable: all nodes that store a part of the data are away";
+        Finding::new(FindingKind::DataUnreachable, "", text)
+            .urgent()
+            .advise(format!(
+                "Start {} again. Do not remove or replace them, because they may have the only copies",
+                away.join(" and ")
+            ))
+    })
+}
+
 pub(super) fn rivals(status: &Status) -> Option<Finding> {
     let rivals = status.cluster.rivals.join(" and ");
     let text =

@@ -8,6 +8,7 @@ use crate::status::document::Urgency;
 pub enum FindingKind {
     NoQuorum,
     SecondCluster,
+    DataUnreachable,
     NotMounted,
     NodeAway,
     NodeJoining,
@@ -39,6 +40,7 @@ impl FindingKind {
         match self {
             Self::NoQuorum => "no_quorum",
             Self::SecondCluster => "second_cluster",
+            Self::DataUnreachable => "data_unreachable",
             Self::NotMounted => "not_mounted",
             Self::NodeAway => "node_away",
             Self::NodeJoining => "node_joining",

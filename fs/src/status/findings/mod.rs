@@ -23,6 +23,7 @@ impl Status {
         let has_quorum = findings.is_empty();
         findings.extend(cluster::rivals(self));
         if has_quorum {
+            findings.extend(cluster::unreachable_data(self));
             findings.extend(nodes::not_mounted_here(self));
         }
         for node in &self.cluster.nodes {

@@ -79,6 +79,13 @@ impl Status {
         if self.chunks.pending > 0 {
             let _ = writeln!(text, "copying   {}", self.chunks.progress());
         }
+        for node in cluster.nodes.iter().filter(|node| node.chunks_foreign > 0) {
+            let _ = writeln!(
+                text,
+                "stand-in  {} keeps {} chunks for others",
+                node.name, node.chunks_foreign
+            );
+        }
         let _ = writeln!(text, "device    {}", self.device.line());
         if !self.device.leftovers.is_empty() {
             let _ = writeln!(text, "set aside {}", self.device.leftovers_line());
@@ -178,6 +185,7 @@ impl Status {
             let state = match (node.reachable, node.chunks_complete, node.draining) {
                 (true, ..) if node.lacks_space => "NO SPACE",
                 (true, true, _) if node.leaving => "up, leaving",
+                (true, true, false) if node.awaits_chunks => "up, copying",
                 (true, true, false) => "up",
                 (true, true, true) => "up, draining",
                 (true, false, _) if node.full => "behind: full",

@@ -65,13 +65,19 @@ pub(in crate::status) fn node_row(node: &MemberStatus) -> [String; 3] {
         (node.role == "leader", "leads"),
         (node.role == "joining", "joining"),
         (node.full || node.lacks_space, "NO SPACE"),
-        (!node.chunks_complete && !node.full, "copying"),
+        (
+            (!node.chunks_complete || node.awaits_chunks) && !node.full,
+            "copying",
+        ),
         (node.leaving, "leaving"),
         (node.draining, "drained"),
     ] {
         if is_so {
             let _ = write!(state, ", {word}");
         }
+    }
+    if node.chunks_foreign > 0 {
+        let _ = write!(state, ", keeps {} chunks for others", node.chunks_foreign);
     }
     let used = used_percent(node).map_or_else(String::new, |percent| {
         format!("{percent:>2} % of {} used", human_bytes(node.capacity_bytes))

@@ -7,7 +7,6 @@ use raftstore::latency::{BUCKET_BOUNDS_US, Latencies};
 
 use crate::backup::VolumeBackupStatus;
 use crate::human::DAY_S;
-use crate::status::outlook::FaultTolerance;
 use crate::status::{MemberStatus, NodeVitals, Status, VolumeUse};
 
 /// Name, help text, and value. An unknown value has no sample, because 0 would look like a measurement.
@@ -20,14 +19,9 @@ const OF_CLUSTER: &[Metric<Status>] = &[
     ("quorum", "1 if a majority confirms the leader.", |status| {
         Some(status.cluster.quorum.into())
     }),
-    (
-        "nodes_may_fail",
-        "Nodes that may fail now.",
-        |status| match status.cluster.fault_tolerance() {
-            FaultTolerance::MayFail(nodes) if status.cluster.quorum => Some(nodes as u64),
-            _ => Some(0),
-        },
-    ),
+    ("nodes_may_fail", "Nodes that may fail now.", |status| {
+        Some(status.cluster.nodes_may_fail() as u64)
+    }),
     ("inodes", "Files and directories.", |status| {
         Some(status.cluster.inodes)
     }),
@@ -50,6 +44,11 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
         "chunks_missing",
         "Chunks that the node has yet to copy.",
         |node| reported(node, node.chunks_missing),
+    ),
+    (
+        "chunks_foreign",
+        "Chunks that the node keeps for other nodes.",
+        |node| reported(node, node.chunks_foreign),
     ),
     ("device_capacity_bytes", "Size of the device.", |node| {
         reported(node, node.capacity_bytes)

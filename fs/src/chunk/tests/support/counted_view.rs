@@ -38,6 +38,14 @@ impl StateView for CountedView {
         self.asked().nodes()
     }
 
+    fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError> {
+        self.asked().transient_nodes()
+    }
+
+    fn voters(&self) -> usize {
+        self.view.voters()
+    }
+
     fn is_live(&self, id: ChunkId) -> Result<bool, KvError> {
         self.asked().is_live(id)
     }

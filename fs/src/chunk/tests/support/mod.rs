@@ -118,9 +118,13 @@ pub fn bytes(seed: u64, len: usize) -> Bytes {
 impl ChunkCluster {
     /// Nodes 1 to `count`, each with a session.
     pub fn new(count: u64) -> Arc<Self> {
+        Self::with_options(count, &replicator_options())
+    }
+
+    pub fn with_options(count: u64, options: &ReplicatorOptions) -> Arc<Self> {
         let net = Arc::new(Net::default());
         let nodes = (1..=count)
-            .map(|id| ChunkNode::new(id, &net, 2 + count + id))
+            .map(|id| ChunkNode::new(id, &net, 2 + count + id, options))
             .collect();
         let log = Log {
             entries: Vec::new(),
@@ -166,6 +170,18 @@ impl ChunkCluster {
     pub fn raise_feature_level(&self) {
         let level = FEATURE_LEVEL;
         assert!(self.system(Op::SetFeatureLevel { level }).1.is_ok());
+    }
+
+    /// Makes nodes 1 to `count` the voters.
+    pub fn set_voters(&self, count: u64) {
+        let mut log = self.log();
+        let voters = openraft::Membership::new_with_defaults(vec![(1..=count).collect()], []);
+        let id = LogId::new_term_index(1, log.entries.len() as u64 + 1);
+        let entry = Entry::new(id, EntryPayload::Membership(voters));
+        for node in &self.nodes {
+            node.apply(std::slice::from_ref(&entry), true);
+        }
+        log.entries.push(entry);
     }
 
     /// Commits as the cluster itself.
@@ -367,7 +383,7 @@ impl Propose for TestProposer {
 }
 
 impl ChunkNode {
-    fn new(id: NodeId, net: &Arc<Net>, session: u64) -> Self {
+    fn new(id: NodeId, net: &Arc<Net>, session: u64, options: &ReplicatorOptions) -> Self {
         let disk = SimDisk::new();
         let identity = StoreIdentity::of_cluster("c");
         let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), identity, store_options());
@@ -387,7 +403,7 @@ impl ChunkNode {
             }),
             payloads: Arc::clone(&journal) as Arc<dyn PayloadSource>,
         };
-        let replicator = ChunkReplicator::new(parts, replicator_options());
+        let replicator = ChunkReplicator::new(parts, options.clone());
         net.replicators.lock().insert(id, Arc::downgrade(&replicator));
         let watcher = ChunkWatcher::new();
         meta.observe(Arc::clone(&watcher) as Arc<dyn Observer>);
