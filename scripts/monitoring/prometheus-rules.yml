@@ -38,6 +38,13 @@ groups:
         annotations:
           summary: "The device of {{ $labels.subject }} has failed"
           description: "Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`."
+      - alert: BrambleStoreInMemory
+        expr: max by (job, subject) (bramble_finding{name="store_in_memory"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The store of {{ $labels.subject }} lies in memory"
+          description: "A power cut loses its synced data. Run `bramble status`."
       - alert: BrambleNodeAway
         expr: max by (job, subject) (bramble_finding{name="node_away"})
         for: 10m

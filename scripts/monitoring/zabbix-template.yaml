@@ -428,6 +428,24 @@ zabbix_export:
                   priority: AVERAGE
                   description: Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`.
                   manual_close: 'YES'
+            - uuid: '34863ceaa6d240f7ae91760bdecd47b3'
+              name: 'Node {#NODE}: Finding store_in_memory'
+              type: DEPENDENT
+              key: 'bramble.finding.store_in_memory[{#NODE}]'
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="store_in_memory",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '383f9e32b3b4435691043fc113dcf14b'
+                  name: 'Bramble: The store of {#NODE} lies in memory'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+                  priority: HIGH
+                  description: A power cut loses its synced data. Run `bramble status`.
+                  manual_close: 'YES'
             - uuid: cc8ef7fe90a041efb3c45c6d0631c3c2
               name: 'Node {#NODE}: Finding node_away'
               type: DEPENDENT

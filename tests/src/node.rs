@@ -69,6 +69,8 @@ impl Node {
             None => Command::new(&self.program),
         };
         command.args(args).stdin(Stdio::null());
+        // /tmp can be a tmpfs.
+        command.env("BRAMBLE_DISPOSABLE_STORE", "yes");
         command
     }
 

@@ -241,6 +241,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
     Command::new(program)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
         .arg(directory.store(n))
+        .env(crate::device::volatile::DISPOSABLE_VARIABLE, "yes")
         .env(WEB_VARIABLE, format!("127.0.0.{n}"))
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(text)?)

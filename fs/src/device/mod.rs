@@ -5,6 +5,7 @@ pub mod health;
 mod measure;
 #[cfg(test)]
 pub mod testing;
+pub mod volatile;
 pub mod weight;
 
 use std::ops::RangeInclusive;

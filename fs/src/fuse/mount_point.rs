@@ -312,19 +312,10 @@ fn find_device_numbers<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
 fn find_line<'a>(table: &'a str, path: &Path) -> Option<(&'a str, &'a str)> {
     let halves = |line: &'a str| {
         let halves = line.split_once(" - ")?;
-        let point = unescape(halves.0.split(' ').nth(4)?);
+        let point = crate::human::parse::mount_path(halves.0.split(' ').nth(4)?);
         (Path::new(&point) == path).then_some(halves)
     };
     table.lines().rev().find_map(halves)
-}
-
-/// mountinfo escapes space, tab, newline and backslash as octal numbers.
-fn unescape(text: &str) -> String {
-    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
-        .iter()
-        .fold(text.to_owned(), |text, (escape, plain)| {
-            text.replace(escape, plain)
-        })
 }
 
 #[cfg(test)]

@@ -238,6 +238,8 @@ pub struct MemberStatus {
 #[serde(default)]
 pub struct NodeVitals {
     pub mounted: bool,
+    /// Whether a power cut loses the store.
+    pub store_in_memory: bool,
     /// These texts can contain paths.
     pub warnings: Vec<String>,
     /// Chunks that are damaged now.

@@ -37,7 +37,7 @@ use crate::cluster::raft::Raft;
 use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Layout;
-use crate::device::DeviceSpeed;
+use crate::device::{DeviceSpeed, volatile};
 use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::fuse::request_times;
 use crate::lease::HolderStatus;
@@ -92,6 +92,7 @@ pub struct InspectorParts {
 pub struct Inspector {
     parts: InspectorParts,
     probe: MountProbe,
+    store_in_memory: bool,
     web: Mutex<WebStatus>,
 }
 
@@ -100,6 +101,7 @@ impl Inspector {
     pub fn new(parts: InspectorParts) -> Self {
         let probe = MountProbe::new(&parts.config.mount, ProbeTarget::Tree);
         Self {
+            store_in_memory: volatile::loses_synced_data(parts.layout.root()),
             parts,
             probe,
             web: Mutex::default(),
@@ -192,6 +194,7 @@ impl Inspector {
         });
         NodeVitals {
             mounted: parts.daemon.is_mounted(),
+            store_in_memory: self.store_in_memory,
             warnings: self
                 .warnings()
                 .into_iter()

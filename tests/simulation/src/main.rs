@@ -136,6 +136,7 @@ fn prepare(seed: u64, options: &Options) {
     // SAFETY: no other thread exists yet.
     unsafe {
         std::env::set_var("BRAMBLE_WEB", "off");
+        std::env::set_var("BRAMBLE_DISPOSABLE_STORE", "yes");
         std::env::remove_var("NOTIFY_SOCKET");
         std::env::remove_var("WATCHDOG_USEC");
     }

@@ -39,6 +39,7 @@ use crate::data_dir::config::{Config, OnQuorumLoss};
 use crate::data_dir::layout::{Identity, Layout};
 use crate::data_dir::tls::Credentials;
 use crate::data_dir::token::JoinToken;
+use crate::device::volatile::{self, IN_MEMORY_ADVICE};
 use crate::docker::PluginSocket;
 use crate::fuse::mount_point;
 use crate::human::parse;
@@ -148,6 +149,12 @@ impl Bootstrap<'_> {
             None => {
                 std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?
             }
+        }
+        if volatile::loses_synced_data(if store.exists() { &store } else { parent }) {
+            say(&format!(
+                "WARNING: {} lies in memory, so a power cut loses its synced data. {IN_MEMORY_ADVICE}",
+                store.display()
+            ));
         }
         let is_new = !Layout::new(Arc::new(RealDisk), &store).identity().exists();
         if is_new {

@@ -16,13 +16,14 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 18] = [
+pub(super) const RULES: [AlertRule; 19] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
     rule(FindingKind::DeviceFailed,   60,    "{} has a working device again."),
+    rule(FindingKind::StoreInMemory,  60,    "The store of {} is on a device now."),
     rule(FindingKind::DeviceFull,     600,   "The device of {} has enough space again."),
     rule(FindingKind::VolumeFull,     600,   "The volume {} needs no more space."),
     rule(FindingKind::DamageRepeated, 0,     "The device of {} has had no new damage."),

@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, FindingKind};
 use crate::chunk::ScrubPass;
+use crate::device::volatile::IN_MEMORY_ADVICE;
 use crate::human::{DAY_S, human_bytes};
 use crate::status::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
 use crate::status::document::{MemberStatus, SnapshotUse, Status};
@@ -40,6 +41,18 @@ pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Fin
         .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT)
         .advise(advice);
     Some(finding.run("bramble volume ls"))
+}
+
+pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {
+    node.vitals.as_ref()?.store_in_memory.then(|| {
+        let text = format!(
+            "The store of {} lies in memory, so a power cut loses its synced data",
+            node.name
+        );
+        Finding::new(FindingKind::StoreInMemory, &node.name, text)
+            .urgent()
+            .advise(IN_MEMORY_ADVICE)
+    })
 }
 
 /// Signs that a device will fail.

@@ -31,6 +31,7 @@ impl Status {
                 findings.extend(nodes::away(self, node).or_else(|| nodes::changing(self, node)));
                 findings.extend(nodes::reported(self, node));
             }
+            findings.extend(devices::in_memory(node));
             findings.extend(devices::full(node, &self.largest_snapshots));
             findings.extend(devices::aging(node));
         }

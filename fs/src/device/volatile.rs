@@ -1,0 +1,75 @@
+//! Finds stores that lie in memory. There fsync succeeds, and a power cut loses the data.
+
+use std::path::{Path, PathBuf};
+
+use crate::human::parse;
+
+/// `yes` says that the store is meant to be lost, as that of a demo or a test is.
+pub const DISPOSABLE_VARIABLE: &str = "BRAMBLE_DISPOSABLE_STORE";
+
+pub const IN_MEMORY_ADVICE: &str = "Put the store on a disk of its own. With raspi-config's overlay filesystem, also set \
+     `overlayroot=tmpfs:recurse=0` in /boot/firmware/cmdline.txt, or the overlay covers that disk too";
+
+/// Whether `dir` lies in memory although its data should last.
+#[must_use]
+pub fn loses_synced_data(dir: &Path) -> bool {
+    if std::env::var(DISPOSABLE_VARIABLE).is_ok_and(|value| parse::boolean(&value) == Ok(true)) {
+        return false;
+    }
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    is_in_memory(&String::from_utf8_lossy(&table), dir, |path| {
+        path.canonicalize().ok()
+    })
+}
+
+/// `table` is the text of a mountinfo file. `resolve` follows links, and fails if a path does not exist.
+fn is_in_memory(table: &str, dir: &Path, resolve: impl Fn(&Path) -> Option<PathBuf>) -> bool {
+    let filesystem = |path: &Path| filesystem_of(table, &resolve(path)?);
+    let written = match filesystem(dir) {
+        // A container cannot see the upper layer of its own root. That layer counts as a disk.
+        Some(("overlay", options)) => {
+            let upper = options
+                .split(',')
+                .find_map(|option| option.strip_prefix("upperdir="));
+            upper.and_then(|upper| filesystem(Path::new(&parse::mount_path(upper))))
+        }
+        other => other,
+    };
+    matches!(written, Some(("tmpfs" | "ramfs", _)))
+}
+
+/// The type and the options of the filesystem that contains `path`.
+fn filesystem_of<'t>(table: &'t str, path: &Path) -> Option<(&'t str, &'t str)> {
+    let containing = table.lines().filter_map(|line| {
+        let (mount, filesystem) = line.split_once(" - ")?;
+        let (at, mut fields) = (parse::mount_path(mount.split(' ').nth(4)?), filesystem.split(' '));
+        path.starts_with(&at)
+            .then_some((at.len(), (fields.next()?, fields.nth(1)?)))
+    });
+    // Of several mounts at one place, the last one is on top.
+    Some(containing.max_by_key(|(length, _)| *length)?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_memory_and_overlays_that_write_to_memory_are_found() {
+        let table = r"20 22 0:20 / /media/root-rw rw - tmpfs tmpfs-root rw
+22 1 0:21 / / rw - overlay overlayroot rw,lowerdir=/media/root-ro,upperdir=/media/root-rw/overlay,workdir=/w
+23 22 8:1 / /usb\040disk rw shared:1 - ext4 /dev/sda1 rw
+24 22 0:22 / /ram rw - ramfs none rw
+25 22 0:23 / /layers rw - overlay overlay rw,lowerdir=/ram,upperdir=/usb\040disk/upper
+26 22 0:24 / /container rw - overlay overlay rw,lowerdir=/l,upperdir=/ram/hidden
+27 22 0:25 / /covered rw - tmpfs tmpfs rw
+28 27 8:2 / /covered rw - ext4 /dev/sda2 rw";
+        let resolve = |path: &Path| (!path.ends_with("hidden")).then(|| path.to_owned());
+        for dir in ["/var/lib/bramble", "/media/root-rw/store", "/ram", "/usb disk2"] {
+            assert!(is_in_memory(table, Path::new(dir), resolve), "{dir}");
+        }
+        for dir in ["/usb disk/store", "/layers/store", "/container/store", "/covered"] {
+            assert!(!is_in_memory(table, Path::new(dir), resolve), "{dir}");
+        }
+    }
+}
