@@ -18,6 +18,7 @@ mod broken_devices;
 mod coherence;
 mod consistency;
 mod contention;
+mod copies;
 mod crashes;
 mod damage;
 mod databases;

@@ -1,0 +1,158 @@
+//! fsync and `status` tell the truth about the copies of file data.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::ops::Range;
+use std::time::Duration;
+
+use bramble_tests::{Cluster, Node, Options, sh, wait_for};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn contents(file: u8) -> Vec<u8> {
+    vec![file + 1; 1 << 20]
+}
+
+fn write_synced(node: &Node, files: Range<u8>) {
+    for number in files {
+        let mut file = File::create(node.path(number.to_string())).unwrap();
+        file.write_all(&contents(number)).unwrap();
+        file.sync_all().unwrap();
+    }
+}
+
+fn summary(node: &Node) -> String {
+    String::from_utf8(node.cli(&["status"]).stdout).unwrap()
+}
+
+fn wait_for_summary(node: &Node, words: &str) -> String {
+    wait_for(&format!("status to say {words:?}"), PATIENCE, || {
+        Some(summary(node)).filter(|text| text.contains(words))
+    })
+}
+
+fn with_devices(nodes: usize, medium_mib: u64) -> Options {
+    Options {
+        nodes,
+        medium_mib: Some(medium_mib),
+        limits: vec![("journal_ready_bytes", 16 << 20)],
+        ..Options::default()
+    }
+}
+
+/// Fills the node's device, as another program would.
+fn leave_free(node: &Node, free_mib: u64) {
+    let script = format!("fallocate -l $(($(df -m --output=avail . | tail -1) - {free_mib}))M filler");
+    sh(node.store.parent().unwrap(), &script);
+}
+
+#[test]
+fn other_nodes_stand_in_for_two_full_devices() {
+    let cluster = Cluster::own("stand_ins", with_devices(5, 512));
+    let [first, second, third, full @ ..] = cluster.nodes() else {
+        panic!("five nodes")
+    };
+    wait_for_summary(first, "Any 2 nodes may fail");
+    for node in full {
+        leave_free(node, 10);
+        wait_for_summary(first, &format!("The device of {} is", node.name));
+    }
+    write_synced(first, 0..16);
+    assert!(full.iter().all(|node| node.status().chunks_count() == 0));
+    let text = wait_for_summary(first, "chunks for others");
+    assert!(text.contains("available and writable"), "{text}");
+
+    first.kill9();
+    wait_for("the leader to miss the node", PATIENCE, || {
+        let status = third.try_status()?.0;
+        let nodes = &status["cluster"]["nodes"];
+        let is_known =
+            nodes[0]["silent_ms"].as_u64().is_none_or(|ms| ms > 5000) && nodes[1]["chunks_foreign"] != 0;
+        (status["cluster"]["quorum"] == true && is_known).then_some(())
+    });
+    let refusal = String::from_utf8(third.cli(&["node", "rm", &second.name]).stderr).unwrap();
+    assert!(refusal.contains("chunks for other nodes"), "{refusal}");
+
+    second.kill9();
+    for file in 0..16 {
+        assert!(fs::read(third.path(file.to_string())).unwrap() == contents(file));
+    }
+}
+
+#[test]
+fn status_counts_the_copies_on_nodes_that_do_not_vote() {
+    let cluster = Cluster::own("learner_copies", with_devices(8, 2048));
+    let (first, (voters, learners)) = (cluster.node(0), cluster.nodes().split_at(5));
+    voters.iter().for_each(|node| leave_free(node, 200));
+    write_synced(first, 0..32);
+    // With more than two thirds of all copies, the learners have all three of some chunk.
+    wait_for("the data to move to the roomy devices", PATIENCE, || {
+        std::thread::sleep(Duration::from_secs(1));
+        let copies: u64 = learners.iter().map(|node| node.status().chunks_count()).sum();
+        (copies > 2 * 32).then_some(())
+    });
+    wait_for_summary(first, "Any 2 nodes may fail");
+    let expected = [
+        "One more node may fail",
+        "NO other node may fail",
+        "ACT: Some files may be unreadable",
+    ];
+    for (learner, words) in learners.iter().zip(expected) {
+        learner.kill9();
+        let text = summary(first);
+        assert!(!text.contains("Any 2 nodes"), "{text}");
+        wait_for_summary(first, words);
+    }
+}
+
+#[test]
+fn a_store_under_an_overlay_in_memory_is_reported() {
+    let cluster = Cluster::own(
+        "overlay",
+        Options {
+            nodes: 1,
+            ..Options::default()
+        },
+    );
+    let (node, memory) = (cluster.node(0), cluster.local_dir("memory"));
+    node.stop();
+    cluster.janitor().add_mount(&memory);
+    cluster.janitor().add_mount(&node.store);
+    let (at, store) = (memory.display(), node.store.display());
+    let script = format!(
+        "mount -t tmpfs tmpfs {at}; mkdir {at}/upper {at}/work
+         mount -t overlay -o lowerdir={store},upperdir={at}/upper,workdir={at}/work overlay {store}"
+    );
+    sh(&memory, &script);
+    let as_user = |args: &[&str]| {
+        let mut command = node.command(args);
+        command
+            .env_remove("BRAMBLE_DISPOSABLE_STORE")
+            .args(["--docker-plugin", "off"]);
+        command
+    };
+
+    // Without an address, bootstrap ends before it creates the store.
+    let new = node.store.join("new");
+    let output = as_user(&["bootstrap", "--name", "new", "--store", new.to_str().unwrap()])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("lies in memory") && !new.exists(),
+        "{output:?}"
+    );
+
+    let mut daemon = as_user(&["run", "--store", &store.to_string()])
+        .stderr(File::create(&node.log).unwrap())
+        .spawn()
+        .unwrap();
+    cluster.janitor().add_pid(daemon.id());
+    let text = wait_for_summary(node, "available and writable");
+    bramble_tests::run("kill", [daemon.id().to_string()]);
+    daemon.wait().unwrap();
+    assert!(
+        text.starts_with("ACT: The store of node1 lies in memory")
+            && text.contains("overlayroot=tmpfs:recurse=0"),
+        "{text}"
+    );
+}
