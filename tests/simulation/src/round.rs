@@ -209,10 +209,7 @@ impl<'a> Round<'a> {
             let administers = self.rng.random_bool(0.5);
             let administrator =
                 administers.then(|| scope.spawn(move || administrator::work(cluster, hosts, dir, stop)));
-            let fills = self
-                .faults
-                .iter()
-                .any(|fault| fault.kind == FaultKind::FullDevice);
+            let fills = self.faults.iter().any(|fault| fault.fills(fault.node));
             let publisher = (fills || self.rng.random_bool(0.1))
                 .then(|| scope.spawn(move || publisher::work(hosts, dir, stop)));
             let consequences = self.inject(report);
