@@ -36,7 +36,7 @@ pub enum BackendError {
     /// There is no quorum, and the administrator has chosen errors instead of waiting.
     #[error("no quorum: {0}")]
     NoQuorum(String),
-    #[error("no space left on a majority of the chunk's nodes")]
+    #[error("no space left: too few nodes have room for the chunk")]
     NoSpace,
     #[error("the file has lost bytes, so it cannot get this name: write it again")]
     Incomplete,
