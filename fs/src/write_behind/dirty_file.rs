@@ -52,7 +52,7 @@ enum PartProgress {
     /// The store operation with this number is storing it as chunks.
     Storing(u64),
     Stored(StoredBytes),
-    /// No chunk could take it, and a rename or link needs it. It counts as stored, and a batch carries it at any size.
+    /// No chunk could take it. It counts as stored, and a batch carries it at any size.
     ForLog,
     /// The batch with this number is committing it.
     Committing(u64),
@@ -425,16 +425,16 @@ impl DirtyFile {
         part.name_change
     }
 
-    /// The store operation `store` has failed. Drops its bytes, unless a rename or link needs them. Returns whether it
-    /// has dropped any.
-    pub(super) fn store_failed(&mut self, store: u64) -> bool {
+    /// The store operation `store` has failed. Drops its bytes, unless they fit into the log, or a rename or link
+    /// needs them. Returns whether it has dropped any.
+    pub(super) fn store_failed(&mut self, store: u64, fits_log: bool) -> bool {
         let before = self.parts.len();
         self.parts.retain_mut(|part| {
             if !matches!(part.progress, PartProgress::Storing(by) if by == store) {
                 return true;
             }
             part.progress = PartProgress::ForLog;
-            part.name_change.is_some()
+            fits_log || part.name_change.is_some()
         });
         self.parts.len() < before
     }

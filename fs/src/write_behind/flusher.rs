@@ -160,8 +160,7 @@ impl WriteBehindShared {
         self.state().complete_flushes();
     }
 
-    /// Stores files' bytes as chunks. If the cluster cannot store them, they are lost, unless a rename or link needs
-    /// them.
+    /// Stores files' bytes as chunks. If the cluster cannot store them, those that the log cannot carry are lost.
     ///
     /// # Errors
     /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next daemon stores
@@ -178,7 +177,7 @@ impl WriteBehindShared {
                     Ok(stored) => state.pending.stored(job.number, stored),
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
-                        let files = state.pending.store_failed(job.number);
+                        let files = state.pending.store_failed(&job, self.options.inline_bytes_max);
                         if files.is_empty() {
                             tracing::warn!(%error, "written data could not be stored as chunks: the journal takes what is needed");
                         } else {

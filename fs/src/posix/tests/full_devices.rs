@@ -124,3 +124,14 @@ async fn renames_do_not_fill_the_journal_while_the_devices_stay_full() {
     publish(&one).await.unwrap();
     assert!(contents_of_f(&other).await[..] == LARGE);
 }
+
+#[tokio::test]
+async fn a_small_write_survives_beside_a_large_one() {
+    let (_, one, other) = full_cluster().await;
+    let large = written(&one, "large", &LARGE).await;
+    let small = written(&one, "f", b"row").await;
+    flush_unnoticed(&one).await;
+    refused(one.sync(large, None).await, libc::ENOSPC);
+    one.sync(small, None).await.unwrap();
+    assert_eq!(contents_of_f(&other).await, "row");
+}

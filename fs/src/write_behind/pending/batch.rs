@@ -310,12 +310,27 @@ impl Pending {
         file.is_some_and(|file| file.is_unreadable_after(self.number))
     }
 
-    /// Store operation `job` has failed. Bytes that a rename or link needs travel in the log instead, and the others
-    /// are dropped. Returns the files in which a program can miss them.
-    pub(in crate::write_behind) fn store_failed(&mut self, job: u64) -> Vec<Ino> {
-        let mut incomplete = Vec::new();
-        for (ino, file) in &mut self.dirty {
-            if file.store_failed(job) && !file.is_unreadable_after(self.number) {
+    /// A store operation has failed. The log carries the bytes that a rename or link needs, and those of the smallest
+    /// files up to `inline_bytes_max`. The others are dropped. Returns the files in which a program can miss them.
+    pub(in crate::write_behind) fn store_failed(
+        &mut self,
+        job: &StoreJob,
+        inline_bytes_max: usize,
+    ) -> Vec<Ino> {
+        let sized = job
+            .files
+            .iter()
+            .map(|(ino, runs)| (runs.iter().map(|(_, run)| run.len()).sum(), ino));
+        let (mut incomplete, mut total_bytes) = (Vec::new(), 0);
+        // A line of a log, or a page of a database, must not be lost because it shared a chunk with a large file.
+        for (bytes, ino) in sized.collect::<BTreeSet<(usize, _)>>() {
+            let Some(file) = self.dirty.get_mut(ino) else {
+                continue;
+            };
+            total_bytes += bytes;
+            if file.store_failed(job.number, total_bytes <= inline_bytes_max)
+                && !file.is_unreadable_after(self.number)
+            {
                 incomplete.push(*ino);
             }
             if file.is_stored() {
