@@ -21,7 +21,7 @@ pub struct Options {
     pub namespaces: bool,
     /// Size in MiB of the filesystem that each node's store gets, on a loop device. With `None`, all stores
     /// are on this machine's disk.
-    pub medium_mib: Option<u64>,
+    pub device_mib: Option<u64>,
     /// After this time the test counts as hanging, and its daemons are killed.
     pub limit: Duration,
     /// Limits for the nodes' configuration: names and values.
@@ -45,7 +45,7 @@ impl Default for Options {
         Self {
             nodes: 3,
             namespaces: false,
-            medium_mib: None,
+            device_mib: None,
             limit,
             limits: Vec::new(),
             docker: false,
@@ -209,13 +209,13 @@ impl Cluster {
         let index = self.nodes.len();
         let base = self.janitor.dir().join(format!("node{}", index + 1));
         fs::create_dir_all(base.join("mnt")).unwrap();
-        fs::create_dir_all(base.join("medium")).unwrap();
+        fs::create_dir_all(base.join("device")).unwrap();
         self.janitor.add_mount(&base.join("mnt"));
         self.janitor.add_log(&base.join("log"));
         // The log of a daemon that `bramble bootstrap` starts in the background.
-        self.janitor.add_log(&base.join("medium/bramble.log"));
-        if let Some(mib) = self.options.medium_mib {
-            self.add_medium(&base, mib);
+        self.janitor.add_log(&base.join("device/bramble.log"));
+        if let Some(mib) = self.options.device_mib {
+            self.add_device(&base, mib);
         }
         if self.options.docker {
             crate::docker::prepare(&self.janitor, &base);
@@ -223,7 +223,7 @@ impl Cluster {
         Node {
             name: format!("node{}", index + 1),
             listen: self.network.listen(index),
-            store: base.join("medium/store"),
+            store: base.join("device/store"),
             mount: base.join("mnt"),
             log: base.join("log"),
             program: self.options.program.clone().unwrap_or_else(bramble),
@@ -235,9 +235,9 @@ impl Cluster {
         }
     }
 
-    /// Mounts a new ext4 filesystem at `base/medium`, on a loop device.
-    fn add_medium(&self, base: &Path, mib: u64) {
-        self.janitor.add_mount(&base.join("medium"));
+    /// Mounts a new ext4 filesystem at `base/device`, on a loop device.
+    fn add_device(&self, base: &Path, mib: u64) {
+        self.janitor.add_mount(&base.join("device"));
         let image = base.join("image");
         Self::make_image(&image, mib);
         self.mount_image(base, &image);
@@ -248,11 +248,11 @@ impl Cluster {
         run("mkfs.ext4", ["-q", "-F", image.to_str().unwrap()]);
     }
 
-    /// Mounts `image` at `base/medium`. Returns the loop device.
+    /// Mounts `image` at `base/device`. Returns the loop device.
     fn mount_image(&self, base: &Path, image: &Path) -> String {
         let device = run("losetup", ["-f", "--show", image.to_str().unwrap()]);
         self.janitor.add_loop(device.trim());
-        run("mount", [device.trim(), base.join("medium").to_str().unwrap()]);
+        run("mount", [device.trim(), base.join("device").to_str().unwrap()]);
         device.trim().to_owned()
     }
 
@@ -262,14 +262,14 @@ impl Cluster {
     /// # Panics
     /// If the node has no device of its own, or the device still works.
     #[must_use]
-    pub fn break_medium(&self, index: usize) -> PathBuf {
-        let medium = self.nodes[index].store.parent().unwrap().to_owned();
-        let medium = medium.to_str().unwrap();
-        let device = run("findmnt", ["-n", "-o", "SOURCE", medium]);
+    pub fn break_device(&self, index: usize) -> PathBuf {
+        let device_dir = self.nodes[index].store.parent().unwrap().to_owned();
+        let device_dir = device_dir.to_str().unwrap();
+        let device = run("findmnt", ["-n", "-o", "SOURCE", device_dir]);
         // Nothing is written between the copy and the failure.
-        run("fsfreeze", ["-f", medium]);
+        run("fsfreeze", ["-f", device_dir]);
         let copy = break_device(device.trim());
-        let _ = try_run("fsfreeze", ["-u", medium]);
+        let _ = try_run("fsfreeze", ["-u", device_dir]);
         copy
     }
 
@@ -277,13 +277,13 @@ impl Cluster {
     ///
     /// # Panics
     /// If that does not work.
-    pub fn plug_medium(&self, index: usize, image: Option<&Path>) {
-        let medium = self.nodes[index].store.parent().unwrap();
-        let base = medium.parent().unwrap();
-        run("umount", ["-l", medium.to_str().unwrap()]);
+    pub fn plug_device(&self, index: usize, image: Option<&Path>) {
+        let device_dir = self.nodes[index].store.parent().unwrap();
+        let base = device_dir.parent().unwrap();
+        run("umount", ["-l", device_dir.to_str().unwrap()]);
         let blank = base.join("blank");
         if image.is_none() {
-            Self::make_image(&blank, self.options.medium_mib.unwrap());
+            Self::make_image(&blank, self.options.device_mib.unwrap());
         }
         let _ = self.mount_image(base, image.unwrap_or(&blank));
     }
@@ -293,21 +293,21 @@ impl Cluster {
     /// # Panics
     /// If the nodes have no devices of their own, or a device still works.
     pub fn cut_power(&self) {
-        assert!(self.options.medium_mib.is_some());
+        assert!(self.options.device_mib.is_some());
         self.nodes.iter().for_each(|node| node.signal("STOP"));
-        let media: Vec<_> = self
+        let device_dirs: Vec<_> = self
             .nodes
             .iter()
             .map(|node| node.store.parent().unwrap())
             .collect();
-        for (node, medium) in self.nodes.iter().zip(&media) {
-            crate::sys::halt_filesystem(medium).unwrap();
-            fs::write(medium.join("late"), "").unwrap_err();
+        for (node, device_dir) in self.nodes.iter().zip(&device_dirs) {
+            crate::sys::halt_filesystem(device_dir).unwrap();
+            fs::write(device_dir.join("late"), "").unwrap_err();
             node.kill9();
         }
-        for (index, medium) in media.iter().enumerate() {
-            let device = run("findmnt", ["-n", "-o", "SOURCE", medium.to_str().unwrap()]);
-            self.plug_medium(index, Some(&break_device(device.trim())));
+        for (index, device_dir) in device_dirs.iter().enumerate() {
+            let device = run("findmnt", ["-n", "-o", "SOURCE", device_dir.to_str().unwrap()]);
+            self.plug_device(index, Some(&break_device(device.trim())));
         }
     }
 

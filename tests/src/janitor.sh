@@ -12,8 +12,8 @@ lines() { [ -e "$dir/$1" ] && cat "$dir/$1"; }
 groups() { find /sys/fs/cgroup -depth -type d -path "*/$(basename "$dir")-*" 2>/dev/null; }
 
 # Processes cannot end while a test has frozen their filesystem.
-lines mounts | grep '/medium$' | while read -r medium; do
-    fsfreeze -u "$medium" 2>/dev/null
+lines mounts | grep '/device$' | while read -r device; do
+    fsfreeze -u "$device" 2>/dev/null
 done
 
 # The process id may belong to another program by now, so the command line must name the state directory.

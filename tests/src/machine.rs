@@ -57,7 +57,7 @@ impl<'a> Machine<'a> {
     /// # Panics
     /// If it cannot be made.
     pub fn provide_store_dir(&self) {
-        fs::create_dir(self.dir.join("medium")).unwrap();
+        fs::create_dir(self.dir.join("device")).unwrap();
         fs::create_dir_all(self.initial_file("var/lib/bramble")).unwrap();
     }
 

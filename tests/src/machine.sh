@@ -6,7 +6,7 @@
 # - `disk`, a filesystem that keeps changes of the root directory from one boot to the next;
 # - `seed`, with files that are copied to the root directory before the first boot;
 # - `loops`, a list of the loop devices that the machine sees;
-# - `medium`, which becomes /var/lib/bramble if it exists.
+# - `device`, which becomes /var/lib/bramble if it exists.
 #
 # systemd must not detect a container, because it would then ignore the disks in fstab. So it does everything
 # that it does on a real machine, and must not be able to reach anything outside the namespaces.
@@ -143,7 +143,7 @@ while read -r device; do mknod "$root$device" b 7 "${device#/dev/loop}"; done <"
 mkdir "$root/run/udev"
 : >"$root/run/udev/control"
 # The store must not be on a tmpfs.
-[ ! -d "$dir/medium" ] || mount --bind "$dir/medium" "$root/var/lib/bramble"
+[ ! -d "$dir/device" ] || mount --bind "$dir/device" "$root/var/lib/bramble"
 mkdir "$root/run/old"
 cd "$root"
 pivot_root . run/old

@@ -1,5 +1,5 @@
 //! Simulated hosts. Each has its own network, mount and UTS namespaces, a link with limited bandwidth, and a
-//! medium.
+//! device.
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
@@ -11,10 +11,10 @@ use std::sync::OnceLock;
 use rustix::thread::LinkNameSpaceType;
 
 use super::command::{run, run_line};
+use super::device::{Device, DeviceKind};
 use super::fuse_requests::FuseRequests;
 use super::janitor::{Janitor, Resource};
 use super::link::{Traffic, traffic};
-use super::medium::{Device, Medium};
 use super::processor::cpu_seconds;
 use crate::layer::Directory;
 use crate::report::HostUse;
@@ -23,11 +23,11 @@ use crate::{Error, Result, files};
 /// The hardware that hosts simulate.
 #[derive(Debug, Clone, Copy)]
 pub struct Hardware<'a> {
-    /// The kind of medium of each host.
-    pub medium: Medium,
+    /// The kind of device of each host.
+    pub device_kind: DeviceKind,
     /// The rate of each host's link, in the format of tc, such as 1gbit.
     pub link: &'a str,
-    /// Number of files that a medium must be able to store.
+    /// Number of files that a device must be able to store.
     pub files: u64,
 }
 
@@ -36,8 +36,8 @@ pub struct Hardware<'a> {
 pub struct Host {
     /// The host's address in the lab's network.
     pub ip: String,
-    /// Mount point of the medium, as the host sees it.
-    pub medium: PathBuf,
+    /// Mount point of the device, as the host sees it.
+    pub device_dir: PathBuf,
     /// Mount point for the measured filesystem, as the host sees it.
     pub mount: PathBuf,
     /// Log file for the output of the host's daemons.
@@ -155,10 +155,10 @@ impl Host {
     fn new(janitor: &Janitor, tag: &str, number: u8, hardware: Hardware) -> Result<Self> {
         let name = format!("{tag}-host{number}");
         let base = janitor.dir().join(format!("host{number}"));
-        for dir in [base.clone(), base.join("medium"), base.join("mnt")] {
+        for dir in [base.clone(), base.join("device"), base.join("mnt")] {
             files::make_dir(&dir)?;
         }
-        let device = Device::new(janitor, &base, hardware.medium, hardware.files)?;
+        let device = Device::new(janitor, &base, hardware.device_kind, hardware.files)?;
         let link = hardware.link;
         let ip = format!("10.79.0.{number}");
         let switch = format!("{tag}-switch");
@@ -174,12 +174,12 @@ impl Host {
         ] {
             run_line(&line)?;
         }
-        let (medium, mount) = (base.join("medium"), base.join("mnt"));
-        let holder = start_holder(&name, number, &device, &medium)?;
+        let (device_dir, mount) = (base.join("device"), base.join("mnt"));
+        let holder = start_holder(&name, number, &device, &device_dir)?;
         device.adopt_kernel_threads()?;
         Ok(Self {
             ip,
-            medium,
+            device_dir,
             mount,
             log: base.join("log"),
             name,
@@ -256,12 +256,14 @@ impl Host {
         directory_of(self.namespace_pid(), path)
     }
 
-    /// Writes all cached changes to the host's medium.
+    /// Writes all cached changes to the host's device.
     pub fn sync(&self) -> Result<()> {
         use crate::layer::Files as _;
         // Only the holder survives `kill_all`.
-        let directory = directory_of(self.holder.id(), &self.medium)?;
-        directory.sync_tree(".").map_err(Error::io("sync", &self.medium))
+        let directory = directory_of(self.holder.id(), &self.device_dir)?;
+        directory
+            .sync_tree(".")
+            .map_err(Error::io("sync", &self.device_dir))
     }
 
     /// Kills all daemons and other programs on the host.
@@ -316,12 +318,12 @@ fn clients_netns(tag: &str) -> String {
     format!("{tag}-clients")
 }
 
-/// Starts the first process on a host. It mounts the medium, and then keeps the namespaces alive.
-fn start_holder(name: &str, number: u8, device: &Device, medium: &Path) -> Result<Child> {
+/// Starts the first process on a host. It mounts the device, and then keeps the namespaces alive.
+fn start_holder(name: &str, number: u8, device: &Device, device_dir: &Path) -> Result<Child> {
     let script = format!(
         "hostname host{number} && mount -t tmpfs tmpfs /run && mount {} {} && echo ready && exec sleep infinity",
         device.path,
-        medium.display()
+        device_dir.display()
     );
     // Does not use `ip netns exec`, because that mounts a new /sys without control groups.
     let mut child = Command::new("nsenter")

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use super::device::DeviceKind;
 use super::host::{Host, Hosts};
-use super::medium::Medium;
 use super::processor;
 use crate::clock::{Clock as _, SystemClock};
 use crate::job::{Job, Kind};
@@ -15,10 +15,10 @@ use crate::run::Observer;
 use crate::stats::LiveCounters;
 use crate::{Result, files};
 
-/// Longest wait for quiet media after a job. Filesystems write some data of a job only after its end. That
+/// Longest wait for quiet devices after a job. Filesystems write some data of a job only after its end. That
 /// data counts for the job.
 const SETTLE_MAX: Duration = Duration::from_secs(12);
-/// A medium is quiet if less than this was written between two checks.
+/// A device is quiet if less than this was written between two checks.
 const QUIET_BYTES: u64 = 64 << 10;
 /// A host is quiet if it also uses less than this share of a processor.
 const QUIET_CPU_SHARE: f64 = 0.2;
@@ -53,12 +53,21 @@ struct MeterState {
 impl<'a> Meter<'a> {
     /// Creates a meter for these hosts.
     #[must_use]
-    pub fn new(hosts: &'a Hosts, running: &'a [&'a Hosts], medium: Medium, progress: &'a Progress) -> Self {
+    pub fn new(
+        hosts: &'a Hosts,
+        running: &'a [&'a Hosts],
+        device_kind: DeviceKind,
+        progress: &'a Progress,
+    ) -> Self {
         Self {
             hosts,
             running,
-            // On a slow medium, a single request can wait for a large part of a second.
-            quiet_time: Duration::from_millis(if medium == Medium::None { 250 } else { 1000 }),
+            // On a slow device, a single request can wait for a large part of a second.
+            quiet_time: Duration::from_millis(if device_kind == DeviceKind::None {
+                250
+            } else {
+                1000
+            }),
             progress,
             state: Mutex::default(),
         }
@@ -71,7 +80,7 @@ impl<'a> Meter<'a> {
         state.failed.take().map_or(Ok(costs), Err)
     }
 
-    /// Begins the measurement of a job's costs again, without waiting for quiet media.
+    /// Begins the measurement of a job's costs again, without waiting for quiet devices.
     pub fn restart(&self) -> Result<()> {
         let before = self.hosts.used()?;
         self.with_state(|state| {
@@ -82,18 +91,18 @@ impl<'a> Meter<'a> {
         Ok(())
     }
 
-    /// Syncs the media of these filesystems until their hosts are quiet.
+    /// Syncs the devices of these filesystems until their hosts are quiet.
     fn wait_for_quiet(&self, systems: &[&Hosts]) -> Result<()> {
         let start = SystemClock.now();
         let hosts = || systems.iter().flat_map(|hosts| hosts.all());
         let used = || hosts().map(Host::used).collect::<Result<Vec<_>>>();
         let mut before = used()?;
         loop {
-            // Sync all media at the same time, because each may have much to write.
+            // Sync all devices at the same time, because each may have much to write.
             std::thread::scope(|scope| {
                 let syncs: Vec<_> = hosts().map(|host| scope.spawn(|| host.sync())).collect();
                 syncs.into_iter().try_for_each(|sync| {
-                    let lost = || crate::Error::Usage("a thread that syncs a medium panicked".to_owned());
+                    let lost = || crate::Error::Usage("a thread that syncs a device panicked".to_owned());
                     sync.join().map_err(|_| lost()).flatten()
                 })
             })?;
@@ -124,8 +133,8 @@ fn is_quiet(used: &HostUse, time: Duration) -> bool {
     used.written_bytes < QUIET_BYTES && used.cpu_seconds < QUIET_CPU_SHARE * time.as_secs_f64()
 }
 
-/// Whether a job measures reads from the medium, so that caches must be empty.
-fn reads_media(job: &Job) -> bool {
+/// Whether a job measures reads from the device, so that caches must be empty.
+fn reads_devices(job: &Job) -> bool {
     job.kind == Kind::Blocks && job.access.read_percent > 0 && job.invalidate && !job.pre_read
 }
 
@@ -140,12 +149,12 @@ impl Observer for Meter<'_> {
             Ok(())
         });
         self.progress
-            .say(&format!("{}: waiting for quiet media", job.name));
+            .say(&format!("{}: waiting for quiet devices", job.name));
         self.with_state(|state| {
             self.wait_for_quiet(self.running)?;
-            if reads_media(job) {
+            if reads_devices(job) {
                 // The job drops cached pages only on its own mount. This also drops those of the hosts'
-                // media.
+                // devices.
                 files::write(Path::new("/proc/sys/vm/drop_caches"), "1\n")?;
             }
             state.before = self.hosts.used()?;
@@ -160,9 +169,9 @@ impl Observer for Meter<'_> {
 
     fn ended(&self, job: &Job) {
         self.progress
-            .say(&format!("{}: waiting for quiet media", job.name));
+            .say(&format!("{}: waiting for quiet devices", job.name));
         self.with_state(|state| {
-            // The processor time ends here. It does not include the wait for quiet media.
+            // The processor time ends here. It does not include the wait for quiet devices.
             let processor = Some(processor::since(state.processor_before)?);
             let ended = self.hosts.used()?;
             self.wait_for_quiet(&[self.hosts])?;

@@ -1,14 +1,14 @@
-//! The lab simulates hosts with slow media on this machine, and runs the same jobs on several filesystems
+//! The lab simulates hosts with slow devices on this machine, and runs the same jobs on several filesystems
 //! there.
 
 mod command;
 mod database;
+mod device;
 mod fuse_requests;
 mod host;
 mod janitor;
 mod link;
 mod mariadb;
-mod medium;
 mod meter;
 mod nodes;
 mod plan;
@@ -24,7 +24,7 @@ mod web;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use medium::Medium;
+use device::DeviceKind;
 use plan::Plan;
 use results::Results;
 use rows::Step;
@@ -38,9 +38,9 @@ use crate::{Error, Result};
 /// Command line options of the lab.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Storage medium that each host simulates.
-    #[arg(long, value_enum, default_value = "usb")]
-    medium: Medium,
+    /// Storage device that each host simulates.
+    #[arg(long = "device", visible_alias = "medium", value_enum, default_value = "usb")]
+    device_kind: DeviceKind,
     /// Filesystems to measure. The tables show Bramble's ratio to each of the others.
     #[arg(
         long = "only",
@@ -84,7 +84,7 @@ pub struct Options {
     /// Rate of each host's link, in the format of tc.
     #[arg(long, default_value = "1gbit")]
     link: String,
-    /// Directory for the files that hold the media's data.
+    /// Directory for the files that hold the devices' data.
     #[arg(long, default_value = "/var/tmp")]
     images: PathBuf,
     /// Writes the reports to this file, one object per filesystem. Updates it after each row.
@@ -135,7 +135,7 @@ pub fn run(options: &Options) -> Result<()> {
     check_machine(options, &steps)?;
     let plan = Plan {
         steps: &steps,
-        medium: options.medium,
+        device_kind: options.device_kind,
         seconds: options.seconds,
         runs: options.runs,
     };

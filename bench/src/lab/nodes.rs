@@ -111,7 +111,7 @@ impl Nodes {
         let store = if self.under_systemd {
             systemd::STORE.into()
         } else {
-            host.medium.join("store")
+            host.device_dir.join("store")
         };
         let mut command = host.command(&self.program);
         command.args(words).arg("--store").arg(store);

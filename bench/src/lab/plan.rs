@@ -1,6 +1,6 @@
 //! Estimates how long the lab will take.
 
-use super::medium::{Limits, Medium};
+use super::device::{DeviceKind, Limits};
 use super::rows::Step;
 use super::system::System;
 use crate::job::{Job, Kind};
@@ -9,8 +9,8 @@ use crate::job::{Job, Kind};
 #[derive(Debug, Clone, Copy)]
 pub struct Plan<'a> {
     pub steps: &'a [Step],
-    /// The medium of each host.
-    pub medium: Medium,
+    /// The device of each host.
+    pub device_kind: DeviceKind,
     /// Duration of each time-based row.
     pub seconds: u64,
     /// Number of runs of each step that repeats.
@@ -23,7 +23,7 @@ const MARIADB_SECONDS: f64 = 25.0;
 /// Size of a new web site, and the seconds to prepare it and to warm its caches.
 const WEB_BYTES: f64 = 60e6;
 const WEB_SECONDS: f64 = 45.0;
-/// Assumed speed of a medium without limits.
+/// Assumed speed of a device without limits.
 const FAST: Limits = Limits {
     write_requests: 10_000,
     read_requests: 10_000,
@@ -84,16 +84,20 @@ impl Plan<'_> {
         seconds
     }
 
-    /// Time to wait for quiet media before and after a row.
+    /// Time to wait for quiet devices before and after a row.
     fn quiet_seconds(&self) -> f64 {
-        if self.medium == Medium::None { 2.0 } else { 5.0 }
+        if self.device_kind == DeviceKind::None {
+            2.0
+        } else {
+            5.0
+        }
     }
 
     fn limits(&self) -> Limits {
-        self.medium.limits().unwrap_or(FAST)
+        self.device_kind.limits().unwrap_or(FAST)
     }
 
-    /// Duration of a job, including the time to prepare its files and to wait for quiet media.
+    /// Duration of a job, including the time to prepare its files and to wait for quiet devices.
     fn job_seconds(&self, system: System, job: &Job) -> f64 {
         let limits = self.limits();
         let clones = f64::from(job.clones);
@@ -140,7 +144,7 @@ impl Plan<'_> {
     }
 }
 
-/// Assumed rate at which a filesystem creates or removes files, if the medium is no limit.
+/// Assumed rate at which a filesystem creates or removes files, if the device is no limit.
 fn files_per_second(system: System) -> f64 {
     if system == System::Glusterfs {
         250.0
@@ -154,11 +158,11 @@ mod tests {
     use super::*;
     use crate::lab::rows::tests::selected;
 
-    fn minutes(medium: Medium, seconds: u64, runs: u32) -> f64 {
+    fn minutes(device_kind: DeviceKind, seconds: u64, runs: u32) -> f64 {
         let steps = selected(&format!("--seconds {seconds}")).unwrap();
         let plan = Plan {
             steps: &steps,
-            medium,
+            device_kind,
             seconds,
             runs,
         };
@@ -169,10 +173,10 @@ mod tests {
 
     #[test]
     fn slower_media_longer_rows_and_more_runs_take_longer() {
-        let short = minutes(Medium::Usb, 6, 1);
+        let short = minutes(DeviceKind::Usb, 6, 1);
         assert!((10.0..35.0).contains(&short), "{short} minutes");
-        assert!(minutes(Medium::Usb, 20, 1) > short + 5.0);
-        assert!(minutes(Medium::Sd, 6, 1) < short);
-        assert!((2.0 * short..3.0 * short).contains(&minutes(Medium::Usb, 6, 3)));
+        assert!(minutes(DeviceKind::Usb, 20, 1) > short + 5.0);
+        assert!(minutes(DeviceKind::Sd, 6, 1) < short);
+        assert!((2.0 * short..3.0 * short).contains(&minutes(DeviceKind::Usb, 6, 3)));
     }
 }

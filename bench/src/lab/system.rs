@@ -11,7 +11,7 @@ use crate::{Error, Result};
 /// A filesystem to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum System {
-    /// The ext4 of the medium itself, on one host. Shows the speed without replication.
+    /// The ext4 of the device itself, on one host. Shows the speed without replication.
     Ext4,
     /// GlusterFS with three replicas.
     Glusterfs,
@@ -53,7 +53,7 @@ impl System {
     #[must_use]
     pub fn mount(self, host: &Host) -> &Path {
         match self {
-            Self::Ext4 => &host.medium,
+            Self::Ext4 => &host.device_dir,
             _ => &host.mount,
         }
     }
@@ -73,12 +73,12 @@ impl System {
 
 fn start_glusterfs(hosts: &Hosts) -> Result<()> {
     for host in hosts.all() {
-        // As on a real machine, GlusterFS keeps its state on the medium. Its logs are in memory.
+        // As on a real machine, GlusterFS keeps its state on the device. Its logs are in memory.
         host.sh(&format!(
             "cd {}; mkdir glusterd brick; mkdir -p /var/lib/glusterd /var/log/glusterfs
              mount --bind glusterd /var/lib/glusterd; mount -t tmpfs tmpfs /var/log/glusterfs
              glusterd --log-file={}",
-            host.medium.display(),
+            host.device_dir.display(),
             host.log.display()
         ))?;
     }
@@ -96,7 +96,7 @@ fn start_glusterfs(hosts: &Hosts) -> Result<()> {
     let bricks: Vec<_> = hosts
         .all()
         .iter()
-        .map(|host| format!("{}:{}", host.ip, host.medium.join("brick").display()))
+        .map(|host| format!("{}:{}", host.ip, host.device_dir.join("brick").display()))
         .collect();
     gluster(&format!(
         "volume create lab replica {} {} force",

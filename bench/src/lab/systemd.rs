@@ -33,7 +33,7 @@ pub fn boot(janitor: &Janitor, host: &Host, program: &Path) -> Result<()> {
         files::write(&host.dir.join(name), text)?;
     }
     let mounts = files::read(Path::new("/proc/self/mounts"))?;
-    // Below the lab's own group, the limits of the media still apply.
+    // Below the lab's own group, the limits of the devices still apply.
     let group = own_group(&mounts, &files::read(Path::new("/proc/self/cgroup"))?)
         .ok_or_else(|| Error::Usage("systemd needs cgroup v2, which is not mounted".to_owned()))?
         .join(&host.name);

@@ -33,12 +33,12 @@ touch "$root/usr/bin/bramble"
 mount --bind -o ro "$2" "$root/usr/bin/bramble"
 mkdir -p "$root$dir" "$root/var/lib/bramble"
 mount --rbind "$dir" "$root$dir"
-mount --bind "$dir/medium" "$root/var/lib/bramble"
+mount --bind "$dir/device" "$root/var/lib/bramble"
 
 mount -t proc proc "$root/proc"
 mount --bind -o ro "$root/proc/sys" "$root/proc/sys"
 mount --bind -o ro /sys "$root/sys"
-# With cgroup v1, systemd would move the node out of the group that has the medium's limits.
+# With cgroup v1, systemd would move the node out of the group that has the device's limits.
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
 for node in null zero full random urandom fuse; do cp -a "/dev/$node" "$root/dev"; done
 mkdir "$root/dev/pts" "$root/run/old"

@@ -8,13 +8,13 @@ use crate::report::{Document, HostUse, JobReport, html};
 use crate::{Result, files};
 
 const WRITTEN: Figure = Figure {
-    name: "written to a medium per operation",
+    name: "written to a device per operation",
     value: |job| job.per_operation(|host| host.written_bytes as f64),
     text: table::bytes,
 };
 
 const REQUESTS: Figure = Figure {
-    name: "write requests to a medium per operation",
+    name: "write requests to a device per operation",
     value: |job| job.per_operation(|host| host.write_requests as f64),
     text: table::number,
 };
@@ -107,8 +107,8 @@ pub fn report(options: &Options, documents: &[(&str, Document)]) -> Result<()> {
     }
     if let Some(path) = &options.html {
         let note = format!(
-            "Medium: {:?}; links: {}; {} s a job. {medians}",
-            options.medium, options.link, options.seconds
+            "Device: {:?}; links: {}; {} s a job. {medians}",
+            options.device_kind, options.link, options.seconds
         );
         let tables: Vec<_> = tables.iter().collect();
         files::write(path, &html::page("Lab", &note, &tables, &reports))?;

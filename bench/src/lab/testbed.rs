@@ -48,7 +48,7 @@ impl<'a> Testbed<'a> {
                 .max()
         };
         let hardware = Hardware {
-            medium: options.medium,
+            device_kind: options.device_kind,
             link: &options.link,
             files: steps.iter().filter_map(files).sum(),
         };
@@ -84,7 +84,7 @@ impl<'a> Testbed<'a> {
     /// After an error, no further step can run on this filesystem.
     pub fn measure(&self, turn: Turn, running: &[&Hosts], results: &mut Results) -> Result<()> {
         let progress = progress(self.system);
-        let meter = Meter::new(&self.hosts, running, self.options.medium, &progress);
+        let meter = Meter::new(&self.hosts, running, self.options.device_kind, &progress);
         let bench = Bench {
             hosts: &self.hosts,
             mount: self.system.mount(self.hosts.first()?),
@@ -125,7 +125,7 @@ impl<'a> Testbed<'a> {
             Step::Jobs(jobs, placement) => {
                 let dir = format!("step{}", turn.position);
                 self.run_jobs(&bench, jobs, *placement, &dir, &mut each)?;
-                // The media have no room for the files of many runs.
+                // The devices have no room for the files of many runs.
                 return if turn.runs_again {
                     remove(&bench, &dir)
                 } else {

@@ -132,7 +132,7 @@ fn visit(bench: &Bench) -> Result<Outcome> {
         at_intervals(open_page).map_err(Error::io("open a page of", SITE))?;
     }
     bench.meter.begins(&job);
-    // The wait for quiet media has interrupted the visits.
+    // The wait for quiet devices has interrupted the visits.
     open_page().map_err(Error::io("open a page of", SITE))?;
     bench.meter.restart()?;
     let live = LiveCounters::default();

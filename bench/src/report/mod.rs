@@ -117,15 +117,15 @@ pub struct ProcessorUse {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostUse {
-    /// Bytes written to the host's medium.
+    /// Bytes written to the host's device.
     pub written_bytes: u64,
-    /// Write requests to its medium. A flush without data also counts.
+    /// Write requests to its device. A flush without data also counts.
     pub write_requests: u64,
-    /// Flushes of its medium.
+    /// Flushes of its device.
     pub flushes: u64,
-    /// Bytes read from its medium.
+    /// Bytes read from its device.
     pub read_bytes: u64,
-    /// Read requests to its medium.
+    /// Read requests to its device.
     pub read_requests: u64,
     /// Bytes that it sent over its link.
     pub sent_bytes: u64,

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use super::consequences::Consequences;
 use super::handovers::{self, StalledStart, TAKEOVER_STEPS, TakeoverWatch};
 use super::history::{Seconds, now_us};
-use super::machine::{LAG_MAX, LagMonitor, SlowDevice, fill, medium, signal};
+use super::machine::{LAG_MAX, LagMonitor, SlowDevice, device_dir, fill, signal};
 use crate::run::{describe, run, sh, try_run};
 use crate::{Cluster, wait_for};
 
@@ -262,8 +262,8 @@ impl<'a> FaultInjector<'a> {
                 network.cut_all();
                 assert!(!network.reaches(0, 1) && !network.reaches(1, 2));
             }
-            Fault::Slow(node) => active.slow = Some(SlowDevice::start(medium(self.cluster.node(node)))),
-            Fault::Full(node) => fill(&medium(self.cluster.node(node))),
+            Fault::Slow(node) => active.slow = Some(SlowDevice::start(device_dir(self.cluster.node(node)))),
+            Fault::Full(node) => fill(&device_dir(self.cluster.node(node))),
             Fault::OldStore(node) => active.copy = Some(self.copy(node)),
         }
         active
@@ -300,7 +300,7 @@ impl<'a> FaultInjector<'a> {
                 self.log(format!("the device hung {times} times"));
             }
             Fault::Full(node) => {
-                std::fs::remove_file(medium(self.cluster.node(node)).join("filler")).unwrap()
+                std::fs::remove_file(device_dir(self.cluster.node(node)).join("filler")).unwrap()
             }
             Fault::OldStore(node) => {
                 self.kill(&[node]);

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::machine::{medium, signal_process};
+use super::machine::{device_dir, signal_process};
 use crate::node::child_of;
 use crate::run::{describe, run, sh};
 use crate::{Cluster, Node, assert_in_time, wait_for};
@@ -147,7 +147,7 @@ pub(super) fn start_rivals(cluster: &Cluster, node: &Node) {
 
 /// A daemon that cannot finish its start, because its device takes no writes.
 pub struct StalledStart {
-    medium: PathBuf,
+    device_dir: PathBuf,
     lines: NewLines,
 }
 
@@ -158,14 +158,14 @@ impl StalledStart {
     /// If no other daemon starts.
     #[must_use]
     pub fn begin(node: &Node) -> Self {
-        let (medium, lines) = (medium(node), NewLines::of(node));
+        let (device_dir, lines) = (device_dir(node), NewLines::of(node));
         // A process that waits for a frozen device cannot be killed.
         between_daemons(
             node,
             || node.signal("KILL"),
-            || drop(run("fsfreeze", [Path::new("-f"), &medium])),
+            || drop(run("fsfreeze", [Path::new("-f"), &device_dir])),
         );
-        Self { medium, lines }
+        Self { device_dir, lines }
     }
 
     /// Lets the start continue.
@@ -179,6 +179,6 @@ impl StalledStart {
 
 impl Drop for StalledStart {
     fn drop(&mut self) {
-        let _ = crate::try_run("fsfreeze", [Path::new("-u"), &self.medium]);
+        let _ = crate::try_run("fsfreeze", [Path::new("-u"), &self.device_dir]);
     }
 }

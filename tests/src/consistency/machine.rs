@@ -13,7 +13,7 @@ use crate::{Node, wait_for};
 /// Milliseconds for which a slow device hangs, and for which it then responds.
 const SLOW_MS: (u64, u64) = (300, 60);
 
-pub(super) fn medium(node: &Node) -> PathBuf {
+pub(super) fn device_dir(node: &Node) -> PathBuf {
     node.store.parent().expect("a filesystem of its own").to_owned()
 }
 
@@ -37,12 +37,12 @@ pub(super) fn signal_process(pid: u32, name: &str, state: char) {
 }
 
 /// Fills a device.
-pub(super) fn fill(medium: &Path) {
-    let room = rustix::fs::statvfs(medium).unwrap();
+pub(super) fn fill(device_dir: &Path) {
+    let room = rustix::fs::statvfs(device_dir).unwrap();
     // The daemon writes meanwhile, so leave some space. `dd` fills the rest.
     let bytes = (room.f_bavail * room.f_frsize).saturating_sub(64 << 20);
-    sh(medium, &format!("fallocate -l {bytes} filler"));
-    let rest = try_sh(medium, "dd if=/dev/zero bs=64k >>filler");
+    sh(device_dir, &format!("fallocate -l {bytes} filler"));
+    let rest = try_sh(device_dir, "dd if=/dev/zero bs=64k >>filler");
     assert!(
         String::from_utf8_lossy(&rest.stderr).contains("No space left"),
         "{}",
@@ -57,16 +57,16 @@ pub(super) struct SlowDevice {
 }
 
 impl SlowDevice {
-    pub(super) fn start(medium: PathBuf) -> Self {
+    pub(super) fn start(device_dir: PathBuf) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let shared = stop.clone();
         let thread = std::thread::spawn(move || {
             let (frozen_ms, thawed_ms) = SLOW_MS;
             let mut times = 0;
             while !shared.load(Ordering::Relaxed) {
-                run("fsfreeze", [Path::new("-f"), &medium]);
+                run("fsfreeze", [Path::new("-f"), &device_dir]);
                 std::thread::sleep(Duration::from_millis(frozen_ms));
-                run("fsfreeze", [Path::new("-u"), &medium]);
+                run("fsfreeze", [Path::new("-u"), &device_dir]);
                 std::thread::sleep(Duration::from_millis(thawed_ms));
                 times += 1;
             }

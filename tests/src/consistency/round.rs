@@ -161,7 +161,7 @@ impl Programs<'_> {
     }
 }
 
-/// Runs one round on a healthy cluster of three nodes that has `namespaces` and `medium_mib`. `entry` is the
+/// Runs one round on a healthy cluster of three nodes that has `namespaces` and `device_mib`. `entry` is the
 /// ignored test that calls [`super::programs::run`].
 ///
 /// # Panics

@@ -33,7 +33,7 @@ fn commands_of_another_node_take_nothing_back() {
 #[test]
 fn a_file_that_is_replaced_as_the_devices_fill_up_is_whole() {
     let options = Options {
-        medium_mib: Some(1024),
+        device_mib: Some(1024),
         limits: vec![("journal_bytes_max", 32 << 20)],
         ..Options::default()
     };

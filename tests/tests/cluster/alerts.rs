@@ -154,7 +154,7 @@ fn each_cause_sends_one_message_and_one_when_it_is_over() {
     let options = Options {
         namespaces: true,
         parents: true,
-        medium_mib: Some(1024),
+        device_mib: Some(1024),
         limit: MINUTE * brief_or_full(10, 60),
         ..Options::default()
     };
@@ -174,9 +174,9 @@ fn each_cause_sends_one_message_and_one_when_it_is_over() {
     assert_eq!(wear(&cluster, 1, "repair_days"), Some(1));
     damage(&cluster, 1);
     age(&cluster, 2);
-    let medium = first.store.parent().unwrap();
+    let device_dir = first.store.parent().unwrap();
     sh(
-        medium,
+        device_dir,
         "fallocate -l $(stat -f -c '%a %b %S' . | awk '{ printf \"%d\", ($1 - $2 * 0.14) * $3 }') other",
     );
     let texts = hook.expect(&[
@@ -191,7 +191,7 @@ fn each_cause_sends_one_message_and_one_when_it_is_over() {
     // The ends of these alerts wait for an address that has stopped answering.
     hook.0.refuse(true);
     let _ = first.cli_ok(&["volume", "set", "web", "--size", "40M"]);
-    sh(medium, "rm other");
+    sh(device_dir, "rm other");
     wait_for("status to name the address", MINUTE * 3, || {
         first
             .status_text()
@@ -202,10 +202,10 @@ fn each_cause_sends_one_message_and_one_when_it_is_over() {
     hook.0.refuse(false);
     hook.expect(&["OK volume_full web", "OK device_full node1"]);
 
-    let image = cluster.break_medium(0);
+    let image = cluster.break_device(0);
     sh(&cluster.node(1).mount, "echo broken >noticed; sync noticed");
     hook.expect(&["LOOK device_failed node1"]);
-    cluster.plug_medium(0, Some(&image));
+    cluster.plug_device(0, Some(&image));
     hook.expect(&["OK device_failed node1"]);
 
     // The next leader repeats none of the three alerts that are still open.
@@ -292,7 +292,7 @@ fn an_hour_of_upgrades_restarts_and_short_outages_is_silent() {
     let options = Options {
         namespaces: true,
         parents: true,
-        medium_mib: Some(2048),
+        device_mib: Some(2048),
         program: Some(installed.path()),
         limit: MINUTE * 80,
         ..Options::default()

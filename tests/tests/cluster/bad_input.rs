@@ -232,18 +232,18 @@ fn a_machine_without_fuse() {
 }
 
 #[test]
-fn a_medium_that_is_full_from_the_start() {
+fn a_device_that_is_full_from_the_start() {
     let cluster = Cluster::own(
         "full_at_init",
         Options {
             nodes: 1,
-            medium_mib: Some(160),
+            device_mib: Some(160),
             ..Options::default()
         },
     );
     let fresh = cluster.prepare();
-    let medium = fresh.store.parent().unwrap();
-    let _ = bramble_tests::run::try_sh(medium, "dd if=/dev/zero of=filler bs=64k 2>/dev/null");
+    let device_dir = fresh.store.parent().unwrap();
+    let _ = bramble_tests::run::try_sh(device_dir, "dd if=/dev/zero of=filler bs=64k 2>/dev/null");
     let output = fresh.init();
     let output = if output.status.success() {
         let mut command = std::process::Command::new("timeout");

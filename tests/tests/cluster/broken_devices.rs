@@ -20,7 +20,7 @@ fn options() -> Options {
     Options {
         namespaces: true,
         parents: true,
-        medium_mib: Some(1024),
+        device_mib: Some(1024),
         ..Options::default()
     }
 }
@@ -67,7 +67,7 @@ fn break_and_check(cluster: &Cluster, victim: usize, tenants: &[Tenant]) -> std:
             .then_some(())
     });
     let broken_at = Instant::now();
-    let image = cluster.break_medium(victim);
+    let image = cluster.break_device(victim);
     assert!(
         fs::write(node.store.join("probe"), "x").is_err(),
         "the device still works"
@@ -118,7 +118,7 @@ fn programs_go_on_when_a_device_fails_and_comes_back_or_is_replaced() {
     assert!(fs::read(other.path("while-away")).unwrap() == large);
 
     // The same device is plugged in again.
-    cluster.plug_medium(victim, Some(&image));
+    cluster.plug_device(victim, Some(&image));
     wait_device(&cluster, victim, false);
     node.wait_healthy();
     assert_eq!(
@@ -133,7 +133,7 @@ fn programs_go_on_when_a_device_fails_and_comes_back_or_is_replaced() {
 
     // The device fails again, and is replaced by a blank one.
     let _ = break_and_check(&cluster, victim, &tenants);
-    cluster.plug_medium(victim, None);
+    cluster.plug_device(victim, None);
     let joined = node.join(&other.listen, &other.token(&[]));
     assert!(
         joined.status.success(),
@@ -207,7 +207,7 @@ fn a_node_gives_its_mount_up_if_the_metadata_does_not_fit_into_memory() {
     sh(&other.mount, "echo more >after; sync after");
     // With its device, the node starts again.
     node.clear_exited();
-    cluster.plug_medium(victim, Some(&image));
+    cluster.plug_device(victim, Some(&image));
     cluster.start(victim);
     node.wait_healthy();
     assert_eq!(fs::read_to_string(node.path("after")).unwrap(), "more\n");

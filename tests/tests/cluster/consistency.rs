@@ -22,7 +22,7 @@ fn whatever_fails_programs_see_what_they_were_promised() {
     let lasts = bramble_tests::duration_or(Duration::from_secs(if full() { MINUTES * 60 } else { 0 }));
     let options = Options {
         namespaces: true,
-        medium_mib: Some(768),
+        device_mib: Some(768),
         parents: true,
         limit: Options::default().limit + lasts,
         ..Options::default()

@@ -31,10 +31,10 @@ fn wait_for_summary(node: &Node, words: &str) -> String {
     })
 }
 
-fn with_devices(nodes: usize, medium_mib: u64) -> Options {
+fn with_devices(nodes: usize, device_mib: u64) -> Options {
     Options {
         nodes,
-        medium_mib: Some(medium_mib),
+        device_mib: Some(device_mib),
         limits: vec![("journal_ready_bytes", 16 << 20)],
         ..Options::default()
     }

@@ -114,7 +114,7 @@ fn damaged_chunks_are_repaired_and_never_returned() {
     let (cluster, victim, worker) = with_data("damaged_chunks");
     let node = cluster.node(victim);
     // A pattern that can be found on the device. The file is large, so it is stored in chunks.
-    let pattern = b"PATTERN-that-is-to-be-damaged-on-one-medium";
+    let pattern = b"PATTERN-that-is-to-be-damaged-on-one-device";
     let data: Vec<u8> = (0..40_000_u32)
         .flat_map(|i| [pattern.as_slice(), &i.to_be_bytes()].concat())
         .collect();
@@ -191,9 +191,9 @@ pub(super) fn holds(dir: &Path, needle: &[u8]) -> bool {
 struct FrozenDevice(PathBuf);
 
 impl FrozenDevice {
-    fn new(medium: &Path) -> Self {
-        run("fsfreeze", ["-f", medium.to_str().unwrap()]);
-        Self(medium.to_owned())
+    fn new(device_dir: &Path) -> Self {
+        run("fsfreeze", ["-f", device_dir.to_str().unwrap()]);
+        Self(device_dir.to_owned())
     }
 }
 
@@ -208,7 +208,7 @@ fn hang_device(test: &str, leads: bool) {
     // Much more metadata than a node keeps in memory, so that it needs its device.
     const FILES: usize = 40_000;
     let options = Options {
-        medium_mib: Some(1024),
+        device_mib: Some(1024),
         ..Options::default()
     };
     let cluster = Cluster::own(test, options);
@@ -272,20 +272,20 @@ fn hang_device(test: &str, leads: bool) {
 }
 
 #[test]
-fn the_others_go_on_when_the_leaders_medium_hangs() {
+fn the_others_go_on_when_the_leaders_device_hangs() {
     hang_device("hang_leader", true);
 }
 
 #[test]
-fn the_others_get_what_a_node_holds_whose_medium_hangs() {
+fn the_others_get_what_a_node_holds_whose_device_hangs() {
     hang_device("hang_other", false);
 }
 
 /// The leader could stop Raft, because its journal accepts only some entries that it cannot write.
 #[test]
-fn synced_writes_go_on_while_the_leaders_medium_hangs() {
+fn synced_writes_go_on_while_the_leaders_device_hangs() {
     let options = Options {
-        medium_mib: Some(512),
+        device_mib: Some(512),
         ..Options::default()
     };
     let cluster = Cluster::own("hang_synced", options);

@@ -387,8 +387,8 @@ fn statfs_counts_replicas() {
     if bramble_tests::reference().is_none() {
         // The three devices are one disk here, and each byte is stored three times. So the filesystem is not
         // larger than that disk.
-        let medium = rustix::fs::statvfs(&cluster.node(0).store).unwrap();
-        assert!(one.f_blocks * one.f_frsize <= medium.f_blocks * medium.f_frsize);
+        let device_dir = rustix::fs::statvfs(&cluster.node(0).store).unwrap();
+        assert!(one.f_blocks * one.f_frsize <= device_dir.f_blocks * device_dir.f_frsize);
     }
 }
 

@@ -424,7 +424,7 @@ fn bad_input_gets_advice() {
             "is not in Bramble's filesystem",
         ),
         (
-            &["--to", "../medium", "--stopped"],
+            &["--to", "../device", "--stopped"],
             "is not in Bramble's filesystem",
         ),
         (&["--to", ".snapshots/a", "--stopped"], "Bramble itself uses"),

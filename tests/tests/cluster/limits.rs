@@ -172,9 +172,9 @@ fn idle_nodes_write_nothing_and_hardly_compute() {
 }
 
 #[test]
-fn a_full_medium_is_reported_and_survived() {
+fn a_full_device_is_reported_and_survived() {
     let options = Options {
-        medium_mib: Some(192),
+        device_mib: Some(192),
         limits: vec![("journal_bytes_max", 32 << 20)],
         ..Options::default()
     };
@@ -226,7 +226,7 @@ fn fill(dir: &Path) {
 fn a_device_that_another_program_fills_ends_no_daemon() {
     const FILES: usize = 4000;
     let options = Options {
-        medium_mib: Some(192),
+        device_mib: Some(192),
         limits: vec![
             ("journal_bytes_max", 32 << 20),
             ("engine_buffer_bytes_max", 64 << 10),
@@ -240,10 +240,10 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
         "mkdir many; cd many; seq -f a-file-with-a-name-of-some-length-%g {FILES} | xargs touch; sync .."
     );
     sh(&other.mount, &make);
-    let (pid, medium) = (full.pid(), full.store.parent().unwrap());
+    let (pid, device_dir) = (full.pid(), full.store.parent().unwrap());
     // On a slow machine, the node may already have reserved some space.
     sh(&full.store, "rm -f reserve");
-    fill(medium);
+    fill(device_dir);
     // Removing files frees space, so it must work on a full device.
     sh(&other.mount, "rm -r many; sync .");
     wait_for("the node to run out of space", Duration::from_secs(30), || {
@@ -255,7 +255,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
         (leader != full.name).then_some(())
     });
     assert!(full.status_text().contains("no space"));
-    sh(medium, "rm filler-*");
+    sh(device_dir, "rm filler-*");
     let has_caught_up = || succeeds(&full.mount, "test ! -e many");
     wait_for_ok("the node to go on", Duration::from_secs(120), has_caught_up);
     assert_eq!(full.pid(), pid, "the daemon has ended");
@@ -264,7 +264,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     sh(&full.store, "fallocate -l 24M reserve");
     sh(&other.mount, &make);
     full.kill9();
-    fill(medium);
+    fill(device_dir);
     sh(&other.mount, "rm -r many; sync .");
     cluster.start(
         cluster
@@ -280,7 +280,7 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
 #[test]
 fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     let options = Options {
-        medium_mib: Some(192),
+        device_mib: Some(192),
         limits: vec![
             ("journal_segment_bytes", 4 << 20),
             ("journal_ready_bytes", 4 << 20),
@@ -289,7 +289,7 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     };
     let cluster = Cluster::own("full_follower", options);
     let (full, leader) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
-    let (file, medium) = (
+    let (file, device_dir) = (
         File::create(full.path("held")).unwrap(),
         full.store.parent().unwrap(),
     );
@@ -301,7 +301,7 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
         {}
     });
     sh(&full.store, "rm -f reserve");
-    fill(medium);
+    fill(device_dir);
     // Small synced writes travel in the log, and use up the segments that are ready.
     sh(
         &leader.mount,
@@ -316,7 +316,7 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     assert!(full.log_contains("stops its heartbeats"));
 
     drop(stop);
-    sh(medium, "rm filler-*");
+    sh(device_dir, "rm filler-*");
     writer.join().unwrap();
     wait_for_ok("the node to go on", Duration::from_secs(120), || {
         succeeds(&full.mount, "grep -qx other held && echo again >new && sync new")
@@ -326,16 +326,16 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
 #[test]
 fn one_device_that_others_fill_stops_neither_writes_nor_the_address() {
     let options = Options {
-        medium_mib: Some(2048),
+        device_mib: Some(2048),
         limits: vec![("journal_bytes_max", 32 << 20)],
         ..Options::default()
     };
     let cluster = Cluster::own("full_device", options);
     let full = cluster.node(cluster.follower());
-    let medium = full.store.parent().unwrap();
+    let device_dir = full.store.parent().unwrap();
     // As Docker's images and logs may do. One percent stays free.
     sh(
-        medium,
+        device_dir,
         "fallocate -l $(($(stat -f -c '(%a-%b/100)*%S' .))) others",
     );
     let line = format!("URGENT    the device of {} is ", full.name);
@@ -367,7 +367,7 @@ fn one_device_that_others_fill_stops_neither_writes_nor_the_address() {
         Duration::from_secs(60),
         || status().contains("behind: full").then_some(()),
     );
-    sh(medium, "rm others");
+    sh(device_dir, "rm others");
     wait_for("the node to have all its chunks", Duration::from_secs(90), || {
         let text = status();
         (!text.contains("behind") && !text.contains("copying")).then_some(())
@@ -384,9 +384,9 @@ fn a_device_that_is_too_small_for_the_data_is_refused() {
     let first = cluster.node(0);
     sh(&first.mount, "fallocate -l 300M data; sync .");
     let small = cluster.prepare();
-    let medium = small.store.parent().unwrap();
-    let path = medium.to_str().unwrap();
-    cluster.janitor().add_mount(medium);
+    let device_dir = small.store.parent().unwrap();
+    let path = device_dir.to_str().unwrap();
+    cluster.janitor().add_mount(device_dir);
     bramble_tests::run("mount", ["-t", "tmpfs", "-o", "size=200m", "small", path]);
     let token = first.token(&[]);
     let output = small.join(&first.listen, &token);

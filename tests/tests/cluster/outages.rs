@@ -206,7 +206,7 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
 fn a_start_that_stalls_does_not_stop_the_others() {
     let options = Options {
         parents: true,
-        medium_mib: Some(768),
+        device_mib: Some(768),
         ..Options::default()
     };
     let cluster = Cluster::own("stalled_start", options);

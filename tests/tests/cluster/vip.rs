@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use bramble_tests::hosts::Hosts;
+use bramble_tests::keepalived::Hosts;
 use bramble_tests::{Cluster, Options, assert_in_time, assert_success, outcome, wait_for, wait_for_ok};
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -25,7 +25,7 @@ fn watched_cluster(test: &str) -> OwnCluster {
     // With their own devices, the nodes report nothing about the disk of this machine.
     let options = Options {
         namespaces: true,
-        medium_mib: Some(2048),
+        device_mib: Some(2048),
         limit: Duration::from_secs(1200),
         ..Options::default()
     };

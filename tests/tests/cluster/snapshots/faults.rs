@@ -93,7 +93,7 @@ fn check_and_clear(node: &Node, confirmed: &[String]) {
 #[test]
 fn no_fault_leaves_half_a_volume_or_a_copy_that_stays() {
     let options = Options {
-        medium_mib: Some(1024),
+        device_mib: Some(1024),
         ..Options::default()
     };
     let cluster = Cluster::own("snapshot_faults", options);

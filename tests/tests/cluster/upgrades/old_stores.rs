@@ -140,7 +140,14 @@ fn open_all_at_once(name: &str) -> OwnCluster {
         },
     );
     let dir = cluster.janitor().dir();
-    sh(dir, &format!("tar -xzf '{}'", sample(name).display()));
+    // The archives up to 7ec512a have another name for the device's directory.
+    sh(
+        dir,
+        &format!(
+            "tar --transform s,/medium/,/device/, -xzf '{}'",
+            sample(name).display()
+        ),
+    );
     for (index, node) in cluster.nodes().iter().enumerate() {
         node.edit_json("config.json", |config| {
             config["mount"] = node.mount.to_str().into()
@@ -203,7 +210,7 @@ fn make_sample() {
     fs::write(dir.join("listing"), expected).unwrap();
     nodes.iter().for_each(Node::kill9);
     // The reserve is large, and has no contents.
-    let files = "--exclude reserve --exclude '*.sock' listing node?/medium/store";
+    let files = "--exclude reserve --exclude '*.sock' listing node?/device/store";
     sh(
         dir,
         &format!("tar -I 'gzip -9' -cf '{}' {files}", sample("new").display()),

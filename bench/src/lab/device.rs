@@ -1,4 +1,4 @@
-//! Simulated storage media: loop devices for which the kernel limits requests and bytes per second.
+//! Simulated storage devices: loop devices for which the kernel limits requests and bytes per second.
 
 use std::path::{Path, PathBuf};
 
@@ -7,9 +7,9 @@ use super::janitor::{Janitor, Resource};
 use crate::report::HostUse;
 use crate::{Error, Result, files};
 
-/// The kind of medium to simulate. Requests and bytes per second are limited. A flush is also a request.
+/// The kind of device to simulate. Requests and bytes per second are limited. A flush is also a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Medium {
+pub enum DeviceKind {
     /// A cheap USB stick: 60 writes and 1000 reads per second, 10 MiB/s written and 25 MiB/s read.
     Usb,
     /// An SD card: 500 writes and 1500 reads per second, 15 MiB/s written and 40 MiB/s read.
@@ -31,7 +31,7 @@ pub struct Limits {
     pub read_bytes: u64,
 }
 
-impl Medium {
+impl DeviceKind {
     /// The limits of this kind, or `None` if there are none.
     #[must_use]
     pub fn limits(self) -> Option<Limits> {
@@ -52,7 +52,7 @@ impl Medium {
 const CGROUP_V1: &str = "/sys/fs/cgroup/blkio";
 const CGROUP_V2: &str = "/sys/fs/cgroup";
 const SIZE_BYTES: u64 = 4 << 30;
-/// Number of inodes that mkfs.ext4 creates on such a medium by default.
+/// Number of inodes that mkfs.ext4 creates on such a device by default.
 const INODES_DEFAULT: u64 = SIZE_BYTES >> 14;
 
 /// A loop device with an ext4 filesystem. The host mounts it later.
@@ -67,7 +67,7 @@ pub struct Device {
 
 impl Device {
     /// Creates a device with room for `files` files, and sets its limits. Its data is in a file in `dir`.
-    pub fn new(janitor: &Janitor, dir: &Path, medium: Medium, files: u64) -> Result<Self> {
+    pub fn new(janitor: &Janitor, dir: &Path, device_kind: DeviceKind, files: u64) -> Result<Self> {
         let image = dir.join("image");
         files::make_sparse(&image, SIZE_BYTES)?;
         // Without lazy initialisation, ext4 does not write in the background during measurements.
@@ -90,7 +90,7 @@ impl Device {
             earlier: HostUse::default(),
         };
         device.earlier = device.counters()?;
-        if let Some(limits) = medium.limits() {
+        if let Some(limits) = device_kind.limits() {
             limit(janitor, &device.number()?, limits)?;
         }
         Ok(device)
