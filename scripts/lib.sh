@@ -3,8 +3,6 @@
 
 # The oldest Rust that builds Bramble (Cargo.toml, rust-version).
 RUST_MIN=1.90
-# The newest Rust whose clippy reports nothing.
-RUST_LINTED=1.95
 
 say() { printf '== %s\n' "$*"; }
 die() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
@@ -95,25 +93,24 @@ debian_rust() {
     return 1
 }
 
-# Finds or installs rustfmt and clippy for the installed Rust.
-need_rust_style() {
-    if cargo fmt --version >/dev/null 2>&1 && cargo clippy --version >/dev/null 2>&1; then return; fi
-    if command -v rustup >/dev/null; then die "rustfmt and clippy are missing: run 'rustup component add rustfmt clippy'"; fi
-    if dpkg-query -W -f '${db:Status-Abbrev}' rustc-web 2>/dev/null | grep -q '^ii'; then
-        need_packages rustfmt-web rust-web-clippy
-    else
-        need_packages rustfmt rust-clippy
-    fi
-}
-
 need_fuse() {
     [ -c /dev/fuse ] || modprobe fuse 2>/dev/null || true
     [ -c /dev/fuse ] || die "/dev/fuse is missing: load the kernel module with 'modprobe fuse'; in a container, add the device to it"
 }
 
-# Prints the version that `bramble --version` reports.
+# Prints the version that `bramble --version` reports, without the commit.
 program_version() {
     sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' Cargo.toml | grep . || die "Cargo.toml has no version"
+}
+
+# Prints the headings of the releases in CHANGELOG.md, the newest first: "VERSION" or "VERSION (COMMIT)".
+changelog_releases() { sed -n 's/^## \([0-9]*\.[0-9].*\)/\1/p' CHANGELOG.md; }
+
+# Fails unless the first section of CHANGELOG.md has the version of Cargo.toml.
+check_changelog() {
+    newest=$(awk '$1 == "##" { print $2; exit }' CHANGELOG.md)
+    [ "$newest" = "$(program_version)" ] ||
+        die "Cargo.toml has the version $(program_version), but CHANGELOG.md begins with '$newest': give both the new version"
 }
 
 # Prints the version of the Debian package. It grows with each commit, so that apt replaces any earlier build.

@@ -10,6 +10,14 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  dependencies:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories licenses sources
+
   build:
     runs-on: ubuntu-latest
     # A program that is linked against this C library runs on all supported systems.
@@ -22,10 +30,11 @@ jobs:
           apt-get install -y --no-install-recommends ca-certificates git
           git config --system safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
-      - name: Compare the tag with Cargo.toml
+      - name: Compare the tag with Cargo.toml and CHANGELOG.md
         run: |
           . scripts/lib.sh
           [ "$GITHUB_REF_NAME" = "v$(program_version)" ] || die "the tag of this commit must be v$(program_version)"
+          check_changelog
       - run: scripts/package amd64 arm64
       - uses: actions/upload-artifact@v4
         with:
@@ -34,7 +43,7 @@ jobs:
 
   # A separate job, so that the build scripts of dependencies cannot read the key.
   sign:
-    needs: [test, build]
+    needs: [test, dependencies, build]
     runs-on: ubuntu-latest
     permissions:
       contents: write

@@ -14,4 +14,4 @@ jobs:
     timeout-minutes: 330
     steps:
       - uses: actions/checkout@v4
-      - run: BRAMBLE_PROFILE=release scripts/simulate --minutes 270 --failures 10
+      - run: BRAMBLE_PROFILE=simulation scripts/simulate --minutes 270 --failures 10

@@ -1,4 +1,4 @@
-# Runs scripts/test on a bare Debian, as a new contributor does.
+# Runs both halves of `scripts/test all` on a bare Debian, as a new contributor does.
 name: test
 on:
   push:
@@ -19,13 +19,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [style, unit, cluster, simulation]
+        part: [quick, rest]
     steps:
       - uses: actions/checkout@v4
       - run: scripts/test ${{ matrix.part }}
       # Also after a success, because a test may have passed only in its second attempt.
-      - if: always() && matrix.part == 'cluster'
+      - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: test-logs-${{ github.run_attempt }}
+          name: test-logs-${{ matrix.part }}-${{ github.run_attempt }}
           path: target/test-logs

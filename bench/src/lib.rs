@@ -20,5 +20,7 @@ pub mod report;
 pub mod run;
 pub mod stats;
 pub mod suite;
+#[cfg(test)]
+mod testing;
 
 pub use error::{Error, Result};

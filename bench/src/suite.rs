@@ -70,11 +70,8 @@ mod tests {
     #[test]
     fn fio_reads_the_jobs_that_it_shares() {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/jobs/core.fio");
-        let asked = std::process::Command::new("fio")
-            .args(["--parse-only", file])
-            .output();
-        let Ok(output) = asked else {
-            eprintln!("SKIPPED: there is no fio on this machine to ask");
+        let mut fio = std::process::Command::new("fio");
+        let Some(output) = crate::testing::fio_output(fio.args(["--parse-only", file])) else {
             return;
         };
         assert!(

@@ -91,7 +91,7 @@ impl Cluster {
     pub fn shared(test: &str) -> SharedCluster {
         let mut guard = MACHINE.lock().unwrap_or_else(PoisonError::into_inner);
         if guard.is_none() {
-            let limit = Duration::from_secs(7200);
+            let limit = Duration::from_secs(crate::brief_or_full(2, 24) * 3600);
             *guard = Some(Self::build(
                 "shared",
                 Options {

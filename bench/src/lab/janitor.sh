@@ -27,7 +27,7 @@ for netns in $(lines netns); do
 done
 for group in $(lines group-trees); do
     # A group is busy until its last process has unmounted the device.
-    for round in $(seq 50); do
+    for _ in $(seq 50); do
         [ -d "$group" ] || break
         find "$group" -depth -type d -exec rmdir {} + 2>/dev/null || sleep 0.2
     done

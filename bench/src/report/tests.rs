@@ -101,13 +101,12 @@ fn json_has_the_keys_of_fios_own() {
     let text = "[a]\nrw=randwrite\nbs=4k\nsize=256k\nfdatasync=4\n";
     let file = dir.path().join("a.fio");
     crate::files::write(&file, text).unwrap();
-    let output = Command::new("fio")
+    let mut command = Command::new("fio");
+    command
         .arg("--output-format=json")
         .arg(&file)
-        .current_dir(dir.path())
-        .output();
-    let Ok(output) = output else {
-        eprintln!("SKIPPED: there is no fio on this machine to compare with");
+        .current_dir(dir.path());
+    let Some(output) = crate::testing::fio_output(&mut command) else {
         return;
     };
     let fio: Value = serde_json::from_slice(&output.stdout).unwrap();

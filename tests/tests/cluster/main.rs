@@ -1,4 +1,5 @@
 //! Cluster tests: real daemons, real mounts, real faults. `scripts/test cluster` runs them.
+//! `tests/tiers.txt` gives each test its tier.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -55,6 +56,7 @@ mod sqlite_wal;
 mod stacks;
 mod successors;
 mod suites;
+mod tiers;
 mod tokens;
 mod units;
 mod upgrades;

@@ -115,6 +115,24 @@ fn apt_refuses_a_wrong_key_and_a_changed_package() {
 }
 
 #[test]
+fn the_changelog_must_begin_with_the_version() {
+    let repository = AptRepository::new();
+    repository
+        .run(r#"cp -r source/scripts .; printf '[workspace.package]\nversion = "0.3.0"\n' >Cargo.toml"#);
+    for (headings, reason) in [
+        ("0.2.0", "begins with '0.2.0'"),
+        ("Unreleased 0.3.0", "begins with 'Unreleased'"),
+        // The next check ends the script before it builds.
+        ("0.3.0 0.2.0", "needs a git checkout"),
+    ] {
+        let script = format!(
+            "printf '## %s\n' {headings} >CHANGELOG.md; scripts/release --url file:/apt --key first --out repository"
+        );
+        repository.assert_refused(&script, reason);
+    }
+}
+
+#[test]
 fn a_refused_release_changes_nothing() {
     let repository = AptRepository::new();
     repository.run("cp -r repository before");

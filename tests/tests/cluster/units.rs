@@ -271,12 +271,9 @@ fn systemd_keeps_the_mount_only_while_a_daemon_can_follow() {
 }
 
 #[test]
+#[ignore = "a measurement, for a quiet machine"]
 fn a_request_costs_the_same_with_and_without_systemd() {
     const REQUESTS: u32 = 10_000;
-    if !full() {
-        eprintln!("skipped: this measurement needs an idle machine and BRAMBLE_TEST_FULL=1");
-        return;
-    }
     with_service(|machine| {
         let measure = || {
             let began = std::time::Instant::now();

@@ -187,7 +187,7 @@ fn stores_of_7ec512a_open_whole() {
 }
 
 #[test]
-#[ignore = "writes tests/stores/new.tar.gz with the program in BRAMBLE_PREVIOUS"]
+#[ignore = "writes target/tmp/new.tar.gz with the program in BRAMBLE_PREVIOUS"]
 fn make_sample() {
     let cluster = Cluster::own(
         "sample",
@@ -213,6 +213,9 @@ fn make_sample() {
     let files = "--exclude reserve --exclude '*.sock' listing node?/device/store";
     sh(
         dir,
-        &format!("tar -I 'gzip -9' -cf '{}' {files}", sample("new").display()),
+        &format!(
+            "tar -I 'gzip -9' -cf '{}/new.tar.gz' {files}",
+            env!("CARGO_TARGET_TMPDIR")
+        ),
     );
 }

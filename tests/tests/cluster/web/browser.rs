@@ -41,7 +41,7 @@ fn photograph(cluster: &Cluster, urgency: &str) {
 }
 
 #[test]
-#[ignore = "needs Chromium: see docs/MONITORING.md"]
+#[ignore = "needs Chromium"]
 fn chromium_shows_each_urgency() {
     let cluster = watched_cluster("browser");
     let refused = cluster.node(0).cli(&["volume", "create", "<b>web"]);

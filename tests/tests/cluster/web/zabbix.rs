@@ -104,7 +104,7 @@ impl<'a> Zabbix<'a> {
 }
 
 #[test]
-#[ignore = "needs Zabbix: see docs/MONITORING.md"]
+#[ignore = "needs Zabbix"]
 fn a_killed_node_becomes_a_problem() {
     let cluster = watched_cluster("zabbix");
     let zabbix = Zabbix::start(&cluster);

@@ -1,6 +1,6 @@
 # Runs a Zabbix server with its database in the directory $1, and its web interface at 127.0.0.1:8080. The caller gives
 # this script its own namespaces for mounts and processes.
-cd "$1"
+cd "$1" || exit
 mariadb-install-db --no-defaults --auth-root-authentication-method=normal --datadir="$PWD/db" >db.log 2>&1
 /usr/sbin/mariadbd --no-defaults --user=root --datadir="$PWD/db" --socket="$PWD/socket" --bind-address=127.0.0.1 \
     --debug-no-sync --innodb-flush-log-at-trx-commit=0 2>>db.log &

@@ -1,0 +1,54 @@
+# Runs each part of `scripts/test full` with new seeds, and looks for unstable tests.
+name: nightly
+on:
+  schedule:
+    - cron: "43 0 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    # The tests mount filesystems and make network namespaces.
+    container:
+      image: debian:12
+      options: --privileged
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - full style
+          - full unit
+          - full fuzz
+          - full simulation
+          - full cluster
+          - full alerts
+          - full measurements
+          - full monitoring
+          - full sites
+          - full spare-card
+          - full upgrade
+          - full arm64
+          - full install
+          - hunt
+    steps:
+      - name: Install git, from which the previous release is built
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git
+          git config --system safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - name: Choose the small WordPress, because the large one needs 35 GB
+        if: matrix.command == 'full sites'
+        run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
+      - run: scripts/test ${{ matrix.command }}
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.command }} ${{ github.run_attempt }}
+          path: |
+            target/test-logs
+            target/screenshots

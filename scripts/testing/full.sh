@@ -1,0 +1,92 @@
+# The tier for the night and for a release. Part of scripts/test.
+# shellcheck shell=sh
+
+# .github/workflows/nightly.yml has a job for each part.
+FULL_PARTS="style unit fuzz simulation cluster alerts measurements monitoring sites spare-card upgrade arm64 install"
+
+# Goes on after a failed part, because a run takes hours.
+full() {
+    failed_parts=
+    for part in $FULL_PARTS; do scripts/test full "$part" || failed_parts="$failed_parts $part"; done
+    [ -z "$failed_parts" ] || die "these parts have failed:$failed_parts"
+}
+
+full_part() {
+    export BRAMBLE_TEST_FULL="${BRAMBLE_TEST_FULL:-1}"
+    case $part:${filter:+filter} in
+        style:) style ;;
+        unit:*)
+            build_units "$filter"
+            [ -n "$filter" ] || run_examples
+            run_units --include-ignored
+            ;;
+        fuzz:)
+            export BRAMBLE_FUZZ_S="${BRAMBLE_FUZZ_S:-60}"
+            build_units fuzz
+            run_units
+            ;;
+        simulation:) BRAMBLE_PROFILE=simulation scripts/simulate --minutes 30 --first-seed "$BRAMBLE_TEST_SEED" ;;
+        arm64:)
+            want_packages fio fuse3
+            # The long versions of the tests are too slow for an emulator.
+            env -u BRAMBLE_TEST_FULL scripts/test-arm64
+            ;;
+        install:) check_install ;;
+        style:* | fuzz:* | simulation:* | arm64:* | install:*) die "the part $part takes no filter" ;;
+        *) full_cluster ;;
+    esac
+}
+
+full_cluster() {
+    need_mounts
+    build_cluster dev install_cluster_tools
+    if [ "$part" = cluster ]; then select_cluster 'quick|all' "$filter"; else select_cluster "full $part" "$filter"; fi
+    case $part in
+        cluster) check_readme ;;
+        monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
+        sites) install_sites ;;
+        upgrade) [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release ;;
+    esac
+    # The long tests measure, so each has the machine to itself.
+    show_output=--show-output
+    run_groups busy mixed waiting alone "$part"
+    judge_cluster
+}
+
+install_sites() {
+    want_packages glusterfs-server php-cli php-mysql
+    [ -z "${BRAMBLE_TEST_WORDPRESS:-}" ] || return 0
+    # The tests only unpack these packages. Installing them would add a web server.
+    export BRAMBLE_TEST_WORDPRESS="$CARGO_TARGET_DIR/wordpress"
+    rm -rf "$BRAMBLE_TEST_WORDPRESS"
+    mkdir "$BRAMBLE_TEST_WORDPRESS"
+    (cd "$BRAMBLE_TEST_WORDPRESS" && apt-get -qq download wordpress wordpress-theme-twentytwentythree)
+}
+
+# Builds the newest release in CHANGELOG.md that has another version. Its heading names its commit, or it has a tag.
+build_previous_release() {
+    release=$(changelog_releases | awk -v current="$(program_version)" \
+        '$1 != current { print ($2 ~ /^\([0-9a-f]+\)$/ ? $2 : "v" $1); exit }' | tr -d '()')
+    commit=$(git rev-parse --quiet --verify "$release^{commit}") ||
+        die "git lacks the previous release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its program"
+    say "building the previous release, $release"
+    previous=$CARGO_TARGET_DIR/previous/$commit
+    mkdir -p "$previous"
+    git archive "$commit" | tar -x -C "$previous"
+    (cd "$previous" && cargo build --locked --quiet --target-dir target -p bramble)
+    export BRAMBLE_PREVIOUS="$previous/target/debug/bramble"
+}
+
+# Makes a repository with a temporary key, and installs three nodes from it.
+check_install() (
+    need_mounts
+    want_packages gnupg
+    work=$(mktemp -d)
+    export GNUPGHOME="$work"
+    trap 'gpgconf --kill all; rm -rf "$work"' EXIT
+    trap 'exit 1' INT TERM
+    gpg --batch --quiet --passphrase '' --quick-generate-key "Bramble test" ed25519 sign never
+    scripts/package --out "$work/packages" "$(dpkg --print-architecture)"
+    scripts/release --url "file:$work/repository" --key "Bramble test" --out "$work/repository" "$work"/packages/*.deb
+    scripts/check-install "$work/repository"
+)

@@ -1,0 +1,76 @@
+# The checks of style. Part of scripts/test.
+# shellcheck shell=sh
+
+# The newest Rust whose clippy reports nothing.
+RUST_LINTED=1.95
+
+# with_tool TOOL CHECK: runs a check if this machine has its tool.
+with_tool() {
+    if $1 --version >/dev/null 2>&1; then
+        say "$1"
+        "$2"
+    else
+        leave_out "a check of style" "$1"
+    fi
+}
+
+check_format() {
+    say "documents"
+    scripts/check-docs
+    say "names of types"
+    scripts/check-names
+    want_rust_style
+    with_tool "cargo fmt" check_rustfmt
+}
+
+check_lints() {
+    want_rust_style
+    want_packages shellcheck systemd
+    with_tool shellcheck check_scripts
+    with_tool systemd-analyze check_units
+    with_tool "cargo clippy" check_clippy
+}
+
+# Installs rustfmt and clippy for Debian's Rust. rustup installs them by itself, from rust-toolchain.toml.
+want_rust_style() {
+    if command -v rustup >/dev/null || { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; then return; fi
+    if dpkg-query -W -f '${db:Status-Abbrev}' rustc-web 2>/dev/null | grep -q '^ii'; then
+        want_packages rustfmt-web rust-web-clippy
+    else
+        want_packages rustfmt rust-clippy
+    fi
+}
+
+check_rustfmt() { cargo fmt --check; }
+
+check_clippy() {
+    set -- -D warnings
+    if [ "$(printf '%s\n' "$RUST_LINTED.99" "$(rust_version)" | sort -V | tail -n 1)" != "$RUST_LINTED.99" ]; then
+        say "this clippy is newer than Rust $RUST_LINTED: its warnings do not fail the test"
+        set --
+    fi
+    cargo clippy --locked --workspace --all-targets --quiet -- "$@"
+    # --all-targets leaves out a target with `test = false`.
+    cargo clippy --locked --workspace --test cluster --quiet -- "$@"
+}
+
+check_scripts() {
+    # The files of this directory share their variables, so shellcheck reads them as parts of scripts/test.
+    find .ci bench fs scripts tests -type f ! -path '*/vendor/*' ! -path 'scripts/testing/*' \
+        -exec awk 'FILENAME ~ /\.sh$/ || /^#!.*sh$/ { print FILENAME } { nextfile }' {} + |
+        tr '\n' '\0' | xargs -0 shellcheck --external-sources --check-sourced --shell sh
+}
+
+# Lets systemd check the units. It fails if a unit's program is missing, so /bin/true replaces Bramble and
+# Docker, which are not installed here.
+check_units() {
+    units=$(mktemp -d)
+    cp -r scripts/systemd/* "$units"
+    sed -i 's#/usr/bin/bramble#/bin/true#' "$units"/*.service "$units"/docker.service.d/*.conf
+    printf '[Service]\nExecStart=/bin/true\n' >"$units/docker.service"
+    found=$(systemd-analyze verify --man=no "$units"/*.service "$units"/*.path 2>&1) || found="$found (failed)"
+    exposure=$(systemd-analyze security --offline=yes --no-pager "$units/bramble.service" | tail -n 1)
+    rm -rf "$units"
+    [ -z "$found" ] || die "systemd-analyze verify: $found"
+    echo "$exposure"
+}

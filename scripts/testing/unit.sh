@@ -1,0 +1,61 @@
+# The unit tests. Part of scripts/test.
+# shellcheck shell=sh
+
+# has_module DIRECTORY NAME
+has_module() { [ -e "$1/src/$2.rs" ] || [ -d "$1/src/$2" ]; }
+
+# find_crate FILTER: sets $crate to the package that the filter's first segment names, or to nothing. Sets
+# $unit_filter to the filter for the names inside the test programs.
+find_crate() {
+    crate='' unit_filter=$1 segment=${1%%::*}
+    [ -n "$segment" ] || return 0
+    folder=$(echo "$segment" | tr _ -)
+    if [ -d "fs/crates/$folder" ] || [ "$folder" = raftstore ] || [ "$folder" = bench ]; then
+        crate=bramble-$folder
+        unit_filter=${1#"$segment"}
+        unit_filter=${unit_filter#::}
+    elif [ "$segment" = "$1" ] || [ "$segment" = tests ]; then
+        return 0
+    elif has_module fs/crates/base "$segment"; then
+        crate=bramble-base
+    elif has_module fs/crates/backend "$segment"; then
+        crate=bramble-backend
+    elif has_module fs "$segment"; then
+        crate=bramble
+    fi
+}
+
+# build_units [FILTER]
+build_units() {
+    find_crate "${1:-}"
+    say "building the unit tests${crate:+ of $crate}"
+    case $crate in '' | bramble-bench) want_packages fio ;; esac
+    if [ -n "$crate" ]; then
+        # The simulation has no library. Selecting it gives the dependencies the features that they have in the
+        # whole workspace, so cargo does not compile them again.
+        build_tests "$logs/unit-programs" test --no-run --lib -p "$crate" -p bramble-simulation
+    else
+        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated
+    fi
+}
+
+run_examples() {
+    say "examples in comments"
+    cargo test --locked --workspace --doc --quiet >"$logs/examples.out" || { cat "$logs/examples.out"; die "an example has failed"; }
+}
+
+# run_units [OPTION]
+run_units() {
+    failed_units=
+    while IFS='|' read -r directory program; do
+        name=${program##*/}
+        name=${name%-*}
+        "$program" --list "$unit_filter" >"$logs/unit-names"
+        grep -q ': test$' "$logs/unit-names" || continue
+        say "unit tests of $name"
+        start_tests "unit-$name" "$directory" nice "$program" "$unit_filter" "$@"
+        finish_tests || failed_units="$failed_units $name"
+    done <"$logs/unit-programs"
+    [ -z "$failed_units" ] || die "unit tests have failed in$failed_units: see $logs"
+    grep -q -s '^test result: ok. [1-9]' "$logs"/unit-*.out || die "no unit test${crate:+ of $crate} matches '$unit_filter'"
+}
