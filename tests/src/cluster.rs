@@ -57,6 +57,26 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    #[must_use]
+    pub fn one_node() -> Self {
+        Self {
+            nodes: 1,
+            ..Self::default()
+        }
+    }
+
+    /// For tests that run servers beside the nodes, such as GlusterFS or WordPress. They use fixed ports, and take long.
+    #[must_use]
+    pub fn with_servers() -> Self {
+        Self {
+            namespaces: true,
+            limit: Duration::from_secs(7200),
+            ..Self::default()
+        }
+    }
+}
+
 /// A running cluster. Dropping it removes everything that it created on the machine.
 pub struct Cluster {
     test: String,

@@ -16,6 +16,7 @@ pub mod boot;
 pub mod cluster;
 pub mod consistency;
 pub mod corrupt;
+pub mod database;
 pub mod docker;
 pub mod failure;
 pub mod gluster;

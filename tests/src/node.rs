@@ -429,6 +429,14 @@ impl Node {
         proc_field(&format!("/proc/{}/status", self.pid()), "VmHWM:") * 1024
     }
 
+    /// Makes [`Self::rss_peak_bytes`] count from now on.
+    ///
+    /// # Panics
+    /// If the daemon does not run.
+    pub fn reset_rss_peak(&self) {
+        fs::write(format!("/proc/{}/clear_refs", self.pid()), "5").unwrap();
+    }
+
     /// Counts what the daemon has read and written.
     ///
     /// # Panics

@@ -50,7 +50,15 @@ pub struct Injector<'a> {
     pub consequences: Mutex<Consequences>,
 }
 
-impl Injector<'_> {
+impl<'a> Injector<'a> {
+    pub fn new(cluster: &'a Cluster, hosts: &'a [Arc<dyn ProgramHost>]) -> Self {
+        Self {
+            cluster,
+            hosts,
+            consequences: Mutex::default(),
+        }
+    }
+
     /// Begins a fault, lets it last, and ends it. Returns whether it has met a call, a packet or a process.
     pub fn play(&self, fault: Fault) -> bool {
         let node = &self.cluster.nodes[fault.node];

@@ -164,11 +164,7 @@ impl<'a> Round<'a> {
 
     /// Upgrades all nodes but `last`. The cluster's feature level then depends on that node alone.
     fn upgrade_others(&self, last: Fault) {
-        let injector = Injector {
-            cluster: self.cluster,
-            hosts: &self.hosts,
-            consequences: Mutex::default(),
-        };
+        let injector = Injector::new(self.cluster, &self.hosts);
         let kind = FaultKind::Upgrade;
         for (node, other) in self.cluster.nodes.iter().enumerate() {
             if node != last.node && other.state().feature_level < FEATURE_LEVEL {
@@ -252,11 +248,7 @@ impl<'a> Round<'a> {
 
     /// Plays the faults, and waits until the cluster has recovered.
     fn inject(&mut self, report: &mut Report) -> Consequences {
-        let injector = Injector {
-            cluster: self.cluster,
-            hosts: &self.hosts,
-            consequences: Mutex::default(),
-        };
+        let injector = Injector::new(self.cluster, &self.hosts);
         let slowness = *SLOWNESS.choose(self.rng).unwrap();
         self.workload.set_slowness(slowness);
         for node in &self.cluster.nodes {

@@ -119,16 +119,9 @@ fn definitions(node: &Node) -> Vec<String> {
     list["volumes"].as_array().unwrap().iter().map(describe).collect()
 }
 
-pub(super) fn one_node() -> Options {
-    Options {
-        nodes: 1,
-        ..Options::default()
-    }
-}
-
 #[test]
 fn a_volume_comes_back_and_no_files_are_lost_silently() {
-    let cluster = Cluster::own("backup", one_node());
+    let cluster = Cluster::own("backup", Options::one_node());
     let node = cluster.node(0);
     let web = node.path("volumes/web");
     expect(node, "backup now", false, "backups are off");
@@ -248,7 +241,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
 
 #[test]
 fn a_new_cluster_gets_all_volumes_from_the_repository_alone() {
-    let old = Cluster::own("burnt", one_node());
+    let old = Cluster::own("burnt", Options::one_node());
     let (node, disk) = (old.node(0), old.local_dir("disk"));
     let repository = disk.join("repository");
     admin(
@@ -274,7 +267,7 @@ fn a_new_cluster_gets_all_volumes_from_the_repository_alone() {
     let before = contents(node);
     node.kill9();
 
-    let new = second("rebuilt", one_node());
+    let new = second("rebuilt", Options::one_node());
     let node = new.node(0);
     expect(node, "backup restore --all", false, "--key-file");
     expect(node, &to, false, "has another key");
@@ -294,7 +287,7 @@ fn a_new_cluster_gets_all_volumes_from_the_repository_alone() {
 /// Backups treat the record of the schedules as bytes, so this test gives them one through the repository.
 #[test]
 fn the_record_of_the_schedules_is_restored_and_saved_again() {
-    let cluster = Cluster::own("schedules", one_node());
+    let cluster = Cluster::own("schedules", Options::one_node());
     let node = cluster.node(0);
     let repository = switch_on(&cluster, node);
     admin(node, "volume create web", true);
@@ -405,7 +398,7 @@ fn write_tree(dir: &Path, files: usize, every: usize) {
 fn a_second_backup_reads_only_the_changed_files() {
     let files = std::env::var("BRAMBLE_TEST_FILES")
         .map_or(brief_or_full(500, 100_000), |files| files.parse().unwrap());
-    let cluster = Cluster::own("changes", brief_or_full(one_node(), Options::default()));
+    let cluster = Cluster::own("changes", brief_or_full(Options::one_node(), Options::default()));
     let node = cluster.node((cluster.leader() + 1) % cluster.nodes().len());
     admin(node, "volume create web", true);
     switch_on(&cluster, node);

@@ -8,17 +8,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Node, Options, OwnCluster, cluster, sh};
-
-fn one_node(test: &str) -> OwnCluster {
-    Cluster::own(
-        test,
-        Options {
-            nodes: 1,
-            ..Options::default()
-        },
-    )
-}
+use bramble_tests::{Cluster, Node, Options, cluster, sh};
 
 /// Lists names, sizes, modes and checksums in a store, except for the socket and the lock that any start
 /// leaves.
@@ -71,7 +61,7 @@ fn run_refused(node: &Node, words: &[&str]) {
 
 #[test]
 fn tokens_that_are_wrong_used_or_expired() {
-    let cluster = one_node("bad_token");
+    let cluster = Cluster::own("bad_token", Options::one_node());
     let first = cluster.node(0);
     let joiner = cluster.prepare();
     let refused = |token: &str, words: &[&str]| {
@@ -101,7 +91,7 @@ fn tokens_that_are_wrong_used_or_expired() {
 
 #[test]
 fn a_peer_that_is_not_there() {
-    let cluster = one_node("no_peer");
+    let cluster = Cluster::own("no_peer", Options::one_node());
     let token = cluster.node(0).token(&[]);
     let joiner = cluster.prepare();
     assert_refused(&joiner.join("127.0.0.1:9", &token), &["127.0.0.1:9"]);
@@ -115,7 +105,7 @@ fn a_peer_that_is_not_there() {
 
 #[test]
 fn an_address_in_use() {
-    let cluster = one_node("address_in_use");
+    let cluster = Cluster::own("address_in_use", Options::one_node());
     let node = cluster.node(0);
     node.stop();
     let taken = TcpListener::bind(&node.listen).unwrap();
@@ -134,7 +124,7 @@ fn an_address_in_use() {
 
 #[test]
 fn a_store_that_belongs_to_another_cluster() {
-    let cluster = one_node("other_cluster");
+    let cluster = Cluster::own("other_cluster", Options::one_node());
     let other = cluster::second(
         "other_cluster_2",
         Options {
@@ -165,7 +155,7 @@ fn a_store_that_belongs_to_another_cluster() {
 
 #[test]
 fn a_store_that_runs_already_or_is_none() {
-    let cluster = one_node("running_store");
+    let cluster = Cluster::own("running_store", Options::one_node());
     let output = cluster.node(0).cli(&["run"]);
     assert_refused(&output, &["run", cluster.node(0).store.to_str().unwrap()]);
     assert!(cluster.node(0).is_healthy());
@@ -182,7 +172,7 @@ fn a_store_that_runs_already_or_is_none() {
 
 #[test]
 fn a_store_from_a_newer_version() {
-    let cluster = one_node("newer_version");
+    let cluster = Cluster::own("newer_version", Options::one_node());
     let node = cluster.node(0);
     node.stop();
     node.edit_json("identity", |identity| identity["format_version"] = 999.into());
@@ -191,7 +181,7 @@ fn a_store_from_a_newer_version() {
 
 #[test]
 fn mount_points_that_are_missing_or_busy() {
-    let cluster = one_node("mount_point");
+    let cluster = Cluster::own("mount_point", Options::one_node());
     let node = cluster.node(0);
     node.stop();
     sh(&node.mount, "chattr -i .");
@@ -217,7 +207,7 @@ fn mount_points_that_are_missing_or_busy() {
 
 #[test]
 fn a_machine_without_fuse() {
-    let cluster = one_node("no_fuse");
+    let cluster = Cluster::own("no_fuse", Options::one_node());
     let node = cluster.node(0);
     node.stop();
     let before = contents(&node.store);
@@ -262,7 +252,7 @@ fn a_device_that_is_full_from_the_start() {
 
 #[test]
 fn arguments_that_make_no_sense() {
-    let cluster = one_node("arguments");
+    let cluster = Cluster::own("arguments", Options::one_node());
     let fresh = cluster.prepare();
     let case = |args: &[&str], words: &[&str]| {
         let output = bramble_tests::run::try_run(bramble(), args);

@@ -2,112 +2,37 @@
 
 mod volume_commands;
 
-use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, try_run, wait_for};
+use bramble_tests::database::{Database, MARIADB, POSTGRESQL, Product};
+use bramble_tests::{Cluster, Options, assert_in_time, assert_success, brief_or_full, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(90);
-const AS_NOBODY: &str = "exec setpriv --reuid nobody --regid nogroup --clear-groups";
-
-/// The shell commands of a database. They run in a local directory, in which `data` leads to the mount.
-struct Product {
-    name: &'static str,
-    /// Creates the directory `initial`.
-    install: &'static str,
-    server: &'static str,
-    /// Runs the statements of its standard input, and ends at the first error.
-    client: &'static str,
-    /// Ends all processes of the server at once.
-    abort_signal: &'static str,
-}
-
-const POSTGRESQL: Product = Product {
-    name: "PostgreSQL",
-    install: "$(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1) --no-sync --no-locale -U root initial",
-    server: "$(ls -v /usr/lib/postgresql/*/bin/postgres | tail -n 1) -D $PWD/data -k $PWD -h ''",
-    client: "psql -XqAt -v ON_ERROR_STOP=1 -h $PWD -p 5432 -U root postgres",
-    abort_signal: "-QUIT",
-};
-
-const MARIADB: Product = Product {
-    name: "MariaDB",
-    install: "mariadb-install-db --no-defaults --auth-root-authentication-method=normal --datadir=$PWD/initial",
-    server: "/usr/sbin/mariadbd --no-defaults --skip-networking --datadir=$PWD/data --socket=$PWD/socket --pid-file=$PWD/pid",
-    client: "mariadb --no-defaults --unbuffered -N -uroot -S $PWD/socket test",
-    abort_signal: "-KILL",
-};
 
 struct DatabaseServer {
-    product: &'static Product,
+    database: Database,
     node: usize,
-    dir: PathBuf,
-    process: Child,
-}
-
-fn shell(script: &str) -> Command {
-    let mut command = Command::new("/bin/sh");
-    command
-        .args(["-c", &format!("{AS_NOBODY} {script}")])
-        .stdin(Stdio::null());
-    command
 }
 
 impl DatabaseServer {
     fn start(cluster: &Cluster, node: usize, product: &'static Product) -> Self {
-        let (dir, data) = (
-            cluster.local_dir(product.name),
-            cluster.node(node).path(product.name),
-        );
-        sh(
-            &dir,
-            &format!("chown nobody .; chmod 755 . ..; {AS_NOBODY} {}", product.install),
-        );
-        sh(
-            &dir,
-            &format!(
-                "cp -a --sparse=always initial/. {0}; ln -s {0} data; sync data/..",
-                data.display()
-            ),
-        );
-        let log = File::create(dir.join("log")).unwrap();
-        let process = shell(product.server)
-            .current_dir(&dir)
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        cluster.janitor().add_pid(process.id());
-        let mut server = Self {
-            product,
-            node,
-            dir,
-            process,
-        };
-        let ask = |statement| format!("echo '{statement};' | {}", product.client);
+        product.install(cluster, &cluster.node(node).path(product.name));
+        let mut database = Database::start(cluster, product);
         wait_for(product.name, PATIENCE, || {
-            assert_eq!(server.process.try_wait().unwrap(), None);
-            try_sh(&server.dir, &ask("select 1"))
-                .status
-                .success()
-                .then_some(())
+            database.try_query("select 1").status.success().then_some(())
         });
-        sh(&server.dir, &ask("create table t (n int primary key)"));
-        server
+        assert_success(&database.try_query("create table t (n int primary key)"), || {
+            product.name
+        });
+        Self { database, node }
     }
 
     /// Starts a client that inserts rows over one connection. It reports when each transaction began, and how long it
     /// took. It ends if it gets an error, or misses a row.
     fn connect(&self) -> Receiver<(Instant, Duration)> {
-        let mut command = shell(self.product.client);
-        command
-            .current_dir(&self.dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
+        let mut command = self.database.client();
         let (report, transactions) = channel();
         std::thread::spawn(move || {
             let mut client = command.spawn().unwrap();
@@ -129,21 +54,6 @@ impl DatabaseServer {
             client.wait().unwrap();
         });
         transactions
-    }
-}
-
-impl Drop for DatabaseServer {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", fs::read_to_string(self.dir.join("log")).unwrap_or_default());
-        }
-        if matches!(self.process.try_wait(), Ok(None)) {
-            let _ = try_run(
-                "kill",
-                [self.product.abort_signal, &self.process.id().to_string()],
-            );
-            let _ = self.process.wait();
-        }
     }
 }
 
@@ -197,7 +107,7 @@ fn no_database_stops_and_no_client_sees_an_error() {
     let mut check = |fault: &'static str| {
         cluster.wait_healthy();
         for (server, client) in servers.iter().zip(&clients) {
-            let longest: &mut Duration = pauses.entry((fault, server.product.name)).or_default();
+            let longest: &mut Duration = pauses.entry((fault, server.database.product.name)).or_default();
             *longest = longest_pause(client).max(*longest);
         }
         assert_eq!(sessions(), first_sessions, "{fault}");

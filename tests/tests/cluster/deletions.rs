@@ -6,11 +6,11 @@ use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
 use bramble_tests::run::{bramble, describe, try_sh};
 use bramble_tests::{Cluster, Options, sh};
 
-use crate::backups::{admin, expect, one_node, switch_on};
+use crate::backups::{admin, expect, switch_on};
 
 #[test]
 fn an_empty_or_incomplete_argument_changes_nothing() {
-    let cluster = Cluster::own("empty_arguments", one_node());
+    let cluster = Cluster::own("empty_arguments", Options::one_node());
     let (node, dir) = (cluster.node(0), cluster.local_dir("work"));
     admin(node, "volume create web", true);
     sh(
@@ -135,7 +135,7 @@ fn a_bind_mount_on_another_node_is_a_user() {
 
 #[test]
 fn an_import_keeps_the_copy_of_an_unreadable_directory() {
-    let cluster = Cluster::own("unreadable_source", one_node());
+    let cluster = Cluster::own("unreadable_source", Options::one_node());
     let (node, dir) = (cluster.node(0), cluster.local_dir("work"));
     sh(
         &dir,

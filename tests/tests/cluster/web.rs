@@ -41,16 +41,6 @@ fn watched_cluster(test: &str) -> OwnCluster {
     cluster
 }
 
-fn one_node(test: &str) -> OwnCluster {
-    Cluster::own(
-        test,
-        Options {
-            nodes: 1,
-            ..Options::default()
-        },
-    )
-}
-
 fn web_address(node: &Node) -> String {
     node.listen.replace(":7400", ":7401")
 }
@@ -173,7 +163,7 @@ fn one_node_reports_on_the_cluster_also_without_a_quorum() {
 
 #[test]
 fn a_taken_port_or_a_wrong_setting_does_not_stop_the_filesystem() {
-    let cluster = one_node("web_setting");
+    let cluster = Cluster::own("web_setting", Options::one_node());
     let node = cluster.node(0);
     node.stop();
     let other_program = TcpListener::bind(web_address(node)).unwrap();
@@ -199,7 +189,7 @@ fn a_taken_port_or_a_wrong_setting_does_not_stop_the_filesystem() {
 
 #[test]
 fn another_node_of_the_machine_gets_the_port() {
-    let cluster = one_node("web_node_port");
+    let cluster = Cluster::own("web_node_port", Options::one_node());
     let (first, mut second) = (cluster.node(0), cluster.prepare());
     wait_for_text(first, "/", "<html");
     second.listen = web_address(first);

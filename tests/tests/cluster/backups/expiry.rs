@@ -5,11 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bramble_tests::cluster::{OwnCluster, second};
-use bramble_tests::{Cluster, Node, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, sh, wait_for};
 
 use super::{
-    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, one_node,
-    restic, time_in,
+    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, restic,
+    time_in,
 };
 
 /// One node with the volume `web`. Before each `restic backup`, the shell script `hook` runs.
@@ -21,7 +21,7 @@ struct SavedVolume {
 
 impl SavedVolume {
     fn new(test: &str, options: &str) -> Self {
-        let cluster = Cluster::own(test, one_node());
+        let cluster = Cluster::own(test, Options::one_node());
         let dir = cluster.local_dir("disk");
         let repository = empty_repository(&dir);
         sh(
@@ -212,7 +212,7 @@ fn a_new_cluster_takes_the_settings_of_the_last_backup() {
     web.save("first");
     let settings = admin(web.node(), "backup to", true);
     web.node().kill9();
-    let new = second("adopted", one_node());
+    let new = second("adopted", Options::one_node());
     sh(&new.node(0).mount, "mkdir cache; echo 1 >cache/a; sync .");
     let to = format!("backup to {0}/repository --key-file {0}/key", web.dir.display());
     assert_eq!(admin(new.node(0), &to, true), settings);
@@ -221,7 +221,7 @@ fn a_new_cluster_takes_the_settings_of_the_last_backup() {
 /// `repository-7ec512a.sh` has made the sample.
 #[test]
 fn a_repository_of_an_older_version_restores_and_loses_nothing() {
-    let cluster = Cluster::own("sample", one_node());
+    let cluster = Cluster::own("sample", Options::one_node());
     let (node, dir) = (cluster.node(0), cluster.local_dir("disk"));
     sh(
         &dir,

@@ -7,8 +7,8 @@ use bramble_tests::inbox::Inbox;
 use bramble_tests::{Cluster, Node, Options, run, sh, wait_for};
 
 use super::{
-    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, one_node,
-    restic, time_in,
+    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, restic,
+    time_in,
 };
 
 /// A repository on a small disk behind SFTP. The files `away`, `mute` and `slow` in its directory cause these faults.
@@ -65,7 +65,7 @@ fn wait_for_end(process: &Path) {
 
 #[test]
 fn the_administrator_learns_of_each_fault_of_the_repository() {
-    let cluster = Cluster::own("repository", one_node());
+    let cluster = Cluster::own("repository", Options::one_node());
     let node = cluster.node(0);
     let web = node.path("volumes/web");
     admin(node, "volume create web", true);

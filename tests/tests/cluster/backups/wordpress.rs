@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for};
 
 use super::{PATIENCE, admin, listing, switch_on, time_in, write_tree};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
@@ -16,7 +16,8 @@ const AFTER_TIME: Duration = Duration::from_secs(60);
 /// Requests pages before, during and after a nightly run, and prints their times for each step of the run.
 fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
     let mut steps: BTreeMap<String, (Duration, Vec<Duration>)> = BTreeMap::new();
-    let (began, mut resident_bytes) = (Instant::now(), 0);
+    cluster.nodes().iter().for_each(Node::reset_rss_peak);
+    let began = Instant::now();
     while steps.get(AFTER).is_none_or(|(total, _)| *total < AFTER_TIME) {
         let round = Instant::now();
         let status = cluster.node(0).status().0;
@@ -30,9 +31,6 @@ fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
         site.wait_for_page();
         let (total, pages) = steps.entry(step).or_default();
         pages.push(asked.elapsed());
-        for node in cluster.nodes() {
-            resident_bytes = node.rss_bytes().max(resident_bytes);
-        }
         std::thread::sleep(PAGE_INTERVAL.saturating_sub(round.elapsed()));
         *total += round.elapsed();
     }
@@ -41,7 +39,8 @@ fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
         let (count, [median, p95]) = (pages.len(), [50, 95].map(|at| pages[pages.len() * at / 100]));
         eprintln!("{step}: {total:.1?}; {count} pages, median {median:.1?}, p95 {p95:.1?}");
     }
-    eprintln!("largest daemon: {} MB", resident_bytes / 1_000_000);
+    let peak_bytes = cluster.nodes().iter().map(Node::rss_peak_bytes).max().unwrap();
+    eprintln!("largest daemon: {} MB", peak_bytes / 1_000_000);
     assert!(steps.contains_key("saving files"));
 }
 
@@ -49,12 +48,7 @@ fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
 #[ignore = "takes minutes, and needs php-cli, php-mysql and the packages of WordPress"]
 fn a_wordpress_is_saved_at_night_and_comes_back() {
     let (packages, files) = (packages(), brief_or_full(10_000, 100_000));
-    let options = Options {
-        namespaces: true,
-        limit: Duration::from_secs(7200),
-        ..Options::default()
-    };
-    let cluster = Cluster::own("backup-wordpress", options);
+    let cluster = Cluster::own("backup-wordpress", Options::with_servers());
     let (node, root) = (cluster.node(0), cluster.node(SITE_NODE).path("volumes/web"));
     for volume in ["files", "web"] {
         admin(node, &format!("volume create {volume}"), true);

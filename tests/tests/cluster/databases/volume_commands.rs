@@ -155,7 +155,9 @@ fn change_all_volumes(cluster: &Cluster, node: &Node, mut rng: StdRng, running: 
 /// Counts the transactions since the last call.
 fn new_transactions<T>(server: &DatabaseServer, client: &Receiver<T>) -> usize {
     let next = || match client.try_recv() {
-        Err(TryRecvError::Disconnected) => panic!("the client of {} has got an error", server.product.name),
+        Err(TryRecvError::Disconnected) => {
+            panic!("the client of {} has got an error", server.database.product.name)
+        }
         report => report.ok(),
     };
     std::iter::from_fn(next).count()

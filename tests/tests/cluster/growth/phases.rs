@@ -52,10 +52,7 @@ impl<'a> Phases<'a> {
     /// Runs `work` beside the probes, and prints a row. `work` may start a node, but must not stop one.
     pub fn measure<T>(&self, name: &str, work: impl FnOnce() -> T) -> T {
         let running = || self.cluster.nodes().iter().filter(|node| node.is_started());
-        for node in running() {
-            // Resets the peak of the resident memory.
-            fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").unwrap();
-        }
+        running().for_each(Node::reset_rss_peak);
         let cpu = || running().map(Node::cpu).sum::<Duration>();
         let synced = self.cluster.node(0).open("probe/synced");
         let write = || {

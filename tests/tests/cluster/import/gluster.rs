@@ -2,29 +2,19 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::time::Duration;
 
 use bramble_tests::gluster::{GlusterPool, beside};
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
-use bramble_tests::{Cluster, Options, OwnCluster, run, sh, wait_for};
+use bramble_tests::{Cluster, Options, run, sh, wait_for};
 
 use super::{
     ALL_CHANGES, ALL_KINDS, Dialogue, PATIENCE, SETTLED, assert_equal, assert_refused, import, text,
 };
 
-pub(super) fn cluster_for_gluster(test: &str) -> OwnCluster {
-    let options = Options {
-        namespaces: true,
-        limit: Duration::from_secs(7200),
-        ..Options::default()
-    };
-    Cluster::own(test, options)
-}
-
 #[test]
 #[ignore = "needs glusterfs-server"]
 fn no_cache_of_glusterfs_hides_a_change() {
-    let cluster = cluster_for_gluster("import-gluster");
+    let cluster = Cluster::own("import-gluster", Options::with_servers());
     let (node, mut pool) = (cluster.node(0), GlusterPool::start(&cluster));
     pool.create("gv0", "replica 3");
     pool.gluster("volume set gv0 features.cache-invalidation off");
@@ -117,7 +107,7 @@ fn no_cache_of_glusterfs_hides_a_change() {
 #[test]
 #[ignore = "needs glusterfs-server"]
 fn a_volume_with_shards_and_the_times_of_its_bricks_arrives() {
-    let cluster = cluster_for_gluster("import-shards");
+    let cluster = Cluster::own("import-shards", Options::with_servers());
     let (node, mut pool) = (cluster.node(0), GlusterPool::start(&cluster));
     pool.create("gv0", "replica 3");
     pool.gluster("volume set gv0 features.ctime off");

@@ -4,9 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::gluster::GlusterPool;
-use bramble_tests::{Cluster, brief_or_full, run, sh};
+use bramble_tests::{Cluster, Options, brief_or_full, run, sh};
 
-use super::gluster::cluster_for_gluster;
 use super::{Dialogue, assert_equal, import_command};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
 
@@ -14,7 +13,7 @@ use crate::wordpress::{SITE_NODE, Site, packages, publish};
 #[ignore = "takes minutes, and needs glusterfs-server, php-cli, php-mysql and the packages of WordPress"]
 fn a_wordpress_moves_from_glusterfs_and_back() {
     let packages = packages();
-    let cluster = cluster_for_gluster("import-wordpress");
+    let cluster = Cluster::own("import-wordpress", Options::with_servers());
     let mut pool = GlusterPool::start(&cluster);
     pool.create("gv0", "replica 3");
     let old = pool.mount("gv0", SITE_NODE, true);
