@@ -248,6 +248,7 @@ async fn nothing_is_lost_and_nobody_starves_under_contention() {
     const TURNS: u64 = 25;
     let (_cluster, one, other) = two_nodes();
     let ino = file(&one, "counter").await;
+    other.lookup(ROOT_INO, b"counter").await.unwrap();
     write(&one, ino, 0, &0_u64.to_be_bytes()).await;
     let mut tasks = Vec::new();
     for token in 1..=OWNERS {

@@ -98,6 +98,9 @@ async fn file(vfs: &Vfs, name: &str) -> Ino {
 
 /// Commits all changes of a node. Tests pass inode numbers to other nodes, which would otherwise learn them
 /// only from a committed directory.
+///
+/// On one thread, the yields let the leader learn who holds the leases of new files. A test on several threads must
+/// look the name up on the other node, as a kernel does.
 async fn commit_all(vfs: &Vfs) {
     vfs.sync(ROOT_INO, None).await.unwrap();
     for _ in 0..20 {
