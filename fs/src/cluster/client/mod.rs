@@ -11,6 +11,8 @@ pub mod leader_client;
 pub mod lease_wire;
 mod names;
 pub mod peers;
+#[cfg(test)]
+mod raft_bytes;
 pub mod raft_network;
 pub mod snapshot_frames;
 pub mod transfers;
