@@ -9,21 +9,25 @@ mod layers;
 
 mod backend;
 mod backup;
+mod bootstrap;
 mod chunk;
 pub mod cli;
 mod cluster;
+mod command;
 mod daemon;
 mod data_dir;
 mod device;
 mod docker;
 mod fuse;
 mod human;
+mod import;
 mod lease;
 mod mount_log;
 mod posix;
 mod status;
 mod swarm;
 mod task;
+mod vip;
 mod volumes;
 mod write_behind;
 

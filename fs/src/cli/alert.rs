@@ -6,10 +6,10 @@ use std::time::Duration;
 use bramble_proto::AlertRequest;
 use clap::{Args, Subcommand};
 
-use super::admin::ask;
-use super::args::StoreArg;
-use super::token::read_secret;
-use super::{CommandResult, text};
+use crate::command::admin::ask;
+use crate::command::store_arg::StoreArg;
+use crate::command::token::read_secret;
+use crate::command::{CommandResult, text};
 use crate::human::parse;
 use crate::status::alerts::{AlertCommand, AlertTarget, MailAccount, WebAddress};
 

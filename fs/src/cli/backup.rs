@@ -11,10 +11,6 @@ use clap::{Args, Subcommand};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::admin::{self, ask};
-use super::args::StoreArg;
-use super::token::{SECRET_FILE_BYTES_MAX, read_secret};
-use super::{CommandResult, text, tree};
 use crate::backup::client::{
     self, BackupCatalog, BackupDaemon, BackupError, FoundBackups, RepositoryOrigin, ResticRepository,
     RestoreOutcome, StoredBackup, VolumeRestorer,
@@ -23,6 +19,10 @@ use crate::backup::{
     BackupCall, BackupOverview, BackupRetention, BackupSettings, BackupTask, RunClaim, parse_environment,
     parse_time_of_day,
 };
+use crate::command::admin::{self, ask};
+use crate::command::store_arg::StoreArg;
+use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
+use crate::command::{CommandResult, text, tree};
 use crate::human::calendar::{self, shown_time};
 use crate::human::{DAY_S, human_bytes, parse};
 

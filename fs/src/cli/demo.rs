@@ -12,8 +12,9 @@ use raftstore::kv::EngineKind;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::runtime::Runtime;
-use super::{CommandResult, admin, text, trusted_dir};
+use super::trusted_dir;
+use crate::command::runtime::Runtime;
+use crate::command::{CommandResult, admin, text};
 use crate::daemon::offline::create;
 use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;

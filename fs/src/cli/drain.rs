@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use super::{CommandResult, admin};
+use crate::command::{CommandResult, admin};
 
 /// If no other node leads after this time, none can.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);

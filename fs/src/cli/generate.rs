@@ -6,7 +6,7 @@ use clap::{Command, CommandFactory as _};
 use clap_complete::Shell;
 
 use super::args::Cli;
-use super::{CommandResult, text};
+use crate::command::{CommandResult, text};
 
 const NAME: &str = "bramble";
 

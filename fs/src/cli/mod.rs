@@ -1,27 +1,21 @@
 //! The command line.
 
-mod admin;
 mod alert;
 mod args;
 mod backup;
-mod bootstrap;
-mod daemon_error;
 mod demo;
 #[cfg(test)]
 mod documented;
 mod drain;
 mod generate;
-mod import;
+mod node;
 mod parent;
 mod recover;
-mod runtime;
 mod token;
-mod tree;
 mod trusted_dir;
 mod upgrade;
-mod vip;
-mod vip_check;
 mod volume;
+mod volume_args;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -30,20 +24,19 @@ use std::sync::Arc;
 use clap::Parser;
 use raftstore::disk::RealDisk;
 
-use crate::daemon;
+use self::args::{Cli, Command, NodeCommand};
+use crate::command::new_node::{MakeArgs, config_of};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::store_option;
+use crate::command::token::TokenSource;
+use crate::command::{CommandResult, text};
 use crate::data_dir::address::NodeAddress;
-use crate::data_dir::config::{Config, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::docker::{PluginSocket, describe};
-use crate::fuse::mount_point;
 use crate::fuse::notify_process;
 use crate::fuse::probe::{self, ProbeTarget};
 use crate::status::Urgency;
-use args::{Cli, Command, MakeArgs, NodeCommand, store_option};
-use runtime::Runtime;
-
-/// The result of a command. The error is a message for the user.
-pub(crate) type CommandResult = Result<(), String>;
+use crate::{bootstrap, daemon, import, vip};
 
 /// Runs the program with the arguments of this process.
 #[must_use]
@@ -54,7 +47,7 @@ pub fn main() -> ExitCode {
             store,
             verbose,
             json: false,
-        } => match admin::status(&store, verbose) {
+        } => match node::status(&store, verbose) {
             Ok(urgency) => return urgency.exit_status().into(),
             // Exit status 1 would mean that the files can be used.
             Err(why) => (Err(why), Urgency::Act.exit_status().into()),
@@ -77,14 +70,14 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Backup(args) => backup::run(args),
         Command::BackupWorker { store, run, start } => backup::work(&store, run, start),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
-        Command::Card(args) => bootstrap::card::prepare(&args),
-        Command::CardBoot => bootstrap::card::boot(),
+        Command::Card(args) => bootstrap::card::prepare::prepare(&args),
+        Command::CardBoot => bootstrap::card::boot::boot(),
         Command::Run {
             store,
             die_with_parent,
             docker_plugin,
         } => run(&store, die_with_parent, docker_plugin),
-        Command::Status { store, .. } => admin::print_status_json(&store),
+        Command::Status { store, .. } => node::print_status_json(&store),
         Command::Token {
             command: Some(command),
             ..
@@ -96,32 +89,32 @@ fn dispatch(command: Command) -> CommandResult {
             valid_s,
         } => {
             let valid = valid_s.map_or(valid, std::time::Duration::from_secs);
-            admin::token(&store, valid)
+            node::token(&store, valid)
         }
         Command::Node {
             command: NodeCommand::Ls { store },
-        } => admin::nodes(&store),
+        } => node::nodes(&store),
         Command::Node {
             command: NodeCommand::Address { store, node, listen },
-        } => admin::set_address(&store, &node, &listen),
+        } => node::set_address(&store, &node, &listen),
         Command::Node {
             command: NodeCommand::Rm { store, node, force },
-        } => admin::remove(&store, node, force),
+        } => node::remove(&store, node, force),
         Command::Node {
             command: NodeCommand::Keep { store, node },
-        } => admin::keep(&store, node),
+        } => node::keep(&store, node),
         Command::Volume { command } => volume::volume(command),
         Command::Health {
             store,
             vip: true,
             docker,
-        } => vip_check::check(&store, &docker),
-        Command::Health { store, .. } => admin::health(&store),
+        } => vip::check::check(&store, &docker),
+        Command::Health { store, .. } => node::health(&store),
         Command::Alert { command } => alert::run(command),
         Command::Vip(args) => vip::vip(args),
         Command::Drain { store, undo, swarm } => drain::drain(&store, undo, swarm),
         Command::Upgrade { store } => upgrade::upgrade(&store),
-        Command::Scrub { store, now, .. } => admin::scrub(&store, now),
+        Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
         Command::NotifyKernel => notify_process::serve().map_err(text),
         Command::ProbeMount {
@@ -141,7 +134,7 @@ fn dispatch(command: Command) -> CommandResult {
             };
             probe::check_mount(&mount, question)
         }
-        Command::ProbeWrite { mount, name } => vip_check::probe_write(&mount, &name),
+        Command::ProbeWrite { mount, name } => vip::check::probe_write(&mount, &name),
         Command::Recover { store, yes } => recover::recover(&store, yes),
         Command::Export { store, to, snapshots } => recover::export(&store, &to, snapshots),
         Command::Wait {
@@ -152,7 +145,7 @@ fn dispatch(command: Command) -> CommandResult {
             println!("{}", args::timeout_argument(limit));
             Ok(())
         }
-        Command::Wait { store, limit, .. } => admin::wait(&store, limit),
+        Command::Wait { store, limit, .. } => node::wait(&store, limit),
         Command::Import(args) => import::run(&args),
         Command::Demo { dir } => demo::demo(dir.as_deref()),
     }
@@ -167,37 +160,6 @@ fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResu
         }
     }
     daemon::run::run(store, die_with_parent, plugin).map_err(text)
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
-}
-
-/// Makes the configuration of a new node, and checks that this machine can mount the filesystem with it. If the store
-/// replaces one whose device has failed, the mount is there already, and goes on.
-fn config_of(make: &MakeArgs) -> Result<Config, String> {
-    let name = make.name.clone().unwrap_or_else(host_name);
-    let config = Config {
-        name,
-        listen: make.listen.clone(),
-        mount: make.mount.clone(),
-        engine: make.engine,
-        on_quorum_loss: make.on_quorum_loss,
-        mount_options: Vec::new(),
-        limits: ResourceLimits::default(),
-    };
-    config.validate().map_err(text)?;
-    mount_point::check_privileges().map_err(text)?;
-    if !MemoryDir::of(&make.store).is_in_use() {
-        mount_point::check_new(&config.mount).map_err(text)?;
-    }
-    Ok(config)
-}
-
-/// The machine's name, without its domain.
-fn host_name() -> String {
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    name.split('.').next().unwrap_or_default().to_owned()
 }
 
 fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
@@ -216,7 +178,7 @@ fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     Ok(())
 }
 
-fn join(make: MakeArgs, peer: &NodeAddress, token: &token::TokenSource) -> CommandResult {
+fn join(make: MakeArgs, peer: &NodeAddress, token: &TokenSource) -> CommandResult {
     let token = token.read()?;
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;

@@ -19,8 +19,8 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Instant;
 
-use super::runtime::Runtime;
-use super::text;
+use crate::command::runtime::Runtime;
+use crate::command::text;
 use crate::daemon::end::RESTART_STATUS;
 use crate::daemon::{failed_starts, fd_store, instance_locks};
 use crate::data_dir::layout::StoreError;

@@ -9,9 +9,9 @@ use raftstore::disk::{Disk, RealDisk};
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 
-use super::args::store_option;
-use super::runtime::Runtime;
-use super::{CommandResult, text};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::store_option;
+use crate::command::{CommandResult, text};
 use crate::daemon::offline::recovery::{self, ClosedStore, Survey};
 use crate::data_dir::layout::{Store, load_members};
 use crate::human::calendar::rfc3339;

@@ -7,11 +7,11 @@ use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
 use tonic::Code;
 
-use super::bootstrap::settle::{ClusterProgress, cluster_progress};
-use super::runtime::Runtime;
-use super::{CommandResult, admin, text};
+use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
+use crate::command::runtime::Runtime;
+use crate::command::{CommandResult, admin, text};
 use crate::data_dir::memory_dir::served_layout;
 use crate::data_dir::tls::Credentials;
 use crate::status::Status;

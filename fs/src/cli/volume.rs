@@ -12,10 +12,10 @@ use bramble_proto::{
 use raftstore::meta::Project;
 use serde::de::DeserializeOwned;
 
-use super::CommandResult;
-use super::admin::{TIMEOUT, ask};
-use super::args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
+use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
+use crate::command::CommandResult;
+use crate::command::admin::{TIMEOUT, ask};
 use crate::human::human_bytes;
 use crate::volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 

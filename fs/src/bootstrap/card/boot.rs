@@ -1,0 +1,200 @@
+//! Makes the machine that has booted from a card a node. scripts/card/first-boot repeats this after a failure or a
+//! power cut, so each step skips what is done.
+
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_proto::SilentNodesResponse;
+use raftstore::disk::RealDisk;
+
+use super::settings::CardSettings;
+use super::{
+    BOOT_DIR, NodeSetup, SETTINGS_FILE, SETUP_FILE, dead_node, discard_token, packages, read, read_token,
+    write,
+};
+use crate::bootstrap::disk::{self, DiskRequest};
+use crate::bootstrap::machine::{Machine, ThisMachine};
+use crate::bootstrap::service::{self, StartMode};
+use crate::bootstrap::{
+    FSTAB, KEEPALIVED_CONFIG, advice, config, create, join_swarm, new_config, say, set_address,
+    source_address, start_keepalived,
+};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::DEFAULT_STORE;
+use crate::command::{CommandResult, text};
+use crate::data_dir::address::NodeAddress;
+use crate::data_dir::config::Config;
+use crate::data_dir::files;
+use crate::data_dir::layout::Layout;
+use crate::data_dir::tls::Credentials;
+use crate::data_dir::token::JoinToken;
+use crate::docker::PluginSocket;
+use crate::fuse::mount_point;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) fn boot() -> CommandResult {
+    let (machine, root, store) = (&ThisMachine, Path::new("/"), Path::new(DEFAULT_STORE));
+    let setup: NodeSetup = serde_json::from_slice(&read(&root.join(SETUP_FILE))?).map_err(text)?;
+    let layout = Layout::new(Arc::new(RealDisk), store);
+    wait_until(|| mount_disk(machine, root, store));
+    if !layout.identity().exists() {
+        replace_dead_node(machine, root, store, &setup)?;
+    } else if let Ok(token) = read_token(root) {
+        adopt_store(machine, root, &layout, &token)?;
+    }
+    let config = config(store)?;
+    std::fs::create_dir_all(&config.mount).map_err(text)?;
+    service::start(machine, StartMode::Systemd, store, &PluginSocket::Auto, &say)?;
+    service::wait_healthy(store, StartMode::Systemd, &say)?;
+    discard_token(store, root)?;
+    // The Swarm knows the dead machine by its host name.
+    save_host_name(root, &config)?;
+    rustix::system::sethostname(config.name.as_bytes()).map_err(text)?;
+
+    // The filesystem comes first, because only the following steps need the internet.
+    for package in &setup.packages {
+        if packages::installed_version(machine, package).is_none() {
+            say(&format!("installing {package}"));
+            packages::install(machine, package)?;
+        }
+    }
+    if setup.swarm {
+        join_swarm(store, &config, &PluginSocket::Auto)?;
+    }
+    if let Some(vip) = &setup.vip {
+        vip.configure(store, Path::new(KEEPALIVED_CONFIG))?;
+        start_keepalived(machine)?;
+    }
+    for advice in advice::for_machine(root, &config.mount) {
+        say(&format!("note: {advice}"));
+    }
+    say(&format!(
+        "done: this machine is {} at {}. Reserve this address in your router, and prepare a new spare card",
+        config.name, config.listen
+    ));
+    Ok(())
+}
+
+/// Logs a reason only when it changes, because a machine can wait for years.
+fn wait_until<T>(attempt: impl Fn() -> Result<T, String>) -> T {
+    let mut last_reason = String::new();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(why) if why == last_reason => {}
+            Err(why) => {
+                say(&format!("waiting: {why}"));
+                last_reason = why;
+            }
+        }
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+}
+
+fn settings(root: &Path) -> Result<CardSettings, String> {
+    CardSettings::parse(&read(&root.join(BOOT_DIR).join(SETTINGS_FILE))?)
+}
+
+fn mount_disk(machine: &dyn Machine, root: &Path, store: &Path) -> CommandResult {
+    let at = files::parent(store);
+    if !settings(root)?.separate_disk || mount_point::mounted(at).map_err(text)?.is_some() {
+        return Ok(());
+    }
+    let device = disk::find_usable(machine).map_err(|why| {
+        format!("{why}. To keep the store on this card, write separate-disk = no in {SETTINGS_FILE}")
+    })?;
+    let request = DiskRequest {
+        device: &device,
+        erase: None,
+        at,
+        fstab: Path::new(FSTAB),
+    };
+    disk::prepare(machine, &request, &say)
+}
+
+fn replace_dead_node(machine: &dyn Machine, root: &Path, store: &Path, setup: &NodeSetup) -> CommandResult {
+    let token = read_token(root)?;
+    let find = || {
+        let settings = settings(root)?;
+        let (peer, cluster) = dead_node::ask(&settings.peers, &token)?;
+        let own = source_address(peer)?;
+        let dead = dead_node::choose(&cluster.nodes, settings.wait, own, dead_node::is_running)?;
+        let port = dead.listen.parse::<NodeAddress>().map_err(text)?.port();
+        Ok((dead.name.clone(), SocketAddr::new(own, port), peer, cluster))
+    };
+    let (.., cluster) = wait_until(find);
+    follow_upgrade(machine, &cluster)?;
+    // apt can take minutes, in which the node may have come back.
+    let (name, listen, peer, _) = wait_until(find);
+    say(&format!("replacing {name}"));
+    let config = new_config(store, listen.into(), &setup.mount, Some(name))?;
+    let peer = peer.into();
+    let join = create::join(Arc::new(RealDisk), store, &config, &peer, &token);
+    Runtime::new()?.block_on(join).map(drop).map_err(text)
+}
+
+/// Continues in the new program, if one is installed.
+fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> CommandResult {
+    if packages::follow_upgrade(machine, cluster)? {
+        say("Bramble is upgraded, because the cluster is newer than this card");
+        return Err(text(Command::new("bramble").arg("card-boot").exec()));
+    }
+    Ok(())
+}
+
+/// Prepares for the start of an existing store: only the card of a node has died, and its disk is in this machine.
+fn adopt_store(machine: &dyn Machine, root: &Path, layout: &Layout, token: &JoinToken) -> CommandResult {
+    let authority = Credentials::load(layout).map_err(text)?.authority;
+    if authority.fingerprint().map_err(text)? != token.ca_fingerprint {
+        return Err(
+            "the disk holds a store of another cluster: switch this machine off, and change the disk".into(),
+        );
+    }
+    let peers = settings(root)?.peers;
+    // No answer is needed: the cluster may lack a majority until this store is back.
+    if let Ok((_, cluster)) = dead_node::ask(&peers, token) {
+        follow_upgrade(machine, &cluster)?;
+    }
+    let config = config(layout.root())?;
+    // DNS decides the address of a host name.
+    if let NodeAddress::Ip(old) = config.listen {
+        let own = wait_until(|| source_address(old));
+        if own != old.ip() {
+            set_address(layout, &config.name, &SocketAddr::new(own, old.port()).into()).map_err(text)?;
+        }
+    }
+    Ok(())
+}
+
+fn save_host_name(root: &Path, config: &Config) -> CommandResult {
+    let name = &config.name;
+    // cloud-init would restore the name from Raspberry Pi Imager at each boot.
+    let cloud_init = root.join("etc/cloud/cloud.cfg.d");
+    if cloud_init.is_dir() {
+        write(
+            &cloud_init.join("99-bramble.cfg"),
+            "preserve_hostname: true\n",
+            0o644,
+        )?;
+    }
+    // sudo looks the host name up. But a node that listens on its name must not find a loopback address.
+    if matches!(config.listen, NodeAddress::Ip(_)) {
+        let hosts = root.join("etc/hosts");
+        let old = String::from_utf8_lossy(&read(&hosts)?).into_owned();
+        let others: Vec<&str> = old
+            .lines()
+            .filter(|line| line.split_whitespace().next() != Some("127.0.1.1"))
+            .collect();
+        write(
+            &hosts,
+            &format!("{}\n127.0.1.1\t{name}\n", others.join("\n")),
+            0o644,
+        )?;
+    }
+    write(&root.join("etc/hostname"), &format!("{name}\n"), 0o644)
+}

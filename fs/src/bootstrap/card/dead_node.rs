@@ -1,0 +1,99 @@
+//! Finds the node that a card replaces.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use bramble_proto::{SilentNode, SilentNodesResponse};
+
+use super::SETTINGS_FILE;
+use crate::cluster::client::joiner;
+use crate::cluster::client::wire::WireError;
+use crate::command::runtime::Runtime;
+use crate::command::text;
+use crate::data_dir::address::{NodeAddress, SystemResolver};
+use crate::data_dir::tls::{self, TlsError};
+use crate::data_dir::token::JoinToken;
+use crate::human::human_time;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the first of `peers` that answers, and the leader's list of silent nodes.
+pub(super) fn ask(
+    peers: &[NodeAddress],
+    token: &JoinToken,
+) -> Result<(SocketAddr, SilentNodesResponse), String> {
+    let runtime = Runtime::new()?;
+    let mut reasons = Vec::new();
+    for peer in peers {
+        match runtime.block_on(ask_one(peer, token)) {
+            Ok(answer) => return Ok(answer),
+            Err(why) => reasons.push(format!("{peer}: {why}")),
+        }
+    }
+    Err(format!(
+        "no peer in {SETTINGS_FILE} can admit this machine. {}",
+        reasons.join("; ")
+    ))
+}
+
+async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, SilentNodesResponse), String> {
+    let peer = peer.resolve(&SystemResolver).map_err(text)?;
+    let authority = match tls::fetch_authority(peer, token.ca_fingerprint, CONNECT_TIMEOUT).await {
+        Err(TlsError::Unreachable(..)) => return Err("it cannot be reached".into()),
+        Err(TlsError::OtherCluster(_)) => return Err("it belongs to another cluster".into()),
+        fetched => fetched.map_err(text)?,
+    };
+    match joiner::silent_nodes(peer, tls::joiner_config(&authority), token.secret.clone()).await {
+        Ok(answer) => Ok((peer, answer)),
+        Err(WireError::Refused(why)) => Err(why),
+        Err(error) => Err(format!("the cluster may have no majority ({error})")),
+    }
+}
+
+/// Chooses among `silent` for the machine with the address `own`. The error says what the card waits for.
+pub(super) fn choose(
+    silent: &[SilentNode],
+    wait: Duration,
+    own: IpAddr,
+    is_running: impl Fn(SocketAddr) -> bool,
+) -> Result<&SilentNode, String> {
+    let address = |node: &SilentNode| {
+        node.listen
+            .parse::<NodeAddress>()
+            .ok()?
+            .resolve(&SystemResolver)
+            .ok()
+    };
+    // The cluster gives a node's address to no node of another name.
+    let at_own_address = silent
+        .iter()
+        .find(|node| address(node).is_some_and(|address| address.ip() == own));
+    let mut reason = "no node is dead".to_owned();
+    for node in at_own_address.map_or(silent, std::slice::from_ref) {
+        let SilentNode {
+            name,
+            listen,
+            silent_s,
+        } = node;
+        if *silent_s < wait.as_secs() {
+            reason = format!(
+                "{name} is silent, and counts as dead after {}",
+                human_time(wait.as_secs())
+            );
+        } else if at_own_address.is_none() && address(node).is_some_and(&is_running) {
+            reason = format!(
+                "{name} is silent, but a machine still answers at {listen}. To replace it, switch it off"
+            );
+        } else {
+            return Ok(node);
+        }
+    }
+    Err(reason)
+}
+
+/// Whether a machine runs at this address. If only its daemon is stopped, its kernel refuses the connection.
+pub(super) fn is_running(address: SocketAddr) -> bool {
+    let failure = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).err();
+    failure.is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused)
+}

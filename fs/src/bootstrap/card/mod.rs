@@ -1,0 +1,67 @@
+//! Spare cards: `bramble card` prepares one, and a machine that boots from it replaces a dead node.
+//!
+//! A card can upgrade Bramble before it joins. So later programs must read the files that this one writes.
+
+pub(crate) mod boot;
+mod dead_node;
+mod packages;
+pub(crate) mod prepare;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+
+use raftstore::disk::RealDisk;
+use serde::{Deserialize, Serialize};
+
+use crate::command::{CommandResult, text, token};
+use crate::data_dir::files;
+use crate::data_dir::token::{JoinToken, token_id};
+use crate::vip::SharedVip;
+
+// Paths below the card's root directory. scripts/card/ uses them too.
+const CARD_DIR: &str = "var/lib/bramble-card";
+const TOKEN_FILE: &str = "var/lib/bramble-card/token";
+const SETUP_FILE: &str = "var/lib/bramble-card/setup.json";
+const BOOT_DIR: &str = "boot/firmware";
+/// In the boot partition, which Windows and macOS can open.
+const SETTINGS_FILE: &str = "bramble-card.txt";
+
+/// What a card takes over from the node that has prepared it.
+#[derive(Serialize, Deserialize)]
+struct NodeSetup {
+    mount: PathBuf,
+    /// Debian packages to install.
+    packages: Vec<String>,
+    swarm: bool,
+    vip: Option<SharedVip>,
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    files::read(&RealDisk, path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+fn write(path: &Path, contents: &str, mode: u32) -> CommandResult {
+    files::replace_file(&RealDisk, path, contents.as_bytes(), mode)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+fn read_token(root: &Path) -> Result<JoinToken, String> {
+    String::from_utf8_lossy(&read(&root.join(TOKEN_FILE))?)
+        .parse()
+        .map_err(text)
+}
+
+/// Makes the token on a card invalid, and deletes it.
+fn discard_token(store: &Path, root: &Path) -> CommandResult {
+    let path = root.join(TOKEN_FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+    let id = token_id(&read_token(root)?.hash());
+    if token::list(store)?.iter().any(|listed| listed.id == id) {
+        token::remove(store, &id)?;
+    }
+    std::fs::remove_file(&path).map_err(|error| format!("cannot delete {}: {error}", path.display()))
+}

@@ -1,0 +1,248 @@
+//! `bramble card`: turns a freshly flashed card into a spare card.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bramble_proto::CreateTokenRequest;
+use clap::Args;
+use raftstore::disk::RealDisk;
+
+use super::settings::{CardSettings, wait_time};
+use super::{
+    BOOT_DIR, CARD_DIR, NodeSetup, SETTINGS_FILE, SETUP_FILE, TOKEN_FILE, discard_token, packages, write,
+};
+use crate::bootstrap::disk::{self, Device};
+use crate::bootstrap::machine::{Machine, ThisMachine};
+use crate::bootstrap::{config, say};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::StoreArg;
+use crate::command::{CommandResult, admin, text, token};
+use crate::data_dir::files;
+use crate::data_dir::token::{JoinToken, token_id};
+use crate::docker::PluginSocket;
+use crate::fuse::mount_point;
+use crate::human::{human_time, parse};
+use crate::swarm::{Docker as _, DockerError, SwarmState};
+use crate::vip::SharedVip;
+
+const COPY_SOFTWARE: &str = "/usr/lib/bramble/card/copy-software";
+
+#[derive(Debug, Args)]
+pub(crate) struct CardArgs {
+    /// The card in a card reader, such as /dev/sdb. `lsblk` lists the devices.
+    device: PathBuf,
+    /// A node counts as dead after this time without contact. It must be longer than a reboot.
+    #[arg(long, value_name = "TIME", value_parser = wait_time, default_value = "10m")]
+    wait: Duration,
+    /// Whether the new node keeps its store on a USB stick or disk, instead of the card [default: as this node].
+    #[arg(long, value_name = "yes|no", value_parser = parse::boolean)]
+    separate_disk: Option<bool>,
+    #[command(flatten)]
+    store: StoreArg,
+}
+
+pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
+    mount_point::check_privileges().map_err(text)?;
+    let (machine, store, name) = (&ThisMachine, &*args.store, args.device.display().to_string());
+    let refused = |why: String| format!("cannot prepare {name}: {why}. Nothing was written");
+    let (boot, root) = open_card(machine, &name).map_err(refused)?;
+    let (setup, settings) = (
+        node_setup(machine, store).map_err(refused)?,
+        settings(args).map_err(refused)?,
+    );
+    boot.make_writable()?;
+    root.make_writable()?;
+    discard_token(store, &root.at)?;
+    files::create_private_dir(&RealDisk, &root.at.join(CARD_DIR)).map_err(text)?;
+    machine.run("sh", &[COPY_SOFTWARE, &root.at.to_string_lossy()])?;
+    write(
+        &root.at.join(SETUP_FILE),
+        &serde_json::to_string(&setup).map_err(text)?,
+        0o600,
+    )?;
+    #[expect(clippy::disallowed_methods, reason = "FAT refuses the mode that `write` sets")]
+    std::fs::write(boot.at.join(SETTINGS_FILE), settings.to_string())
+        .map_err(|error| format!("cannot write {SETTINGS_FILE}: {error}"))?;
+    machine.run(
+        "sync",
+        &[
+            "--file-system",
+            &boot.at.to_string_lossy(),
+            &root.at.to_string_lossy(),
+        ],
+    )?;
+    let id = add_token(store, &root.at)?;
+
+    say(&format!(
+        "{name} is a spare card. A Pi that boots from it replaces a node that has been silent for {}.",
+        human_time(args.wait.as_secs())
+    ));
+    if !setup.packages.is_empty() {
+        say(&format!("It also installs {}.", setup.packages.join(" and ")));
+    }
+    say(if settings.separate_disk {
+        "It needs the dead node's disk, or one with an empty ext4 filesystem."
+    } else {
+        "It keeps its store on the card."
+    });
+    say(&format!(
+        "Keep the card like a key. If you lose it, run: bramble token rm {id}"
+    ));
+    Ok(())
+}
+
+/// Returns the token's id.
+fn add_token(store: &Path, root: &Path) -> Result<String, String> {
+    let request = CreateTokenRequest {
+        valid_s: 0,
+        for_card: true,
+    };
+    let created = admin::ask(store, admin::TIMEOUT, async |mut client| {
+        client.create_token(request).await
+    })?;
+    let token: JoinToken = created.into_inner().token.parse().map_err(text)?;
+    let id = token_id(&token.hash());
+    let written = write(&root.join(TOKEN_FILE), &token.to_string(), 0o600);
+    if written.is_err() {
+        token::remove(store, &id)?;
+    }
+    written.map(|()| id)
+}
+
+fn settings(args: &CardArgs) -> Result<CardSettings, String> {
+    let nodes = admin::parsed_status(&args.store)?.cluster.nodes;
+    let has_disk = mount_point::mounted(files::parent(&args.store))
+        .map_err(text)?
+        .is_some();
+    Ok(CardSettings {
+        peers: nodes
+            .iter()
+            .map(|node| node.listen.parse().map_err(text))
+            .collect::<Result<_, _>>()?,
+        wait: args.wait,
+        separate_disk: args.separate_disk.unwrap_or(has_disk),
+    })
+}
+
+fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup, String> {
+    admin::is_healthy(store).map_err(text)?;
+    let runtime = Runtime::new()?;
+    let swarm = match PluginSocket::Auto
+        .docker()
+        .map(|docker| runtime.block_on(docker.own()))
+    {
+        None | Some(Err(DockerError::Absent)) => false,
+        Some(own) => own.map_err(text)?.state != SwarmState::Inactive,
+    };
+    let vip = SharedVip::load(store)?;
+    let docker = ["docker-ce", "docker.io"]
+        .into_iter()
+        .find(|name| packages::installed_version(machine, name).is_some());
+    let packages = [
+        docker.or(swarm.then_some("docker.io")),
+        vip.as_ref().map(|_| "keepalived"),
+    ];
+    Ok(NodeSetup {
+        mount: config(store)?.mount,
+        packages: packages.into_iter().flatten().map(str::to_owned).collect(),
+        swarm,
+        vip,
+    })
+}
+
+/// Returns the boot partition and the root partition.
+fn open_card<'a>(
+    machine: &'a dyn Machine,
+    name: &str,
+) -> Result<(CardPartition<'a>, CardPartition<'a>), String> {
+    let whole_card = "give the whole card with its two partitions of Raspberry Pi OS, such as /dev/sdb. `lsblk` lists the devices";
+    let device = disk::find_device(machine, name).map_err(|_| whole_card)?;
+    let [boot, root] = device.children.as_slice() else {
+        return Err(whole_card.into());
+    };
+    let (boot, root) = (
+        CardPartition::open(machine, boot)?,
+        CardPartition::open(machine, root)?,
+    );
+    check_system(machine, &boot.at, &root.at)?;
+    Ok((boot, root))
+}
+
+/// Checks that the card has a fresh system that can run this machine's package.
+pub(super) fn check_system(machine: &dyn Machine, boot: &Path, root: &Path) -> CommandResult {
+    if !boot.join("cmdline.txt").exists() || !root.join(BOOT_DIR).is_dir() {
+        return Err("it does not hold Raspberry Pi OS 12 or newer: flash it with Raspberry Pi Imager".into());
+    }
+    if root.join("usr/bin/bramble").exists() {
+        return Err("Bramble is installed on it: use a freshly flashed card".into());
+    }
+    let architecture = |root: &Path, package: &str| {
+        let database = format!("--admindir={}", root.join("var/lib/dpkg").display());
+        machine.run("dpkg-query", &[&database, "-W", "-f", "${Architecture}", package])
+    };
+    let own = architecture(Path::new("/"), "bramble").map_err(
+        |_| "the card gets a copy of Bramble's Debian package, which is not installed on this machine",
+    )?;
+    let of_card = architecture(root, "dpkg")?;
+    if of_card != own {
+        return Err(format!(
+            "its system is for {of_card}, and this node's package for {own}: flash the system that this node has"
+        ));
+    }
+    Ok(())
+}
+
+/// A mounted partition. A mount that a desktop has made is used as it is, and stays.
+struct CardPartition<'a> {
+    machine: &'a dyn Machine,
+    at: PathBuf,
+    is_own_mount: bool,
+}
+
+impl<'a> CardPartition<'a> {
+    fn open(machine: &'a dyn Machine, device: &Device) -> Result<Self, String> {
+        if let Some(at) = device.mounts().pop() {
+            return Ok(Self {
+                machine,
+                at: at.into(),
+                is_own_mount: false,
+            });
+        }
+        // A `TempDir` would delete the card's files if the unmount failed.
+        let at = tempfile::tempdir().map_err(text)?.keep();
+        let partition = Self {
+            machine,
+            at,
+            is_own_mount: true,
+        };
+        machine.run(
+            "mount",
+            &[
+                "-o",
+                "ro,nosuid,nodev",
+                &device.path,
+                &partition.at.to_string_lossy(),
+            ],
+        )?;
+        Ok(partition)
+    }
+
+    fn make_writable(&self) -> CommandResult {
+        if self.is_own_mount {
+            self.machine
+                .run("mount", &["-o", "remount,rw", &self.at.to_string_lossy()])?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for CardPartition<'_> {
+    fn drop(&mut self) {
+        if self.is_own_mount {
+            let _ = self
+                .machine
+                .run("umount", &["--lazy", &self.at.to_string_lossy()]);
+            let _ = std::fs::remove_dir(&self.at);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The settings of a card that the administrator can edit on any computer.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::SETTINGS_FILE;
+use crate::cluster::server::spare_cards::SILENCE_MIN;
+use crate::command::text;
+use crate::data_dir::address::NodeAddress;
+use crate::human::parse;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct CardSettings {
+    pub(super) peers: Vec<NodeAddress>,
+    pub(super) wait: Duration,
+    pub(super) separate_disk: bool,
+}
+
+impl CardSettings {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let (mut peers, mut wait, mut separate_disk) = (None, None, None);
+        let contents = String::from_utf8_lossy(&parse::edited_file(bytes)).replace("\r\n", "\n");
+        for (index, line) in contents.split(['\r', '\n']).enumerate() {
+            let line = parse::trim(line.split('#').next().unwrap_or_default());
+            if line.is_empty() {
+                continue;
+            }
+            let (name, value) = line.split_once('=').unwrap_or_default();
+            let value = parse::trim(value).trim_matches(['"', '\'', '“', '”']);
+            let parsed = match parse::trim(name).to_lowercase().replace('_', "-").as_str() {
+                "peers" => addresses(value).map(|value| peers = Some(value)),
+                "wait" => wait_time(value).map(|value| wait = Some(value)),
+                "separate-disk" => parse::boolean(value)
+                    .map(|value| separate_disk = Some(value))
+                    .map_err(text),
+                _ => Err("write NAME = VALUE, where NAME is peers, wait or separate-disk".into()),
+            };
+            parsed.map_err(|why| format!("{SETTINGS_FILE}, line {}: {why}", index + 1))?;
+        }
+        let missing = |example: &str| format!("{SETTINGS_FILE} needs a line such as: {example}");
+        Ok(Self {
+            peers: peers.ok_or_else(|| missing("peers = 192.168.1.11"))?,
+            wait: wait.ok_or_else(|| missing("wait = 10m"))?,
+            separate_disk: separate_disk.ok_or_else(|| missing("separate-disk = no"))?,
+        })
+    }
+}
+
+impl fmt::Display for CardSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let peers: Vec<String> = self.peers.iter().map(text).collect();
+        write!(
+            f,
+            "# This card replaces a dead Bramble node. bramble-card.log shows its progress.\n\n\
+             # Addresses of nodes. One that answers is enough.\npeers = {}\n\n\
+             # A node counts as dead after this time without contact.\nwait = {}s\n\n\
+             # yes: the store is on a USB stick or disk. no: it is on this card.\nseparate-disk = {}\n",
+            peers.join(" "),
+            self.wait.as_secs(),
+            if self.separate_disk { "yes" } else { "no" }
+        )
+    }
+}
+
+fn addresses(value: &str) -> Result<Vec<NodeAddress>, String> {
+    let value = value.replace([',', ';'], " ");
+    if value.trim().is_empty() {
+        return Err("give the address of at least one node".into());
+    }
+    value
+        .split_whitespace()
+        .map(|word| word.parse().map_err(text))
+        .collect()
+}
+
+pub(super) fn wait_time(value: &str) -> Result<Duration, String> {
+    let wait = parse::duration(value).map_err(text)?;
+    // People who write 30 mean minutes. After 30 seconds, a card would replace a node that only reboots.
+    if wait < SILENCE_MIN || !value.contains(char::is_alphabetic) {
+        return Err(format!(
+            "give a time of at least {}s with its unit, such as 10m",
+            SILENCE_MIN.as_secs()
+        ));
+    }
+    Ok(wait)
+}

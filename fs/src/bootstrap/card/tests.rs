@@ -1,0 +1,153 @@
+use std::cell::Cell;
+use std::time::Duration;
+
+use bramble_proto::{SilentNode, SilentNodesResponse};
+use raftstore::meta::FEATURE_LEVEL;
+
+use super::settings::CardSettings;
+use super::*;
+use crate::bootstrap::machine::Machine;
+
+const WAIT: Duration = Duration::from_secs(600);
+
+/// Answers each command line with a function.
+struct Scripted<F>(F);
+
+impl<F: Fn(&str) -> Option<&'static str>> Machine for Scripted<F> {
+    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
+        let answer = (self.0)(&format!("{program} {}", args.join(" ")));
+        answer.map(str::to_owned).ok_or_else(|| "failed".into())
+    }
+
+    fn is_blank(&self, _device: &Path) -> Result<bool, String> {
+        Ok(false)
+    }
+
+    fn ask(&self, question: &str) -> Option<String> {
+        panic!("nobody can answer: {question}")
+    }
+
+    fn has_systemd(&self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn settings_survive_any_editor() {
+    let settings = CardSettings {
+        peers: ["192.0.2.1", "pi-2.lan:7500"]
+            .map(|peer| peer.parse().unwrap())
+            .into(),
+        wait: WAIT,
+        separate_disk: true,
+    };
+    let windows = format!("\u{feff}{settings}").replace('\n', "\r\n");
+    for bytes in [
+        settings.to_string().into_bytes(),
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.into_bytes(),
+        b"Peers=192.0.2.1, pi-2.lan:7500 # B\xfcro\r\twait = \"10 min\"\rseparate_disk = Yes".to_vec(),
+    ] {
+        assert_eq!(CardSettings::parse(&bytes).as_ref(), Ok(&settings));
+    }
+}
+
+#[test]
+fn a_wrong_setting_is_named() {
+    for (contents, words) in [
+        ("", "peers = "),
+        ("peers = ,", "at least one"),
+        ("peers = a\r\nwiat = 1h", "line 2: write NAME = VALUE"),
+        ("wait = 30", "with its unit"),
+        ("wait = 1s", "at least 15s"),
+        ("peers = a\nwait = 1h", "separate-disk = no"),
+    ] {
+        let why = CardSettings::parse(contents.as_bytes()).unwrap_err();
+        assert!(why.contains(words), "{contents}: {why}");
+    }
+}
+
+#[test]
+fn only_a_machine_that_is_off_for_long_is_chosen() {
+    let ip = |host: u8| std::net::IpAddr::from([192, 0, 2, host]);
+    let choose = |silences_s: &[u64], own: u8, running: u8| {
+        let node = |(host, &silent_s)| SilentNode {
+            name: format!("pi-{host}"),
+            listen: text(ip(host)),
+            silent_s,
+        };
+        let silent: Vec<_> = (1..).zip(silences_s).map(node).collect();
+        dead_node::choose(&silent, WAIT, ip(own), |address| address.ip() == ip(running))
+            .map(|node| node.name.clone())
+    };
+    assert_eq!(choose(&[], 9, 9).unwrap_err(), "no node is dead");
+    assert!(choose(&[599], 9, 9).unwrap_err().contains("after 10 minutes"));
+    assert!(choose(&[600], 9, 1).unwrap_err().contains("switch it off"));
+    assert_eq!(choose(&[600, 600], 9, 9).unwrap(), "pi-1");
+    assert_eq!(choose(&[600, 600], 9, 1).unwrap(), "pi-2");
+    assert_eq!(choose(&[20, 600], 9, 9).unwrap(), "pi-2");
+    // The card is in the Pi of the second node.
+    assert_eq!(choose(&[600, 600], 2, 2).unwrap(), "pi-2");
+    assert!(choose(&[600, 20], 2, 2).unwrap_err().starts_with("pi-2"));
+}
+
+#[test]
+fn an_old_card_needs_an_upgrade_only_for_a_new_feature_level() {
+    let follow = |version: &str, feature_level, apt_installs: Option<&'static str>| {
+        let installed = Cell::new("installed 1");
+        let machine = Scripted(|line: &str| match line.split(' ').next()? {
+            "dpkg" => line.contains("newer gt").then_some(""),
+            "apt-get" => apt_installs.inspect(|state| installed.set(state)),
+            _ => Some(installed.get()),
+        });
+        let cluster = SilentNodesResponse {
+            nodes: Vec::new(),
+            version: version.into(),
+            feature_level,
+        };
+        packages::follow_upgrade(&machine, &cluster)
+    };
+    assert_eq!(follow("same", FEATURE_LEVEL, Some("installed 2")), Ok(false));
+    assert_eq!(follow("newer", FEATURE_LEVEL, Some("installed 2")), Ok(true));
+    assert_eq!(follow("newer", FEATURE_LEVEL, None), Ok(false));
+    assert_eq!(follow("same", FEATURE_LEVEL + 1, Some("installed 2")), Ok(true));
+    for (apt_installs, words) in [(None, "the internet"), (Some("installed 1"), "no newer package")] {
+        assert!(
+            follow("newer", FEATURE_LEVEL + 1, apt_installs)
+                .unwrap_err()
+                .contains(words)
+        );
+    }
+}
+
+#[test]
+fn only_a_fresh_system_of_the_same_architecture_is_prepared() {
+    let card = tempfile::tempdir().unwrap();
+    let add = |path: &str| std::fs::create_dir_all(card.path().join(path)).unwrap();
+    let check = |own, of_card| {
+        let machine = Scripted(|line: &str| {
+            if line.ends_with("bramble") {
+                own
+            } else {
+                Some(of_card)
+            }
+        });
+        prepare::check_system(&machine, card.path(), card.path())
+    };
+    assert!(check(Some("arm64"), "arm64").unwrap_err().contains("Imager"));
+    add("cmdline.txt");
+    add(BOOT_DIR);
+    assert_eq!(check(Some("arm64"), "arm64"), Ok(()));
+    assert!(
+        check(Some("arm64"), "armhf")
+            .unwrap_err()
+            .contains("is for armhf")
+    );
+    assert!(check(None, "arm64").unwrap_err().contains("not installed"));
+    add("usr/bin/bramble");
+    assert!(
+        check(Some("arm64"), "arm64")
+            .unwrap_err()
+            .contains("freshly flashed")
+    );
+}

@@ -1,0 +1,363 @@
+//! Prepares and mounts the disk for the store. It never erases data without a confirmation.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::machine::Machine;
+use crate::command::{CommandResult, text};
+use crate::fuse::mount_point;
+
+/// Filesystems on which a store can be.
+const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
+/// Mount options in fstab. With them, the machine also boots if the disk appears late or not at all.
+const FSTAB_OPTIONS: &str = "noatime,nofail,x-systemd.device-timeout=infinity";
+
+/// The disk to prepare, and where to mount it.
+pub(super) struct DiskRequest<'a> {
+    /// A partition, or a whole disk.
+    pub(super) device: &'a Path,
+    /// The device that may be erased without asking.
+    pub(super) erase: Option<&'a Path>,
+    /// Mount point.
+    pub(super) at: &'a Path,
+    /// File to which the mount is added, for later boots.
+    pub(super) fstab: &'a Path,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum DiskContents {
+    /// The beginning of the device contains only zeros.
+    Blank,
+    /// An empty filesystem.
+    Empty,
+    /// A filesystem with a store.
+    Store,
+    /// Anything else. Describes it for the administrator.
+    Data(String),
+}
+
+#[derive(Debug, Deserialize)]
+struct Lsblk {
+    blockdevices: Vec<Device>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Device {
+    pub(super) path: String,
+    #[serde(rename = "type")]
+    kind: String,
+    size: u64,
+    #[serde(default)]
+    mountpoints: Vec<Option<String>>,
+    #[serde(default)]
+    pub(super) children: Vec<Device>,
+}
+
+impl Device {
+    /// Where the device or one of its partitions is mounted.
+    pub(super) fn mounts(&self) -> Vec<String> {
+        let own = self.mountpoints.iter().flatten().cloned();
+        own.chain(self.children.iter().flat_map(Self::mounts)).collect()
+    }
+}
+
+/// Mounts the requested device. It must have a store or an empty filesystem; otherwise this makes a new
+/// filesystem.
+pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn(&str)) -> CommandResult {
+    let (name, at) = (
+        request.device.display().to_string(),
+        request.at.display().to_string(),
+    );
+    let device = find_device(machine, &name)?;
+    let mounts = device.mounts();
+    if mounts.contains(&at) {
+        say(&format!("{name} is already mounted at {at}"));
+        return Ok(());
+    }
+    if !mounts.is_empty() {
+        return Err(format!(
+            "{name} is in use ({}): it was left alone. Unmount it first, or choose another disk with --disk",
+            mounts.join(", ")
+        ));
+    }
+    check_mount_point(request.at)?;
+    let earlier = earlier_mount(machine, request, &device)?;
+    let found = detect_contents(machine, &device)?;
+    match &found {
+        DiskContents::Store => say(&format!("{name} holds a store, which is used as it is")),
+        DiskContents::Empty => say(&format!("{name} has an empty filesystem, which is used as it is")),
+        DiskContents::Blank if device.kind == "part" => format(machine, &name, say)?,
+        DiskContents::Blank | DiskContents::Data(_) => {
+            confirm(machine, request, &device, &found)?;
+            format(machine, &name, say)?;
+        }
+    }
+    mount(machine, request, earlier.as_deref(), say)
+}
+
+/// Finds the one device that [`prepare`] mounts without erasing anything: it has a store or an empty filesystem.
+pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
+    let (mut usable, mut others) = (Vec::new(), String::new());
+    // blkid fails if it finds no device.
+    let names = machine
+        .run("blkid", &["--cache-file", "/dev/null", "-o", "device"])
+        .unwrap_or_default();
+    for name in names.lines() {
+        let device = find_device(machine, name)?;
+        if device.mounts().is_empty() {
+            match detect_contents(machine, &device)? {
+                DiskContents::Store | DiskContents::Empty => usable.push(name),
+                DiskContents::Data(what) => others.push_str(&format!("; {name} holds {what}")),
+                DiskContents::Blank => {}
+            }
+        }
+    }
+    match usable.as_slice() {
+        [name] => Ok(name.into()),
+        [] => Err(format!(
+            "plug in a disk with the node's store or an empty ext4 filesystem{others}"
+        )),
+        _ => Err(format!(
+            "{} could each hold the store: unplug all but one",
+            usable.join(" and ")
+        )),
+    }
+}
+
+/// Returns fstab's line for the mount point, if the new mount may replace it: it mounts `device`, or an earlier call
+/// has written it for a device that does not exist any more. Fails if another device is mounted there.
+fn earlier_mount(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    device: &Device,
+) -> Result<Option<String>, String> {
+    let (path, at) = (request.fstab.display(), request.at.display().to_string());
+    for line in read_fstab(request.fstab)?.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [what, mount_point, _, options, ..] = fields.as_slice() else {
+            continue;
+        };
+        if what.starts_with('#') || *mount_point != at {
+            continue;
+        }
+        let may_replace = match machine.run("findfs", &[what]) {
+            Ok(found) => found == device.path,
+            Err(_) => *options == FSTAB_OPTIONS,
+        };
+        if !may_replace {
+            return Err(format!(
+                "{path} mounts {what} at {at}: remove that line first. Nothing was written"
+            ));
+        }
+        return Ok(Some(line.to_owned()));
+    }
+    Ok(None)
+}
+
+fn read_fstab(fstab: &Path) -> Result<String, String> {
+    match std::fs::read_to_string(fstab) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(|error| format!("cannot read {}: {error}", fstab.display())),
+    }
+}
+
+pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device, String> {
+    let columns = "PATH,TYPE,SIZE,MOUNTPOINTS";
+    // Without --tree, lsblk lists the partitions beside their disk.
+    let listed = machine.run(
+        "lsblk",
+        &["--json", "--tree", "--bytes", "--output", columns, name],
+    );
+    let none = |why: String| {
+        format!("{name} is not a disk or partition of this machine ({why}): `lsblk` lists them")
+    };
+    let listed: Lsblk = serde_json::from_str(&listed.map_err(none)?).map_err(|error| none(text(error)))?;
+    let device = listed.blockdevices.into_iter().next();
+    device.ok_or_else(|| none("lsblk does not list it".into()))
+}
+
+/// Refuses a mount point that is in use or not empty: a mount would hide the files in it.
+fn check_mount_point(at: &Path) -> CommandResult {
+    std::fs::create_dir_all(at)
+        .map_err(|error| format!("cannot create the directory {}: {error}", at.display()))?;
+    if let Some(kind) = mount_point::mounted(at).map_err(text)? {
+        return Err(format!(
+            "another filesystem ({kind}) is mounted at {}: unmount it first",
+            at.display()
+        ));
+    }
+    let mut entries = std::fs::read_dir(at).map_err(text)?;
+    match entries.next() {
+        None => Ok(()),
+        Some(_) => Err(format!(
+            "{} is not empty, and a disk that is mounted there would hide its files. Move the directory \
+             away, or omit --disk to use it as it is",
+            at.display()
+        )),
+    }
+}
+
+fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContents, String> {
+    if !device.children.is_empty() {
+        let parts = device.children.iter().map(|part| part.path.clone());
+        return Ok(DiskContents::Data(format!(
+            "partitions: {}",
+            parts.collect::<Vec<_>>().join(", ")
+        )));
+    }
+    // blkid fails if it recognizes nothing on the device.
+    let probed = machine
+        .run("blkid", &["-p", "-o", "export", &device.path])
+        .unwrap_or_default();
+    let value = |key: &str| {
+        let line = probed
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        line.map(str::to_owned)
+    };
+    if let Some(kind) = value("TYPE") {
+        let label = value("LABEL").map_or_else(String::new, |label| format!(", labelled {label}"));
+        if !SUPPORTED_FILESYSTEMS.contains(&kind.as_str()) {
+            return Ok(DiskContents::Data(format!("{kind}{label}")));
+        }
+        return inspect_filesystem(machine, &device.path, &format!("a filesystem ({kind}{label})"));
+    }
+    if let Some(kind) = value("PTTYPE") {
+        return Ok(DiskContents::Data(format!("a partition table ({kind})")));
+    }
+    if machine.is_blank(Path::new(&device.path))? {
+        return Ok(DiskContents::Blank);
+    }
+    Ok(DiskContents::Data("data of an unknown kind".into()))
+}
+
+/// Mounts a filesystem read-only for a moment to see what is in it.
+fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result<DiskContents, String> {
+    let dir = tempfile::tempdir().map_err(text)?;
+    let at = dir.path().display().to_string();
+    if machine
+        .run("mount", &["-o", "ro,nosuid,nodev", device, &at])
+        .is_err()
+    {
+        return Ok(DiskContents::Data(format!("{what} that cannot be mounted")));
+    }
+    let listed = list(dir.path());
+    let unmounted = machine.run("umount", &[&at]);
+    let names = listed.map_err(|error| format!("cannot read {device}: {error}"))?;
+    unmounted?;
+    Ok(match names.as_slice() {
+        [] => DiskContents::Empty,
+        names if names.iter().any(|name| name == "store") => DiskContents::Store,
+        names => DiskContents::Data(format!("{what} with {} in it", first_names(names))),
+    })
+}
+
+/// The names in a directory. A directory `store` that is not a store of Bramble gets another name, so that
+/// the caller does not take it for one.
+fn list(dir: &Path) -> std::io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        match name.as_str() {
+            "lost+found" => {}
+            "store" if !dir.join("store/identity").exists() => {
+                names.push("store (which is not a store of Bramble)".into())
+            }
+            _ => names.push(name),
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+fn first_names(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN {
+        text.push_str(&format!(" and {} more", names.len() - SHOWN));
+    }
+    text
+}
+
+/// Asks the administrator before a device is erased.
+fn confirm(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    device: &Device,
+    found: &DiskContents,
+) -> CommandResult {
+    let name = request.device.display().to_string();
+    if let Some(erase) = request.erase {
+        if erase == request.device {
+            return Ok(());
+        }
+        return Err(format!(
+            "--yes-erase names {}, but --disk names {name}: nothing was written",
+            erase.display()
+        ));
+    }
+    let holds = match found {
+        DiskContents::Data(what) => format!("{name} is not empty: it holds {what}"),
+        _ => format!("{name} is a whole disk, which seems to be blank"),
+    };
+    let size = crate::human::human_bytes(device.size);
+    let question = format!("{holds}.\nAll data on it ({size}) will be erased. To confirm, type {name}:");
+    match machine.ask(&question) {
+        Some(answer) if answer == name => Ok(()),
+        Some(_) => Err(format!("the answer was not {name}: nothing was written")),
+        None => Err(format!(
+            "{holds}. Nothing was written. To erase all data on it ({size}), add --yes-erase {name}"
+        )),
+    }
+}
+
+fn format(machine: &dyn Machine, name: &str, say: &dyn Fn(&str)) -> CommandResult {
+    say(&format!("making a filesystem (ext4) on {name}"));
+    machine.run("wipefs", &["--all", "--quiet", name])?;
+    machine
+        .run("mkfs.ext4", &["-q", "-F", "-L", "bramble", name])
+        .map(drop)
+}
+
+fn mount(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    earlier: Option<&str>,
+    say: &dyn Fn(&str),
+) -> CommandResult {
+    let (name, at) = (
+        request.device.display().to_string(),
+        request.at.display().to_string(),
+    );
+    let value = |tag: &str| machine.run("blkid", &["-p", "-s", tag, "-o", "value", &name]);
+    let (uuid, kind) = (value("UUID")?, value("TYPE")?);
+    write_fstab(request, &uuid, &kind, earlier)?;
+    if machine.has_systemd() {
+        machine.run("systemctl", &["daemon-reload"])?;
+    }
+    machine.run("mount", &["-o", "noatime", &name, &at])?;
+    say(&format!("{name} is mounted at {at}, now and at each boot"));
+    Ok(())
+}
+
+/// Adds the mount to fstab, in place of the line `earlier`. A line for the same filesystem stays as it is.
+fn write_fstab(request: &DiskRequest, uuid: &str, kind: &str, earlier: Option<&str>) -> CommandResult {
+    let (fstab, at) = (request.fstab, request.at.display());
+    let device = format!("UUID={uuid}");
+    if earlier.is_some_and(|line| line.split_whitespace().next() == Some(&device)) {
+        return Ok(());
+    }
+    let line = format!("{device}  {at}  {kind}  {FSTAB_OPTIONS}  0  2");
+    let old = read_fstab(fstab)?;
+    let kept = old.lines().filter(|old| Some(*old) != earlier);
+    let mut new: Vec<&str> = kept.collect();
+    new.push(&line);
+    let draft: PathBuf = fstab.with_extension("bramble-new");
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a file of the machine's, replaced whole"
+    )]
+    let written = std::fs::write(&draft, new.join("\n") + "\n").and_then(|()| std::fs::rename(&draft, fstab));
+    written.map_err(|error| format!("cannot write {}: {error}", fstab.display()))
+}

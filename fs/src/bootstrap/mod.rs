@@ -1,0 +1,441 @@
+//! `bramble bootstrap`: sets a machine up as a node, in one command. Each step first checks whether it is
+//! already done, so the command can be repeated.
+
+mod advice;
+pub(crate) mod card;
+mod daemons;
+mod disk;
+mod earlier_setup;
+mod machine;
+mod register;
+mod service;
+pub(crate) mod settle;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use raftstore::disk::RealDisk;
+use raftstore::kv::EngineKind;
+
+use self::daemons::Daemons;
+use self::machine::{Machine, ThisMachine};
+use self::register::TreeRegister;
+use self::service::StartMode;
+use super::vip::{self, VipArgs, VirtualAddress};
+use crate::command::new_node::MakeArgs;
+use crate::command::new_node::{config_of, host_name};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::{StoreArg, store_option};
+use crate::command::token::TokenSource;
+use crate::command::{CommandResult, admin, text};
+use crate::daemon::offline::create::{self, CreateError};
+use crate::daemon::offline::set_address::set_address;
+use crate::data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
+use crate::data_dir::config::{Config, OnQuorumLoss};
+use crate::data_dir::layout::{Identity, Layout};
+use crate::data_dir::tls::Credentials;
+use crate::data_dir::token::JoinToken;
+use crate::device::volatile::{self, IN_MEMORY_ADVICE};
+use crate::docker::PluginSocket;
+use crate::fuse::mount_point;
+use crate::human::parse;
+use crate::swarm::{Docker, DockerError, Enroll};
+use crate::vip::check::DockerArgs;
+
+const FSTAB: &str = "/etc/fstab";
+const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
+/// How long the token for the next machine is valid.
+const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
+/// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
+/// one is dead, and until the others have copied its data.
+const JOINS_MAX: u32 = 90;
+/// Between two attempts.
+const JOIN_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(crate) struct BootstrapArgs {
+    /// Address or host name at which the other nodes reach this one. The port is 7400 unless you add another
+    /// one [default: the address from which this machine reaches --peer].
+    #[arg(long)]
+    listen: Option<NodeAddress>,
+    /// Address or host name of any node that runs. Without this option, a machine that has no store yet
+    /// creates a new cluster.
+    #[arg(long)]
+    peer: Option<NodeAddress>,
+    #[command(flatten)]
+    token: TokenSource,
+    /// Name of the node. If it is the name of a dead node, this machine replaces that node [default: the host
+    /// name].
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    store: StoreArg,
+    /// Where to mount the filesystem.
+    #[arg(long, default_value = "/mnt/cluster")]
+    mount: PathBuf,
+    /// Partition or whole disk for the store. The command mounts it at the parent directory of --store, now
+    /// and at each boot. It asks before it erases any data.
+    #[arg(long)]
+    disk: Option<PathBuf>,
+    /// Erase all data on this disk without asking. Must name the same device as --disk.
+    #[arg(long, requires = "disk")]
+    yes_erase: Option<PathBuf>,
+    /// Virtual address, such as 192.168.1.100/24. keepalived, which must be installed, keeps it on a healthy
+    /// node.
+    #[arg(long, value_parser = vip::address)]
+    vip: Option<VirtualAddress>,
+    /// Network interface for --vip [default: the one with the node's own address].
+    #[arg(long, requires = "vip")]
+    vip_interface: Option<String>,
+    /// Leave Docker Swarm as it is.
+    #[arg(long)]
+    no_swarm: bool,
+    /// How the daemon is started.
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
+    start: StartMode,
+    /// Socket of the Docker volume plugin, as for `bramble run`. The Docker daemon that uses this socket
+    /// joins the Swarm; with `off`, none does. bramble.service always serves the plugin as with `auto`.
+    #[arg(long, value_name = "auto|off|SOCKET", default_value = "auto")]
+    docker_plugin: PluginSocket,
+    /// File to which the mount of --disk is added.
+    #[arg(long, hide = true, default_value = FSTAB)]
+    fstab: PathBuf,
+    /// keepalived's configuration file.
+    #[arg(long, hide = true, default_value = KEEPALIVED_CONFIG)]
+    keepalived_config: PathBuf,
+}
+
+pub(crate) fn bootstrap(args: &BootstrapArgs) -> CommandResult {
+    mount_point::check_privileges().map_err(text)?;
+    Bootstrap {
+        args,
+        machine: &ThisMachine,
+    }
+    .run()
+}
+
+struct Bootstrap<'a> {
+    args: &'a BootstrapArgs,
+    machine: &'a dyn Machine,
+}
+
+fn say(what: &str) {
+    println!("{what}");
+}
+
+impl Bootstrap<'_> {
+    fn run(&self) -> CommandResult {
+        let args = self.args;
+        // Arguments are checked before anything is changed.
+        let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
+        self.check_name()?;
+        let keepalived = args.vip.map(|_| &*args.keepalived_config);
+        earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
+        let store = std::path::absolute(&*args.store).map_err(text)?;
+        let parent = store.parent().ok_or("--store must not be the root directory")?;
+        match &args.disk {
+            Some(device) => {
+                let request = disk::DiskRequest {
+                    device,
+                    erase: args.yes_erase.as_deref(),
+                    at: parent,
+                    fstab: &args.fstab,
+                };
+                disk::prepare(self.machine, &request, &say)?;
+            }
+            None => {
+                std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?
+            }
+        }
+        if volatile::loses_synced_data(if store.exists() { &store } else { parent }) {
+            say(&format!(
+                "WARNING: {} lies in memory, so a power cut loses its synced data. {IN_MEMORY_ADVICE}",
+                store.display()
+            ));
+        }
+        let is_new = !Layout::new(Arc::new(RealDisk), &store).identity().exists();
+        if is_new {
+            self.make(&store, token.as_ref())?;
+        } else {
+            self.check_store(&store, token.as_ref())?;
+        }
+        service::start(self.machine, args.start, &store, &args.docker_plugin, &say)?;
+        if is_new {
+            service::wait_for_store(&store);
+        }
+        service::wait_healthy(&store, args.start, &say)?;
+        let config = config(&store)?;
+        say(&format!(
+            "the filesystem is mounted at {}",
+            config.mount.display()
+        ));
+        if let Ok(status) = admin::parsed_status(&store) {
+            say(&format!("status page: {}", status.web.line()));
+        }
+        if let Some(address) = args.vip {
+            self.virtual_address(&store, address)?;
+        }
+        if !args.no_swarm {
+            join_swarm(&store, &config, &args.docker_plugin)?;
+        }
+        let silent = settle::wait(&store, &say)?;
+        for advice in advice::for_machine(Path::new("/"), &config.mount) {
+            say(&format!("note: {advice}"));
+        }
+        if silent.is_empty() {
+            say("done: the cluster is complete and clean");
+        } else {
+            say(&format!(
+                "done on this machine, but the cluster is not complete: {} cannot be reached",
+                silent.join(", ")
+            ));
+        }
+        if is_new {
+            self.print_join_command(&store, &config)?;
+        }
+        Ok(())
+    }
+
+    /// Refuses an invalid name before the disk is changed.
+    fn check_name(&self) -> CommandResult {
+        let config = Config {
+            name: self.args.name.clone().unwrap_or_else(host_name),
+            listen: SocketAddr::from(([192, 0, 2, 1], DEFAULT_PORT)).into(),
+            mount: self.args.mount.clone(),
+            engine: EngineKind::default(),
+            on_quorum_loss: OnQuorumLoss::default(),
+            mount_options: Vec::new(),
+            limits: crate::data_dir::config::ResourceLimits::default(),
+        };
+        config.validate().map_err(text)
+    }
+
+    /// Creates the store, for the first node of a new cluster or for one that joins.
+    fn make(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
+        let args = self.args;
+        let listen = match (&args.listen, &args.peer) {
+            (Some(listen), _) => listen.clone(),
+            (None, Some(peer)) => {
+                let peer = peer.resolve(&SystemResolver).map_err(text)?;
+                SocketAddr::new(source_address(peer)?, DEFAULT_PORT).into()
+            }
+            (None, None) => {
+                return Err(
+                    "add the address at which the other nodes reach this one, for example --listen \
+                     192.168.1.11. To join a cluster instead, add --peer and --token"
+                        .into(),
+                );
+            }
+        };
+        let config = new_config(store, listen, &args.mount, args.name.clone())?;
+        match (&args.peer, token) {
+            (Some(peer), Some(token)) => join(store, &config, peer, token),
+            _ => {
+                // This token is never printed, so it need not stay valid.
+                create::init(Arc::new(RealDisk), store, &config, Duration::ZERO).map_err(text)?;
+                say(&format!("{} is the first node of a new cluster", config.name));
+                Ok(())
+            }
+        }
+    }
+
+    /// Checks that an existing store belongs to the node and the cluster that the options name.
+    fn check_store(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
+        let layout = Layout::new(Arc::new(RealDisk), store);
+        let (identity, config) = (Identity::load(&layout).map_err(text)?, config(store)?);
+        let args = self.args;
+        let differs = |what: &str, has: String, asked: String| {
+            format!(
+                "the store {} belongs to the node {} with the {what} {has}, not {asked}: it was left alone. \
+                 To keep this node, repeat the command without that option. To create a new node, stop the \
+                 daemon and delete the store",
+                store.display(),
+                config.name
+            )
+        };
+        if let Some(name) = args.name.as_ref().filter(|name| **name != config.name) {
+            return Err(differs("name", config.name.clone(), name.clone()));
+        }
+        if let Some(listen) = args.listen.as_ref().filter(|listen| **listen != config.listen) {
+            let question = format!(
+                "The address of {} is {}. Change it to {listen}? (yes/no)",
+                config.name, config.listen
+            );
+            if self.machine.ask(&question).as_deref().map(parse::boolean) != Some(Ok(true)) {
+                return Err(format!(
+                    "{}. To change the address, run `bramble node address {} {listen}{}`",
+                    differs("address", config.listen.to_string(), listen.to_string()),
+                    config.name,
+                    store_option(store)
+                ));
+            }
+            set_address(&layout, &config.name, listen).map_err(text)?;
+            say(&format!(
+                "{} will listen on {listen} after its daemon has been restarted",
+                config.name
+            ));
+        }
+        if let Some(token) = token {
+            let own = Credentials::load(&layout).map_err(text)?.authority.fingerprint();
+            if own.map_err(text)? != token.ca_fingerprint {
+                return Err(format!(
+                    "the store {} belongs to another cluster than the token: it was left alone. To leave \
+                     that cluster for good, run `bramble node rm {}` there, then stop the daemon and delete \
+                     the store here, and repeat this command",
+                    store.display(),
+                    config.name
+                ));
+            }
+        }
+        say(&format!(
+            "{} is already node {} of the cluster {}",
+            config.name, identity.node_id, identity.cluster_id
+        ));
+        Ok(())
+    }
+
+    fn virtual_address(&self, store: &Path, address: VirtualAddress) -> CommandResult {
+        let args = self.args;
+        let parent = args.keepalived_config.parent().unwrap_or(Path::new("/"));
+        std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?;
+        let docker = match &args.docker_plugin {
+            PluginSocket::Auto => DockerArgs::default(),
+            plugin => DockerArgs::at(plugin.docker().map(|docker| docker.path().to_owned())),
+        };
+        let output = &args.keepalived_config;
+        let interface = args.vip_interface.clone();
+        vip::vip(VipArgs::new(store, Some(address), interface, docker, output))?;
+        start_keepalived(self.machine)
+    }
+
+    /// Prints the command that adds the next machine, with a new token.
+    fn print_join_command(&self, store: &Path, config: &Config) -> CommandResult {
+        let token = admin::new_token(store, TOKEN_VALID)?;
+        say(&format!(
+            "\nTo add another machine, run this there:\n\n    bramble bootstrap --peer {} --token \
+             {token}\n\nThe token admits one machine and is valid for a day. `bramble token{}` prints \
+             another one.",
+            config.listen,
+            store_option(store)
+        ));
+        Ok(())
+    }
+}
+
+fn start_keepalived(machine: &dyn Machine) -> CommandResult {
+    if machine.has_systemd() {
+        let keepalived = "keepalived.service";
+        if machine.run("systemctl", &["cat", keepalived]).is_err() {
+            return Err(
+                "keepalived is not installed: `apt install keepalived`, then repeat this command".into(),
+            );
+        }
+        machine.run("systemctl", &["enable", keepalived])?;
+        machine.run("systemctl", &["reload-or-restart", keepalived])?;
+    }
+    Ok(())
+}
+
+fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandResult {
+    let Some(docker) = plugin.docker() else {
+        return Ok(());
+    };
+    let runtime = Runtime::new()?;
+    if runtime.block_on(docker.own()) == Err(DockerError::Absent) {
+        say(
+            "Docker is not installed, so this machine does not join the Swarm. To join it later, install \
+             Docker and repeat this command",
+        );
+        return Ok(());
+    }
+    let enroll = Enroll {
+        docker: &docker,
+        peers: &Daemons::new(store)?,
+        register: &TreeRegister {
+            mount: config.mount.clone(),
+            name: config.name.clone(),
+            say: &say,
+        },
+        advertise: config.listen.resolve(&SystemResolver).map_err(text)?.ip(),
+        say: &say,
+    };
+    let enrolled = runtime
+        .block_on(enroll.run())
+        .map_err(|error| format!("this machine is not in the Swarm yet: {error}"))?;
+    let role = if enrolled.is_manager { "manager" } else { "worker" };
+    say(&format!(
+        "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
+        enrolled.swarm_id, enrolled.nodes, enrolled.managers
+    ));
+    Ok(())
+}
+
+/// Creates the mount point of a new node, and returns its configuration.
+fn new_config(
+    store: &Path,
+    listen: NodeAddress,
+    mount: &Path,
+    name: Option<String>,
+) -> Result<Config, String> {
+    std::fs::create_dir_all(mount)
+        .map_err(|error| format!("cannot create the mount point {}: {error}", mount.display()))?;
+    config_of(&MakeArgs {
+        store: store.into(),
+        listen,
+        mount: mount.to_owned(),
+        name,
+        engine: EngineKind::default(),
+        on_quorum_loss: OnQuorumLoss::default(),
+    })
+}
+
+fn config(store: &Path) -> Result<Config, String> {
+    Config::load(&Layout::new(Arc::new(RealDisk), store)).map_err(text)
+}
+
+/// Joins the cluster. Tries again while the cluster still has to give up a dead node of the same name.
+fn join(store: &Path, config: &Config, peer: &NodeAddress, token: &JoinToken) -> CommandResult {
+    let runtime = Runtime::new()?;
+    let mut last_reason = String::new();
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let joined = runtime.block_on(create::join(Arc::new(RealDisk), store, config, peer, token));
+        match joined {
+            Ok(node) => {
+                say(&format!("{} joined the cluster as node {node}", config.name));
+                return Ok(());
+            }
+            Err(CreateError::NotYet(why)) if attempts < JOINS_MAX => {
+                if why != last_reason {
+                    say(&format!("waiting: {why}"));
+                    last_reason = why;
+                }
+                std::thread::sleep(JOIN_INTERVAL);
+            }
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+}
+
+/// The address from which this machine reaches `peer`. The kernel chooses it when a UDP socket connects, and
+/// sends nothing.
+fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
+    let any: SocketAddr = if peer.is_ipv4() {
+        ([0, 0, 0, 0], 0).into()
+    } else {
+        ([0; 16], 0).into()
+    };
+    let asked = std::net::UdpSocket::bind(any).and_then(|socket| {
+        socket.connect(peer)?;
+        socket.local_addr()
+    });
+    asked
+        .map(|local| local.ip())
+        .map_err(|error| format!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
+}

@@ -1,0 +1,175 @@
+//! Records in the filesystem which Swarm is the cluster's. All machines see the same record, and Raft decides
+//! which machine writes it first.
+
+use std::fs::{File, TryLockError};
+use std::io::{Read as _, Seek as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use rustix::fs::{Mode, OFlags, RenameFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::command::{text, tree};
+use crate::swarm::{EnrollLock, SwarmRegister};
+
+/// Name of the record, in `.bramble`.
+const RECORD_NAME: &str = "swarm.json";
+/// Name of the file that a machine locks while it joins the Swarm. The lock is valid in the whole cluster,
+/// and ends with the process and with the node's session.
+const LOCK_NAME: &str = "swarm.lock";
+/// Between two attempts to lock.
+const LOCK_INTERVAL: Duration = Duration::from_millis(500);
+/// Together, the attempts take longer than a machine needs to join the Swarm.
+const LOCK_ATTEMPTS_MAX: u32 = 1200;
+/// Limit for reading the record, bytes.
+const RECORD_BYTES_MAX: u64 = 4096;
+
+pub(super) struct TreeRegister<'a> {
+    /// Where the filesystem is mounted.
+    pub(super) mount: PathBuf,
+    /// This node's name.
+    pub(super) name: String,
+    /// Prints a message for the administrator.
+    pub(super) say: &'a (dyn Fn(&str) + Sync),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SwarmRecord {
+    /// Swarm's own id.
+    swarm_id: String,
+    /// Name of the node that wrote the record.
+    by: String,
+}
+
+struct SwarmLock(#[expect(dead_code, reason = "holds the lock")] File);
+
+impl EnrollLock for SwarmLock {}
+
+impl TreeRegister<'_> {
+    fn path(&self) -> String {
+        Path::new(tree::DIR).join(RECORD_NAME).display().to_string()
+    }
+
+    fn open(&self, name: &str, flags: OFlags) -> Result<File, Errno> {
+        let root = tree::open(&self.mount).map_err(|_| Errno::NOTCONN)?;
+        let path = format!("{}/{name}", tree::DIR);
+        let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        rustix::fs::openat(&root, path, flags, Mode::from_raw_mode(0o600)).map(File::from)
+    }
+
+    /// Writes the record durably to a file that only this node uses. Returns the file's name.
+    fn draft(&self, swarm_id: &str) -> Result<String, String> {
+        let record = SwarmRecord {
+            swarm_id: swarm_id.to_owned(),
+            by: self.name.clone(),
+        };
+        let draft = format!("{RECORD_NAME}.{}.new", self.name);
+        let mut file = self
+            .open(&draft, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
+            .map_err(text)?;
+        let line = serde_json::to_string(&record).map_err(text)?;
+        writeln!(file, "{line}")
+            .and_then(|()| file.sync_all())
+            .map_err(text)?;
+        Ok(draft)
+    }
+}
+
+#[async_trait]
+impl SwarmRegister for TreeRegister<'_> {
+    async fn hold(&self) -> Result<Box<dyn EnrollLock>, String> {
+        let cannot = |why: String| format!("cannot use {}/{LOCK_NAME} in the filesystem: {why}", tree::DIR);
+        let mut file = self
+            .open(LOCK_NAME, OFlags::RDWR | OFlags::CREATE)
+            .map_err(|error| cannot(text(error)))?;
+        let mut has_said = false;
+        for _ in 0..LOCK_ATTEMPTS_MAX {
+            match file.try_lock() {
+                Ok(()) => {
+                    // A machine that waits for the lock prints this name. Errors do no harm.
+                    let _ = file
+                        .rewind()
+                        .and_then(|()| file.set_len(0))
+                        .and_then(|()| write!(file, "{}", self.name));
+                    return Ok(Box::new(SwarmLock(file)));
+                }
+                Err(TryLockError::Error(error)) => return Err(cannot(error.to_string())),
+                Err(TryLockError::WouldBlock) if has_said => {}
+                Err(TryLockError::WouldBlock) => {
+                    let mut holder = String::new();
+                    let _ = (&file).take(64).read_to_string(&mut holder);
+                    (self.say)(&format!("waiting until {holder} has joined the Swarm"));
+                    has_said = true;
+                }
+            }
+            tokio::time::sleep(LOCK_INTERVAL).await;
+        }
+        Err(
+            "another machine has been trying to join the Swarm for ten minutes: check `bramble bootstrap` \
+             there, then repeat this command"
+                .into(),
+        )
+    }
+
+    fn recorded(&self) -> Result<Option<String>, String> {
+        let file = match self.open(RECORD_NAME, OFlags::RDONLY) {
+            Ok(file) => file,
+            Err(Errno::NOENT) => return Ok(None),
+            Err(error) => return Err(format!("cannot read {} in the filesystem: {error}", self.path())),
+        };
+        let mut bytes = Vec::new();
+        let read = file.take(RECORD_BYTES_MAX).read_to_end(&mut bytes);
+        let damaged = |why: String| {
+            format!(
+                "{} in the filesystem is damaged ({why}): delete it and repeat this command, which then \
+                 searches for the Swarm",
+                self.path()
+            )
+        };
+        read.map_err(|error| damaged(text(error)))?;
+        let record: SwarmRecord = serde_json::from_slice(&bytes).map_err(|error| damaged(text(error)))?;
+        if record.swarm_id.is_empty() {
+            return Err(damaged("it contains no Swarm's id".into()));
+        }
+        Ok(Some(record.swarm_id))
+    }
+
+    fn record(&self, swarm_id: &str) -> Result<String, String> {
+        let cannot = |why: String| format!("cannot write {} in the filesystem: {why}", self.path());
+        let draft = self.draft(swarm_id).map_err(cannot)?;
+        let root = tree::open(&self.mount).map_err(cannot)?;
+        let path = |name: &str| format!("{}/{name}", tree::DIR);
+        // This machine may have lost the lock meanwhile. `NOREPLACE` still lets only one machine succeed.
+        let placed = rustix::fs::renameat_with(
+            &root,
+            path(&draft),
+            &root,
+            path(RECORD_NAME),
+            RenameFlags::NOREPLACE,
+        );
+        match placed {
+            Ok(()) => {
+                rustix::fs::fsync(&root).map_err(|error| cannot(text(error)))?;
+                Ok(swarm_id.to_owned())
+            }
+            Err(Errno::EXIST) => {
+                let _ = rustix::fs::unlinkat(&root, path(&draft), rustix::fs::AtFlags::empty());
+                let recorded = self.recorded()?;
+                recorded.ok_or_else(|| cannot("it has just been removed".into()))
+            }
+            Err(error) => Err(cannot(text(error))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<SwarmRecord>(r#"{"swarm_id": "abc", "by": "pi-1"}"#);
+    }
+}

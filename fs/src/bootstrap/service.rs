@@ -1,0 +1,153 @@
+//! Starts the daemon, and waits until the node is healthy.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::machine::Machine;
+use crate::command::daemon_error::DaemonError;
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::DEFAULT_STORE;
+use crate::command::{CommandResult, admin};
+use crate::data_dir::memory_dir::MemoryDir;
+use crate::docker::PluginSocket;
+
+const UNIT: &str = "bramble.service";
+/// Between two checks whether the node is healthy.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Enough checks for a first start, which measures the device, and for an election.
+const CHECKS_MAX: u32 = 1200;
+
+/// After this many checks in a row without a daemon, it has failed to start.
+const ABSENT_CHECKS_MAX: u32 = 60;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(super) enum StartMode {
+    /// Like `systemd` if systemd runs on this machine, otherwise like `background`.
+    #[default]
+    Auto,
+    /// Enable and start bramble.service. The daemon then also starts at each boot.
+    Systemd,
+    /// Start the daemon in the background, once. It does not start at the next boot.
+    Background,
+    /// Start nothing, and wait until you or another program has started `bramble run`.
+    Other,
+}
+
+/// Starts the daemon of `store`, unless it runs already.
+pub(super) fn start(
+    machine: &dyn Machine,
+    how: StartMode,
+    store: &Path,
+    plugin: &PluginSocket,
+    say: &dyn Fn(&str),
+) -> CommandResult {
+    let how = match how {
+        StartMode::Auto if machine.has_systemd() => StartMode::Systemd,
+        StartMode::Auto => StartMode::Background,
+        how => how,
+    };
+    match how {
+        StartMode::Auto | StartMode::Systemd => with_systemd(machine, store, say),
+        StartMode::Background if is_running(store) => {
+            say("the daemon runs already");
+            Ok(())
+        }
+        StartMode::Background => in_the_background(machine, store, plugin, say),
+        StartMode::Other => Ok(()),
+    }
+}
+
+fn is_running(store: &Path) -> bool {
+    admin::parsed_status(store).is_ok()
+}
+
+fn with_systemd(machine: &dyn Machine, store: &Path, say: &dyn Fn(&str)) -> CommandResult {
+    if store != Path::new(DEFAULT_STORE) {
+        return Err(format!(
+            "{UNIT} always uses the store {DEFAULT_STORE}, not {}. Omit --store (you can put the store on \
+             another disk with --disk), or add --start other and start the daemon yourself",
+            store.display()
+        ));
+    }
+    let is = |what: &str| machine.run("systemctl", &["--quiet", what, UNIT]).is_ok();
+    if machine.run("systemctl", &["cat", UNIT]).is_err() {
+        return Err(format!("{UNIT} is missing: install Bramble's package first"));
+    }
+    if is("is-enabled") && is("is-active") {
+        say(&format!("{UNIT} is already enabled and running"));
+        return Ok(());
+    }
+    machine.run("systemctl", &["enable", UNIT])?;
+    // The unit becomes ready only with a quorum. `wait_healthy` follows, and says what it waits for.
+    machine.run("systemctl", &["start", "--no-block", UNIT])?;
+    say(&format!("{UNIT} is enabled and started"));
+    Ok(())
+}
+
+fn in_the_background(
+    machine: &dyn Machine,
+    store: &Path,
+    plugin: &PluginSocket,
+    say: &dyn Fn(&str),
+) -> CommandResult {
+    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let log = store.with_file_name("bramble.log");
+    let plugin = match plugin {
+        PluginSocket::Auto => "auto".to_owned(),
+        PluginSocket::Off => "off".to_owned(),
+        PluginSocket::At(path) => path.display().to_string(),
+    };
+    let script = r#"exec "$1" run --store "$2" --docker-plugin "$3" >>"$4" 2>&1 </dev/null"#;
+    let [program, store, at] = [&program, store, &log].map(|path: &Path| path.display().to_string());
+    let args = [
+        "--fork", "/bin/sh", "-c", script, "bramble", &program, &store, &plugin, &at,
+    ];
+    machine.run("setsid", &args)?;
+    say(&format!("the daemon is started; its log is {at}"));
+    Ok(())
+}
+
+/// If the store replaces one whose device has failed, waits until the daemon, which has worked without a device, ends
+/// to use it.
+pub(super) fn wait_for_store(store: &Path) {
+    let memory = MemoryDir::of(store);
+    for _ in 0..ABSENT_CHECKS_MAX {
+        if !memory.is_in_use() {
+            return;
+        }
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+}
+
+pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> CommandResult {
+    let runtime = Runtime::new()?;
+    let (mut last_reason, mut absent) = (String::new(), 0);
+    for _ in 0..CHECKS_MAX {
+        let error = match runtime.block_on(admin::check_health(store)) {
+            Ok(_) => return Ok(()),
+            Err(error @ DaemonError::Removed(_)) => return Err(error.into()),
+            Err(error) => error,
+        };
+        let log = "the reason is in `journalctl -u bramble`, or in bramble.log next to the store";
+        absent = match error {
+            DaemonError::NotRunning { .. } => absent + 1,
+            _ => 0,
+        };
+        if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
+            return Err(format!("the daemon does not run: {log}"));
+        }
+        // The message would tell the user to start a daemon that this command has just started.
+        let is_starting = absent > 0 && how != StartMode::Other;
+        let why = error.to_string();
+        if why != last_reason && !is_starting {
+            say(&format!("waiting: {why}"));
+            last_reason = why;
+        }
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+    Err(format!(
+        "the node is not healthy after {} s: {last_reason}. The daemon continues to try; repeat this command \
+         later",
+        CHECKS_MAX / 2
+    ))
+}

@@ -1,0 +1,192 @@
+//! Waits until the cluster has nothing left to do, and prints the progress.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::cluster::leader::membership::voters_wanted;
+use crate::command::admin;
+use crate::status::Status;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How many checks in a row must find nothing to do. A new node gets its chunks in several steps, and seems
+/// complete between them.
+const CLEAN_CHECKS_MIN: u32 = 5;
+/// How many checks in a row must find a node unreachable before the command gives up waiting for it. The node
+/// may just be starting.
+const UNREACHABLE_CHECKS_MIN: u32 = 15;
+/// How many checks in a row must find only a warning. Some warnings stay until the daemon restarts.
+const WARNING_CHECKS_MIN: u32 = 30;
+
+/// What the cluster still has to do.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ClusterProgress {
+    /// Nothing.
+    Clean,
+    /// It is still working. Describes on what.
+    Busy(String),
+    /// Perhaps nothing: `status` has this warning. Nodes that cannot be reached are listed, too.
+    Warning(String, Vec<String>),
+    /// Nothing, except that these nodes cannot be reached.
+    Unreachable(Vec<String>),
+}
+
+pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
+    let cluster = &status.cluster;
+    if let Some(why) = &cluster.waiting_for {
+        return ClusterProgress::Busy(format!("no quorum: {why}"));
+    }
+    let Some(own) = cluster.nodes.iter().find(|node| node.id == status.node.id) else {
+        return ClusterProgress::Busy("this node does not know the other nodes yet".into());
+    };
+    if own.role == "joining" {
+        return ClusterProgress::Busy("this node is joining the cluster".into());
+    }
+    let copying = |own: bool| {
+        let of = cluster
+            .nodes
+            .iter()
+            .filter(move |node| (node.id == status.node.id) == own);
+        of.filter(|node| node.reachable && !node.chunks_complete)
+    };
+    if status.chunks.pending > 0 || copying(true).next().is_some() {
+        return ClusterProgress::Busy(match status.chunks.pending {
+            0 => "copying: looking for missing chunks".into(),
+            _ => format!("copying: {}", status.chunks.progress()),
+        });
+    }
+    let others: Vec<String> = copying(false)
+        .map(|node| match node.chunks_missing {
+            0 => node.name.clone(),
+            missing => format!("{} ({missing} missing)", node.name),
+        })
+        .collect();
+    if !others.is_empty() {
+        return ClusterProgress::Busy(format!("copying to {}", others.join(", ")));
+    }
+    let silent: Vec<String> = cluster
+        .nodes
+        .iter()
+        .filter(|node| !node.reachable)
+        .map(|node| node.name.clone())
+        .collect();
+    let wanted = u64::try_from(voters_wanted(cluster.nodes.len())).unwrap_or(u64::MAX);
+    if silent.is_empty() && status.raft.voters != wanted {
+        return ClusterProgress::Busy(format!("{} nodes vote, and {wanted} should", status.raft.voters));
+    }
+    if let Some(warning) = status.warnings.first() {
+        return ClusterProgress::Warning(warning.clone(), silent);
+    }
+    if silent.is_empty() {
+        ClusterProgress::Clean
+    } else {
+        ClusterProgress::Unreachable(silent)
+    }
+}
+
+/// Waits while the cluster is working, without a time limit. Returns the names of nodes that cannot be reached.
+pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>, String> {
+    let (mut last_message, mut steady) = (String::new(), 0);
+    let (mut last, mut chunks) = (None, 0);
+    let silent = loop {
+        let status = admin::parsed_status(store)?;
+        let now = cluster_progress(&status);
+        steady = if last.as_ref() == Some(&now) {
+            steady + 1
+        } else {
+            0
+        };
+        match &now {
+            ClusterProgress::Busy(what) | ClusterProgress::Warning(what, _) if *what != last_message => {
+                say(what);
+                last_message.clone_from(what);
+            }
+            ClusterProgress::Busy(_) => {}
+            ClusterProgress::Warning(_, silent) if steady >= WARNING_CHECKS_MIN => break silent.clone(),
+            ClusterProgress::Clean if steady >= CLEAN_CHECKS_MIN => break Vec::new(),
+            ClusterProgress::Unreachable(silent) if steady >= UNREACHABLE_CHECKS_MIN => break silent.clone(),
+            ClusterProgress::Clean | ClusterProgress::Warning(..) | ClusterProgress::Unreachable(_) => {}
+        }
+        (last, chunks) = (Some(now), status.chunks.count);
+        std::thread::sleep(CHECK_INTERVAL);
+    };
+    say(&format!("this node has all its chunks: {chunks}"));
+    Ok(silent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::MemberStatus;
+
+    fn status() -> Status {
+        let node = |id: u64| MemberStatus {
+            id,
+            name: format!("pi-{id}"),
+            role: "voter".into(),
+            reachable: true,
+            chunks_complete: true,
+            ..MemberStatus::default()
+        };
+        let mut status = Status::default();
+        status.node.id = 3;
+        status.cluster.nodes = (1..=3).map(node).collect();
+        status.raft.voters = 3;
+        status
+    }
+
+    fn busy(change: fn(&mut Status)) -> String {
+        let mut status = status();
+        change(&mut status);
+        match cluster_progress(&status) {
+            ClusterProgress::Busy(what) => what,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_cluster_is_clean_when_nothing_is_left_to_do() {
+        assert_eq!(cluster_progress(&status()), ClusterProgress::Clean);
+        assert!(busy(|s| s.cluster.waiting_for = Some("alone".into())).contains("alone"));
+        assert!(busy(|s| s.cluster.nodes[2].role = "joining".into()).contains("is joining"));
+        assert!(busy(|s| s.cluster.nodes.clear()).contains("does not know"));
+        assert!(busy(|s| s.raft.voters = 2).contains("3 should"));
+    }
+
+    #[test]
+    fn a_warning_is_no_work_in_progress() {
+        let mut status = status();
+        status.warnings.push("the metadata was rebuilt".into());
+        let warning = ClusterProgress::Warning("the metadata was rebuilt".into(), Vec::new());
+        assert_eq!(cluster_progress(&status), warning);
+    }
+
+    #[test]
+    fn it_says_what_is_copied_where() {
+        let here = busy(|s| {
+            s.cluster.nodes[2].chunks_complete = false;
+            (s.chunks.count, s.chunks.pending) = (7, 5);
+        });
+        assert_eq!(here, "copying: 58 % done, 5 chunks left");
+        let paced = busy(|s| {
+            (s.chunks.count, s.chunks.pending) = (7, 5);
+            (s.chunks.repair_bytes_per_s, s.chunks.repair_left_s) = (3 << 20, Some(121));
+        });
+        assert_eq!(paced, "copying: 58 % done, 3.0 MiB/s, about 2 minutes left");
+        let there = busy(|s| {
+            s.cluster.nodes[0].chunks_complete = false;
+            s.cluster.nodes[0].chunks_missing = 4;
+        });
+        assert_eq!(there, "copying to pi-1 (4 missing)");
+    }
+
+    #[test]
+    fn a_node_that_is_away_is_named() {
+        let mut status = status();
+        status.cluster.nodes[1].reachable = false;
+        status.cluster.nodes[1].chunks_complete = false;
+        assert_eq!(
+            cluster_progress(&status),
+            ClusterProgress::Unreachable(vec!["pi-2".into()])
+        );
+    }
+}

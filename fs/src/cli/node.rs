@@ -1,0 +1,160 @@
+//! The small commands that ask this node's daemon, and print its answer.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_proto::{KeepNodeRequest, ReloadAddressesRequest, RemoveNodeRequest, ScrubRequest};
+use raftstore::disk::RealDisk;
+use tokio::time::Instant;
+
+use crate::command::admin::{
+    TIMEOUT, ask, ask_within, check_health, fetch_status, is_healthy, new_token, parsed_status,
+};
+use crate::command::daemon_error::DaemonError;
+use crate::command::runtime::Runtime;
+use crate::command::{CommandResult, text};
+use crate::daemon::offline::set_address::{self, ChangedAddress};
+use crate::data_dir::address::NodeAddress;
+use crate::data_dir::layout::{Identity, Layout, StoreError};
+use crate::data_dir::memory_dir::served_layout;
+use crate::status::Urgency;
+
+pub(super) fn print_status_json(store: &Path) -> CommandResult {
+    println!("{}", fetch_status(store)?);
+    Ok(())
+}
+
+/// Prints the state of the cluster, and returns how urgently it needs attention.
+pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency, String> {
+    let status = parsed_status(store)?;
+    if verbose {
+        print!("{}\n{}", status.headline(), status.to_text());
+    } else {
+        print!("{}", status.summary());
+    }
+    Ok(status.urgency())
+}
+
+pub(super) fn nodes(store: &Path) -> CommandResult {
+    print!("{}", parsed_status(store)?.nodes_table());
+    Ok(())
+}
+
+pub(super) fn token(store: &Path, valid: Duration) -> CommandResult {
+    println!("{}", new_token(store, valid)?);
+    Ok(())
+}
+
+pub(super) fn remove(store: &Path, node: String, force: bool) -> CommandResult {
+    let request = RemoveNodeRequest { node, force };
+    let message = ask(store, TIMEOUT, async |mut client| {
+        Ok(client.remove_node(request).await?.into_inner().message)
+    })?;
+    println!("{message}");
+    Ok(())
+}
+
+/// Cancels the removal of a node.
+pub(super) fn keep(store: &Path, node: String) -> CommandResult {
+    let request = KeepNodeRequest { node };
+    let message = ask(store, TIMEOUT, async |mut client| {
+        Ok(client.keep_node(request).await?.into_inner().message)
+    })?;
+    println!("{message}");
+    Ok(())
+}
+
+/// Sets the address of a node in the store of this node.
+pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> CommandResult {
+    let layout = Layout::new(Arc::new(RealDisk), store);
+    Identity::load(&layout).map_err(text)?;
+    let changed = set_address::set_address(&layout, node, listen).map_err(text)?;
+    if changed == ChangedAddress::Own {
+        println!("{node} will listen on {listen} after its daemon has been restarted");
+        return Ok(());
+    }
+    let reload = ask_within(store, TIMEOUT, async |mut client| {
+        client.reload_addresses(ReloadAddressesRequest {}).await.map(drop)
+    });
+    // If no daemon runs, the next one reads the new address when it starts.
+    if let Err(why) = Runtime::new()?.block_on(reload)
+        && !matches!(why, DaemonError::NotRunning { .. })
+    {
+        return Err(format!(
+            "the address was saved, but the daemon does not use it yet: {why}. Restart the daemon"
+        ));
+    }
+    println!("this node now reaches {node} at {listen}");
+    Ok(())
+}
+
+pub(super) fn health(store: &Path) -> CommandResult {
+    is_healthy(store)?;
+    println!("healthy");
+    Ok(())
+}
+
+/// Prints the progress of the scrub; with `now`, starts one instead.
+pub(super) fn scrub(store: &Path, now: bool) -> CommandResult {
+    if !now {
+        print!("{}", parsed_status(store)?.scrub_text());
+        return Ok(());
+    }
+    let answer = ask(store, TIMEOUT, async |mut client| {
+        Ok(client.scrub(ScrubRequest {}).await?.into_inner())
+    })?;
+    println!(
+        "this node {} all its chunks; `bramble scrub` shows the progress",
+        if answer.under_way {
+            "is already reading"
+        } else {
+            "now reads"
+        }
+    );
+    Ok(())
+}
+
+/// Between two checks of [`wait`].
+const WAIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until the node of `store` is healthy. Services that need the filesystem should not start before.
+/// After `limit`, or if the node can never become healthy, the command succeeds with a warning: then other
+/// services of this machine can start.
+pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
+    let identity = served_layout(store).identity();
+    let exists = identity.try_exists();
+    if !exists.map_err(|error| StoreError::io(&identity, error).to_string())? {
+        println!("there is no store at {}: nothing to wait for", store.display());
+        return Ok(());
+    }
+    let runtime = Runtime::new()?;
+    let begun = Instant::now();
+    let mut last_reason = String::new();
+    runtime.block_on(async {
+        while let Err(error) = check_health(store).await {
+            let why = error.to_string();
+            if matches!(error, DaemonError::Removed(_)) {
+                println!("WARNING: not waiting for the filesystem: {why}");
+                return;
+            }
+            if let Some(limit) = limit.filter(|limit| begun.elapsed() >= *limit) {
+                println!("WARNING: the filesystem is not ready after {} s: {why}", limit.as_secs());
+                return;
+            }
+            if why != last_reason {
+                println!("waiting: {why}");
+                if last_reason.is_empty() && limit.is_none() {
+                    println!(
+                        "To start Docker without the filesystem, set BRAMBLE_DOCKER_WAIT=no in /etc/bramble/environment, \
+                         and run `systemctl restart docker`"
+                    );
+                }
+                last_reason = why;
+            }
+            tokio::time::sleep(WAIT_INTERVAL).await;
+        }
+        println!("healthy");
+    });
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! The arguments of `bramble volume`, with their help texts.
+
+use clap::{Args, Subcommand};
+
+use crate::command::store_arg::StoreArg;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum VolumeCommand {
+    /// Create a volume: the directory volumes/NAME, or the one at --path.
+    ///
+    /// If the directory exists, its files become part of the volume.
+    Create {
+        /// Name of the volume.
+        name: String,
+        #[command(flatten)]
+        make: MakeVolumeArgs,
+    },
+    /// Create a volume with the contents of another volume or of a snapshot.
+    ///
+    /// No data is copied: both share it, and only later changes take space.
+    Clone {
+        /// What to clone: VOLUME or VOLUME@SNAPSHOT.
+        source: String,
+        /// Name of the new volume.
+        name: String,
+        #[command(flatten)]
+        make: MakeVolumeArgs,
+    },
+    /// Remove a volume and delete its files, or remove a snapshot.
+    ///
+    /// The snapshots of a removed volume stay. A volume that was created with --keep also keeps its files.
+    Rm {
+        #[command(flatten)]
+        store: StoreArg,
+        /// What to remove: VOLUME or VOLUME@SNAPSHOT.
+        name: String,
+        /// Keep the volume's directory with its files and its size limit.
+        #[arg(long, conflicts_with = "purge")]
+        keep: bool,
+        /// Delete the files even if the volume was created with --keep, or in an existing directory.
+        #[arg(long)]
+        purge: bool,
+        /// Remove the volume even while it is in use. Programs that use its files then get errors.
+        #[arg(long)]
+        force: bool,
+    },
+    /// List all volumes and snapshots, with their size, limit, copies, users and schedule.
+    Ls {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Print the list as JSON, for programs.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Change the --size, --inodes, --keep or --snapshots of a volume. The other options cannot be changed.
+    Set {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Name of the volume.
+        #[arg(required_unless_present = "all")]
+        name: Option<String>,
+        /// Set the default for --snapshots. It holds for all volumes without a schedule of their own, also for
+        /// later ones.
+        #[arg(long, conflicts_with = "name")]
+        all: bool,
+        #[command(flatten)]
+        options: VolumeOptionArgs,
+    },
+    /// Take a snapshot of a volume. Its files appear in .snapshots/VOLUME/NAME, and cannot be changed.
+    Snapshot {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Name of the volume.
+        volume: String,
+        /// Name of the snapshot.
+        name: String,
+    },
+    /// Replace the files of a volume with those of a snapshot.
+    ///
+    /// All later changes of the volume are lost. To keep them, take another snapshot first. A volume that was
+    /// removed is created again, without its limits.
+    Restore {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Name of the volume.
+        volume: String,
+        /// Name of the snapshot.
+        snapshot: String,
+        /// Restore even while the volume is in use. Programs keep the old files open, and what they write to
+        /// them is lost: restart these programs.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Limit the size of a directory that is not a volume, with everything below it.
+    ///
+    /// Give --size, --inodes or both. The directory has no other limits afterwards.
+    Quota {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Path of the directory, relative to the mount point.
+        directory: String,
+        #[command(flatten)]
+        options: VolumeOptionArgs,
+    },
+}
+
+/// Arguments of the commands that create a volume.
+#[derive(Debug, Args)]
+pub(super) struct MakeVolumeArgs {
+    #[command(flatten)]
+    pub(super) store: StoreArg,
+    #[command(flatten)]
+    pub(super) options: VolumeOptionArgs,
+    /// Label, KEY=VALUE. Can be repeated.
+    #[arg(long)]
+    pub(super) label: Vec<String>,
+}
+
+/// Options of a volume. They are strings because the daemon checks them.
+#[derive(Debug, Args)]
+pub(super) struct VolumeOptionArgs {
+    /// Maximum size: 500M, 1.5G or 1T. `none` means no limit.
+    #[arg(long)]
+    pub(super) size: Option<String>,
+    /// Maximum number of files and directories. `none` means no limit.
+    #[arg(long)]
+    pub(super) inodes: Option<String>,
+    /// Owner of the new directory: a user id, or a user of this machine. An existing directory keeps its owner.
+    #[arg(long)]
+    pub(super) uid: Option<String>,
+    /// Group of the new directory: a group id, or a group of this machine.
+    #[arg(long)]
+    pub(super) gid: Option<String>,
+    /// Permissions of the new directory, as an octal number such as 0750.
+    #[arg(long)]
+    pub(super) mode: Option<String>,
+    /// Directory of the volume, relative to the mount point [default: volumes/NAME].
+    #[arg(long)]
+    pub(super) path: Option<String>,
+    /// Number of copies. The cluster keeps the same number of copies of all data, and refuses any other
+    /// number.
+    #[arg(long)]
+    pub(super) replicas: Option<String>,
+    /// Keep the directory and its files when the volume is removed. --keep=false deletes them; this is the
+    /// default unless the directory exists already.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) keep: Option<String>,
+    /// Take snapshots on a schedule: hourly, daily, weekly or monthly, each with the number to keep, as in
+    /// hourly:24,daily:7,weekly:4. `none` takes no more. `default` follows `bramble volume set --all` again.
+    #[arg(long, value_name = "SCHEDULE")]
+    pub(super) snapshots: Option<String>,
+    /// Any of the options above as OPTION=VALUE, for scripts. Can be repeated.
+    #[arg(short = 'o', long = "opt")]
+    pub(super) option: Vec<String>,
+}

@@ -1,0 +1,156 @@
+//! Sends requests to this node's daemon.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bramble_proto::admin_client::AdminClient;
+use bramble_proto::{CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusRequest};
+use hyper_util::rt::TokioIo;
+use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
+
+use super::CommandResult;
+use super::daemon_error::DaemonError;
+use super::runtime::Runtime;
+use super::store_arg::{DEFAULT_STORE, store_option};
+use crate::daemon::control::socket::short_socket_path;
+use crate::data_dir::layout::Identity;
+use crate::data_dir::memory_dir::served_layout;
+use crate::status::Status;
+
+/// A healthy node answers within this time.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limit for all other requests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+/// A slow device may need several seconds for all that a node keeps in memory.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Calls the daemon of `store` from synchronous code.
+pub(crate) fn ask<T>(
+    store: &Path,
+    limit: Duration,
+    call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
+) -> Result<T, String> {
+    let runtime = Runtime::new()?;
+    Ok(runtime.block_on(ask_within(store, limit, call))?)
+}
+
+/// Connects to the daemon of `store`. Separate from the generic functions that use it, because the compiler
+/// would otherwise copy the whole HTTP/2 client for each of them.
+async fn connect(store: &Path) -> Result<AdminClient<Channel>, DaemonError> {
+    let layout = served_layout(store);
+    Identity::load(&layout)?;
+    let socket = layout.control_socket();
+    // The connector ignores this address and opens the socket.
+    let endpoint = Endpoint::from_static("http://daemon").connect_timeout(HEALTH_TIMEOUT);
+    let connector = service_fn(move |_| {
+        let socket = socket.clone();
+        async move {
+            let (short, _dir) = short_socket_path(&socket)?;
+            tokio::net::UnixStream::connect(short).await.map(TokioIo::new)
+        }
+    });
+    let channel = endpoint.connect_with_connector(connector).await.map_err(|_| {
+        let start_command = match store {
+            store if store == Path::new(DEFAULT_STORE) => "systemctl start bramble".to_owned(),
+            store => format!("bramble run{}", store_option(store)),
+        };
+        DaemonError::NotRunning {
+            store: store.to_owned(),
+            start_command,
+        }
+    })?;
+    Ok(AdminClient::new(channel))
+}
+
+/// Calls the daemon of `store`, for at most `limit`.
+pub(crate) async fn ask_within<T>(
+    store: &Path,
+    limit: Duration,
+    call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
+) -> Result<T, DaemonError> {
+    let request = async {
+        call(connect(store).await?)
+            .await
+            .map_err(|status| DaemonError::Request(status.into()))
+    };
+    let too_late = |_| DaemonError::TimedOut {
+        store: store.to_owned(),
+        limit_s: limit.as_secs(),
+    };
+    tokio::time::timeout(limit, request).await.map_err(too_late)?
+}
+
+async fn status_json(mut client: AdminClient<Channel>) -> Result<String, tonic::Status> {
+    Ok(client.status(StatusRequest {}).await?.into_inner().json)
+}
+
+pub(crate) fn fetch_status(store: &Path) -> Result<String, String> {
+    ask(store, TIMEOUT, status_json)
+}
+
+fn parse_status(json: &str) -> Result<Status, String> {
+    serde_json::from_str(json).map_err(|error| {
+        format!("the daemon has another version than this command: {error}. Restart the daemon")
+    })
+}
+
+pub(crate) fn parsed_status(store: &Path) -> Result<Status, String> {
+    parse_status(&fetch_status(store)?)
+}
+
+/// Like [`parsed_status`], for asynchronous code.
+pub(crate) async fn status_within(store: &Path) -> Result<Status, String> {
+    parse_status(&ask_within(store, TIMEOUT, status_json).await?)
+}
+
+/// Like [`create_token`], for synchronous code.
+pub(crate) fn new_token(store: &Path, valid: Duration) -> Result<String, String> {
+    let runtime = Runtime::new()?;
+    runtime.block_on(create_token(store, valid))
+}
+
+pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String, String> {
+    let request = CreateTokenRequest {
+        valid_s: valid.as_secs(),
+        for_card: false,
+    };
+    let call =
+        async |mut client: AdminClient<Channel>| Ok(client.create_token(request).await?.into_inner().token);
+    Ok(ask_within(store, TIMEOUT, call).await?)
+}
+
+/// Like [`check_health`], for synchronous code.
+pub(crate) fn is_healthy(store: &Path) -> Result<Option<String>, String> {
+    let runtime = Runtime::new()?;
+    Ok(runtime.block_on(check_health(store))?)
+}
+
+pub(crate) fn set_draining(store: &Path, on: bool) -> CommandResult {
+    ask(store, TIMEOUT, async |mut client| {
+        client.drain(DrainRequest { undo: !on }).await.map(drop)
+    })
+}
+
+/// Commits what programs on this node have written.
+pub(crate) fn flush(store: &Path) -> CommandResult {
+    ask(store, FLUSH_TIMEOUT, async |mut client| {
+        client.commit_changes(CommitChangesRequest {}).await.map(drop)
+    })
+}
+
+/// Checks that the node is healthy. Returns why it must not have the virtual address all the same.
+pub(crate) async fn check_health(store: &Path) -> Result<Option<String>, DaemonError> {
+    let call =
+        async |mut client: AdminClient<Channel>| Ok(client.health(HealthRequest {}).await?.into_inner());
+    let health = ask_within(store, HEALTH_TIMEOUT, call).await?;
+    if health.healthy {
+        // Older daemons give no reason.
+        let reason = Some(health.reason).filter(|reason| !reason.is_empty());
+        Ok(health
+            .draining
+            .then(|| reason.unwrap_or_else(|| "this node is draining".into())))
+    } else {
+        Err(DaemonError::of_unhealthy(health))
+    }
+}

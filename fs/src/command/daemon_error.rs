@@ -1,0 +1,67 @@
+//! Why a request to this node's daemon failed. Commands decide by the variant, and show the text.
+
+use std::path::PathBuf;
+
+use bramble_proto::HealthResponse;
+
+use crate::cluster::client::wire::WireError;
+use crate::data_dir::layout::StoreError;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DaemonError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("no daemon is running for the store {store}: start it with `{start_command}`")]
+    NotRunning { store: PathBuf, start_command: String },
+    #[error("the daemon for the store {store} did not answer within {limit_s} s")]
+    TimedOut { store: PathBuf, limit_s: u64 },
+    #[error(transparent)]
+    Request(#[from] WireError),
+    #[error("not healthy: {0}")]
+    Unhealthy(String),
+    /// The cluster has removed the node, so it never becomes healthy.
+    #[error("not healthy: {0}")]
+    Removed(String),
+}
+
+impl DaemonError {
+    pub(crate) fn of_unhealthy(health: HealthResponse) -> Self {
+        // An older daemon sends only its text.
+        let says_removed = || health.reason.contains("this node was removed from the cluster");
+        if health.removed.unwrap_or_else(says_removed) {
+            Self::Removed(health.reason)
+        } else {
+            Self::Unhealthy(health.reason)
+        }
+    }
+}
+
+impl From<DaemonError> for String {
+    fn from(error: DaemonError) -> Self {
+        error.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_decides_only_if_the_daemon_sends_no_code() {
+        let old_text = "this node was removed from the cluster: stop it, delete its store";
+        for (removed, reason, is_removed) in [
+            (Some(true), "any text", true),
+            (Some(false), old_text, false),
+            (None, old_text, true),
+            (None, "no majority confirms a leader", false),
+        ] {
+            let error = DaemonError::of_unhealthy(HealthResponse {
+                removed,
+                reason: reason.into(),
+                ..HealthResponse::default()
+            });
+            assert_eq!(matches!(error, DaemonError::Removed(_)), is_removed, "{error:?}");
+            assert_eq!(error.to_string(), format!("not healthy: {reason}"));
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The configuration of a new node, for `init`, `join` and `bootstrap`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use raftstore::kv::EngineKind;
+
+use super::store_arg::StoreArg;
+use super::text;
+use crate::data_dir::address::NodeAddress;
+use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
+use crate::data_dir::engine_name;
+use crate::data_dir::memory_dir::MemoryDir;
+use crate::fuse::mount_point;
+
+/// Arguments of `init` and `join` about the new node.
+#[derive(Debug, Args)]
+pub(crate) struct MakeArgs {
+    #[command(flatten)]
+    pub(crate) store: StoreArg,
+    /// Address at which the other nodes reach this one: IP or NAME, with :PORT unless the port is 7400.
+    #[arg(long)]
+    pub(crate) listen: NodeAddress,
+    /// Where to mount the filesystem: an existing, empty directory.
+    #[arg(long)]
+    pub(crate) mount: PathBuf,
+    /// Name of the node, which no other node may have [default: the host name].
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// Key-value engine that stores the metadata. fjall uses little memory and writes little.
+    #[arg(long, value_parser = engine_name::argument(), ignore_case = true, default_value_t)]
+    pub(crate) engine: EngineKind,
+    /// What happens to programs that use the filesystem while the cluster has no quorum.
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
+    pub(crate) on_quorum_loss: OnQuorumLoss,
+}
+
+/// Makes the configuration of a new node, and checks that this machine can mount the filesystem with it. If the store
+/// replaces one whose device has failed, the mount is there already, and goes on.
+pub(crate) fn config_of(make: &MakeArgs) -> Result<Config, String> {
+    let name = make.name.clone().unwrap_or_else(host_name);
+    let config = Config {
+        name,
+        listen: make.listen.clone(),
+        mount: make.mount.clone(),
+        engine: make.engine,
+        on_quorum_loss: make.on_quorum_loss,
+        mount_options: Vec::new(),
+        limits: ResourceLimits::default(),
+    };
+    config.validate().map_err(text)?;
+    mount_point::check_privileges().map_err(text)?;
+    if !MemoryDir::of(&make.store).is_in_use() {
+        mount_point::check_new(&config.mount).map_err(text)?;
+    }
+    Ok(config)
+}
+
+/// The machine's name, without its domain.
+pub(crate) fn host_name() -> String {
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    name.split('.').next().unwrap_or_default().to_owned()
+}

@@ -1,0 +1,66 @@
+//! Reads, lists and removes join tokens.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use bramble_proto::{ListTokensRequest, ListedToken, RemoveTokenRequest};
+use clap::Args;
+
+use super::admin::{TIMEOUT, ask};
+use super::{CommandResult, text};
+use crate::data_dir::token::JoinToken;
+use crate::human::parse;
+
+/// Far more than a token or a password takes.
+pub(crate) const SECRET_FILE_BYTES_MAX: u64 = 4096;
+
+#[derive(Debug, Args)]
+pub(crate) struct TokenSource {
+    /// Join token. `bramble token` prints one on any node that runs. It admits one node. Other users of this machine can
+    /// see this option, but not --token-file or the variable [default: the variable BRAMBLE_TOKEN].
+    #[arg(long, requires = "peer")]
+    token: Option<String>,
+    /// File that contains the join token, or - for the standard input.
+    #[arg(long, value_name = "FILE", requires = "peer", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenSource {
+    pub(crate) fn read(&self) -> Result<JoinToken, String> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => read_secret(path)
+                .map_err(|error| format!("cannot read the token from {}: {error}", path.display()))?,
+            (None, None) => std::env::var("BRAMBLE_TOKEN")
+                .map_err(|_| "a join token is needed: add --token or --token-file, or set BRAMBLE_TOKEN")?,
+        };
+        token.parse().map_err(text)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the user's file, which can be a pipe")]
+pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
+    let source: Box<dyn std::io::Read> = if path == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path)?)
+    };
+    let mut bytes = Vec::new();
+    source.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
+}
+
+pub(crate) fn list(store: &Path) -> Result<Vec<ListedToken>, String> {
+    let listed = ask(store, TIMEOUT, async |mut client| {
+        client.list_tokens(ListTokensRequest {}).await
+    })?;
+    Ok(listed.into_inner().tokens)
+}
+
+pub(crate) fn remove(store: &Path, id: &str) -> CommandResult {
+    let request = RemoveTokenRequest { id: id.to_owned() };
+    ask(store, TIMEOUT, async |mut client| {
+        client.remove_token(request).await
+    })?;
+    Ok(())
+}

@@ -1,0 +1,41 @@
+//! Opens the mounted filesystem, and its directory `.bramble`, in which the nodes keep shared files.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+
+use super::text;
+use crate::fuse::mount_point;
+
+/// Directory in the root of the filesystem.
+pub(crate) const DIR: &str = ".bramble";
+/// Type of a FUSE filesystem in statfs.
+const FUSE_MAGIC: u64 = 0x6573_5546;
+
+/// Opens the root of the filesystem. Fails if it is not mounted, so that nobody writes to the local disk.
+pub(crate) fn open_root(mount: &Path) -> Result<OwnedFd, String> {
+    let dir_flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = rustix::fs::open(mount, dir_flags, Mode::empty()).map_err(text)?;
+    let is_fuse = u64::try_from(rustix::fs::fstatfs(&root).map_err(text)?.f_type) == Ok(FUSE_MAGIC);
+    let kind = mount_point::mounted(mount).map_err(text)?;
+    if !is_fuse || kind.as_deref() != Some(mount_point::MOUNT_TYPE) {
+        return Err("the filesystem is not mounted".into());
+    }
+    Ok(root)
+}
+
+/// Creates [`DIR`], unless it exists.
+pub(crate) fn make_dir(root: &OwnedFd) -> rustix::io::Result<()> {
+    match rustix::fs::mkdirat(root, DIR, Mode::from_raw_mode(0o700)) {
+        Err(rustix::io::Errno::EXIST) => Ok(()),
+        made => made,
+    }
+}
+
+/// Opens the root of the filesystem, and makes sure that [`DIR`] exists.
+pub(crate) fn open(mount: &Path) -> Result<OwnedFd, String> {
+    let root = open_root(mount)?;
+    make_dir(&root).map_err(text)?;
+    Ok(root)
+}

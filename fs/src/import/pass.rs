@@ -1,0 +1,245 @@
+//! One pass: makes the target equal to the source as a listing has shown it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raftstore::clock::{Clock, Timestamp};
+
+use super::copier::{CopyOutcome, FileCopier};
+use super::error::{ImportError, ImportResult, unless_vanished};
+use super::listing::FileStamp;
+use super::output::say;
+use super::plan::{CopyJob, PassPlan, Planner, Reread};
+use super::record::{CopyState, ImportRecord};
+use super::source::SourceView;
+use super::target::ImportTarget;
+use super::{parallel, writers};
+use crate::human::human_bytes;
+
+/// A later write may leave a ctime that is younger than this as it is: clocks are coarse, those of two machines
+/// differ, and GlusterFS takes the time before a write reaches the bricks.
+const SETTLE_S: i64 = 3;
+/// An interrupted import repeats at most one batch.
+const BATCH_FILES_MAX: usize = 1000;
+const BATCH_BYTES_MAX: u64 = 256 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct PassReport {
+    /// Names that differed from the source, and one of them.
+    pub(super) differences: usize,
+    pub(super) example: Option<PathBuf>,
+    /// Whether a file that the pass read had a write lock.
+    pub(super) saw_lock: bool,
+    pub(super) read_bytes: u64,
+    pub(super) written_bytes: u64,
+}
+
+impl PassReport {
+    fn differs(&mut self, path: &Path) {
+        self.differences += 1;
+        // A file says more than its directory, which a pass handles last.
+        self.example.get_or_insert_with(|| path.to_owned());
+    }
+}
+
+pub(super) struct CopyPass<'a> {
+    view: &'a SourceView,
+    target: &'a ImportTarget,
+    record: &'a mut ImportRecord,
+    clock: &'a dyn Clock,
+    listed_at: Timestamp,
+    /// Inode numbers of files that a process of this machine can write through a mapping.
+    mapped: BTreeSet<u64>,
+    report: PassReport,
+}
+
+impl<'a> CopyPass<'a> {
+    pub(super) fn new(
+        view: &'a SourceView,
+        target: &'a ImportTarget,
+        record: &'a mut ImportRecord,
+        clock: &'a dyn Clock,
+    ) -> Self {
+        Self {
+            view,
+            target,
+            record,
+            clock,
+            listed_at: clock.wall(),
+            // A mapping that begins after this changes the ctime with its first write.
+            mapped: writers::mapped_files().iter().map(|file| file.ino).collect(),
+            report: PassReport::default(),
+        }
+    }
+
+    pub(super) fn run(mut self, reread: Reread) -> ImportResult<PassReport> {
+        let (source, target, copies) = (&self.view.listing, self.target, &self.record.copies);
+        target.check_names(source)?;
+        let is_copied = |path: &Path| copies.contains_key(path) || source.contains_key(path);
+        let present = target.tree.list(is_copied)?;
+        let planner = Planner {
+            source,
+            target: &present,
+            copies,
+            reread,
+            is_shared: &|path| target.is_shared(path),
+        };
+        let plan = planner
+            .plan()
+            .map_err(|conflict| conflict.into_error(|path| target.tree.show(path)))?;
+        self.check_room(&plan, plan.removals.iter().filter_map(|path| present.get(*path)))?;
+        self.remove(&plan)?;
+        let directories: Vec<_> = plan
+            .directories
+            .iter()
+            .filter_map(|path| self.directory_job(path))
+            .collect();
+        self.claim(&directories)?;
+        for path in &plan.new_directories {
+            self.copier().make_directory(path)?;
+        }
+        self.copy_in_batches(&plan.jobs)?;
+        // Directories come last, because each new name changes their mtime.
+        self.copy_in_batches(&directories)?;
+        target.sync()?;
+        Ok(self.report)
+    }
+
+    fn copier(&self) -> FileCopier<'a> {
+        FileCopier {
+            source: &self.view.tree,
+            target: &self.target.tree,
+        }
+    }
+
+    fn directory_job<'p>(&self, path: &'p Path) -> Option<CopyJob<'p>> {
+        Some(CopyJob {
+            stamp: *self.view.listing.get(path)?,
+            path,
+            exists: true,
+            linked: Vec::new(),
+            unlinked: Vec::new(),
+        })
+    }
+
+    fn check_room<'s>(
+        &self,
+        plan: &PassPlan,
+        removed: impl Iterator<Item = &'s FileStamp>,
+    ) -> ImportResult<()> {
+        let needed_bytes = plan
+            .growth_bytes
+            .saturating_sub(removed.map(|stamp| stamp.stored_bytes).sum());
+        match self.target.free_bytes() {
+            Some(free_bytes) if free_bytes < needed_bytes => Err(ImportError::NoRoom {
+                target: self.target.tree.name.clone(),
+                needed_bytes,
+                free_bytes,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    fn remove(&mut self, plan: &PassPlan) -> ImportResult<()> {
+        // In this order, the contents of a directory precede it.
+        for path in plan.removals.iter().rev() {
+            self.copier().remove(path)?;
+            self.report.differs(path);
+        }
+        let removed = plan.removals.iter().map(|path| path.to_path_buf());
+        let forgotten = removed.chain(plan.forgotten.iter().cloned());
+        self.record.update(forgotten.map(|path| (path, None)).collect())
+    }
+
+    /// Records durably that the import changes these names. Otherwise the next import could take a half-written copy
+    /// for the file of another program.
+    fn claim(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
+        let mut claims = Vec::new();
+        for job in jobs {
+            let state = CopyState {
+                source: job.stamp,
+                ..CopyState::default()
+            };
+            let new = job
+                .names()
+                .filter(|path| self.record.copies.get(*path) != Some(&state));
+            claims.extend(new.map(|path| (path.to_owned(), Some(state))));
+        }
+        if claims.is_empty() {
+            return Ok(());
+        }
+        self.record.update(claims)?;
+        self.target.sync()
+    }
+
+    fn copy_in_batches(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
+        let (mut rest, mut said_at) = (jobs, self.clock.monotonic());
+        while !rest.is_empty() {
+            let mut bytes = 0_u64;
+            let fitting = rest.iter().take(BATCH_FILES_MAX).take_while(|job| {
+                let has_room = bytes < BATCH_BYTES_MAX;
+                bytes = bytes.saturating_add(job.stamp.stored_bytes);
+                has_room
+            });
+            let batch;
+            (batch, rest) = rest.split_at(fitting.count());
+            self.copy_batch(batch)?;
+            if !rest.is_empty() && self.clock.monotonic() > said_at + PROGRESS_INTERVAL {
+                said_at = self.clock.monotonic();
+                let left = human_bytes(rest.iter().map(|job| job.stamp.stored_bytes).sum());
+                say(&format!("    {} files with {left} are left", rest.len()));
+            }
+        }
+        Ok(())
+    }
+
+    fn copy_batch(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
+        self.claim(jobs)?;
+        let copier = self.copier();
+        let outcomes = parallel::map(jobs, |job| unless_vanished(copier.copy(job)))?;
+        let done: Vec<_> = jobs.iter().zip(outcomes).collect();
+        self.target.sync()?;
+        let are_equal = parallel::map(&done, |(job, outcome)| match outcome {
+            Some(outcome) => Ok(!outcome.has_changed || copier.compare(job, outcome)?),
+            None => Ok(false),
+        })?;
+        let mut states = Vec::new();
+        for ((job, outcome), is_equal) in done.iter().zip(are_equal) {
+            if outcome.as_ref().is_none_or(|outcome| outcome.has_changed) {
+                self.report.differs(job.path);
+            }
+            // A copy that is not complete stays claimed, and the next pass handles it again.
+            let Some(outcome) = outcome else { continue };
+            if !is_equal {
+                if self.has_changed_since_listing(job) {
+                    continue;
+                }
+                return Err(ImportError::Mismatch(self.target.tree.show(job.path)));
+            }
+            self.report.saw_lock |= outcome.was_locked;
+            self.report.read_bytes += outcome.contents.read_bytes;
+            self.report.written_bytes += outcome.contents.written_bytes;
+            let state = self.completed(&job.stamp, outcome);
+            states.extend(job.names().map(|path| (path.to_owned(), Some(state))));
+        }
+        self.record.update(states)
+    }
+
+    /// After a chmod, the listed mode contradicts the ACL that the pass has read. No copy can have both.
+    fn has_changed_since_listing(&self, job: &CopyJob) -> bool {
+        self.view.tree.present_stamp(job.path) != Some(job.stamp)
+    }
+
+    fn completed(&self, stamp: &FileStamp, outcome: &CopyOutcome) -> CopyState {
+        let is_young = stamp.ctime.sec >= self.listed_at.sec.saturating_sub(SETTLE_S);
+        CopyState {
+            source: *stamp,
+            is_complete: true,
+            is_unsettled: is_young || self.mapped.contains(&stamp.ino),
+            was_locked: outcome.was_locked,
+            xattrs_digest: outcome.attributes.xattrs.digest(),
+        }
+    }
+}

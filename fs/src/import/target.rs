@@ -1,0 +1,135 @@
+//! Checks, creates and opens the target of an import.
+
+use std::path::{Component, Path, PathBuf};
+
+use bramble_proto::volume_request::Action;
+use bramble_proto::{VolumeCreate, VolumeList as ListRequest, VolumeRequest};
+use raftstore::meta::{HIDDEN_MODE, VOLUMES_DIRECTORY};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use serde::de::DeserializeOwned;
+
+use super::error::{ImportError, ImportResult};
+use super::listing::{OpenTree, TreeListing};
+use crate::command::{admin, tree};
+use crate::volumes::{VolumeList, VolumeStatus};
+
+/// Names in the root of the filesystem that Bramble itself uses.
+const RESERVED: [&str; 2] = [tree::DIR, ".snapshots"];
+
+pub(super) struct ImportTarget {
+    pub(super) tree: OpenTree,
+    /// The whole filesystem.
+    pub(super) filesystem: OpenTree,
+    /// The target, relative to the mount point.
+    pub(super) path: PathBuf,
+}
+
+impl ImportTarget {
+    /// Opens the directory `path` of the filesystem, and creates it if it is missing.
+    pub(super) fn open(filesystem: OpenTree, path: PathBuf) -> ImportResult<Self> {
+        let name = filesystem.show(&path);
+        let mut reached = PathBuf::new();
+        for part in &path {
+            reached.push(part);
+            let is_hidden = reached == Path::new(VOLUMES_DIRECTORY);
+            let mode = Mode::from_raw_mode(if is_hidden { HIDDEN_MODE } else { 0o755 });
+            let parent = filesystem.parent(&reached);
+            match parent.and_then(|(dir, name)| rustix::fs::mkdirat(dir, name, mode)) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(ImportError::io("create", &name, error)),
+            }
+        }
+        let root = filesystem.open(&path, OFlags::DIRECTORY);
+        let root = root.map_err(|error| ImportError::io("open", &name, error))?;
+        Ok(Self {
+            tree: OpenTree { root, name },
+            filesystem,
+            path,
+        })
+    }
+
+    pub(super) fn is_whole_tree(&self) -> bool {
+        self.path.as_os_str().is_empty()
+    }
+
+    /// Whether the import shares this directory of the target with others. It then keeps its owner and mode, which
+    /// protect all volumes.
+    pub(super) fn is_shared(&self, path: &Path) -> bool {
+        let path = self.path.join(path);
+        path.as_os_str().is_empty() || path == Path::new(VOLUMES_DIRECTORY)
+    }
+
+    /// Fails if the source has a name that Bramble itself uses.
+    pub(super) fn check_names(&self, source: &TreeListing) -> ImportResult<()> {
+        let mut reserved = RESERVED.iter().map(Path::new);
+        match reserved.find(|name| self.is_whole_tree() && source.contains_key(*name)) {
+            Some(name) => Err(ImportError::Reserved(self.tree.show(name))),
+            None => Ok(()),
+        }
+    }
+
+    /// Puts all changes of this node on the devices of a majority.
+    pub(super) fn sync(&self) -> ImportResult<()> {
+        rustix::fs::fsync(&self.filesystem.root)
+            .map_err(|error| ImportError::io("sync", &self.tree.name, error))
+    }
+
+    /// `None` if the filesystem does not say.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        let space = rustix::fs::fstatvfs(&self.tree.root).ok()?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+}
+
+/// Returns the argument of `--to`, relative to the mount point.
+pub(super) fn directory_path(given: &Path, mount: &Path) -> ImportResult<PathBuf> {
+    let mut path = PathBuf::new();
+    for part in given.strip_prefix(mount).unwrap_or(given).components() {
+        match part {
+            Component::Normal(name) => path.push(name),
+            Component::CurDir => {}
+            _ => {
+                let (path, mount) = (given.to_owned(), mount.to_owned());
+                return Err(ImportError::OutsideTree { path, mount });
+            }
+        }
+    }
+    match RESERVED.iter().find(|name| path.starts_with(name)) {
+        Some(name) => Err(ImportError::Reserved(mount.join(name))),
+        None => Ok(path),
+    }
+}
+
+/// Returns the directory of a volume, relative to the mount point. Creates the volume if it is missing.
+pub(super) fn volume_path(name: &str, store: &Path, mount: &Path) -> ImportResult<PathBuf> {
+    let list: VolumeList = ask_daemon(store, Action::List(ListRequest {}))?;
+    let volume: VolumeStatus = match list.volumes.into_iter().find(|volume| volume.name == name) {
+        Some(volume) => volume,
+        None => {
+            let create = VolumeCreate {
+                name: name.to_owned(),
+                ..VolumeCreate::default()
+            };
+            ask_daemon(store, Action::Create(create))?
+        }
+    };
+    let moved = || {
+        ImportError::Daemon(format!(
+            "the directory of volume {name} was moved: give it with --to"
+        ))
+    };
+    directory_path(Path::new(&volume.path.ok_or_else(moved)?), mount)
+}
+
+fn ask_daemon<T: DeserializeOwned>(store: &Path, action: Action) -> ImportResult<T> {
+    let request = VolumeRequest { action: Some(action) };
+    let json = admin::ask(store, admin::TIMEOUT, async |mut client| {
+        Ok(client.volume(request).await?.into_inner().json)
+    });
+    serde_json::from_str(&json.map_err(ImportError::Daemon)?).map_err(|error| {
+        ImportError::Daemon(format!(
+            "the daemon has another version than this command: {error}. Restart the daemon"
+        ))
+    })
+}

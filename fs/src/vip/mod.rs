@@ -1,0 +1,594 @@
+//! `bramble vip`: writes this node's configuration for keepalived, which keeps a virtual address on a healthy
+//! node.
+
+pub(crate) mod check;
+mod paths;
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use clap::Args;
+use raftstore::disk::{Disk, RealDisk};
+use raftstore::meta::NodeId;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use self::check::DockerArgs;
+use self::paths::keepalived_path;
+use crate::command::store_arg::StoreArg;
+use crate::command::{CommandResult, text};
+use crate::data_dir::address::{NodeAddress, SystemResolver};
+use crate::data_dir::config::Config;
+use crate::data_dir::files;
+use crate::data_dir::layout::{self, Identity, Layout};
+
+/// First words of a configuration that this command has written. It overwrites no other file.
+const MARK: &str = "# Written by `bramble vip`";
+/// Priority of the node with the lowest id. VRRP reserves 255 for the owner of the address.
+const PRIORITY_FIRST: usize = 250;
+/// Largest difference between the priorities of two nodes in sequence. Nodes with very different priorities
+/// do not take the address at the same moment when they start together.
+const PRIORITY_STEP_MAX: usize = 40;
+/// Longest password that VRRP allows, bytes.
+const PASSWORD_BYTES_MAX: usize = 8;
+/// Between two checks, seconds.
+const CHECK_INTERVAL_S: u32 = 2;
+/// keepalived ends a check after this time, seconds. [`self::check`] always ends earlier.
+const CHECK_TIMEOUT_S: u32 = 5;
+
+#[derive(Debug, Args)]
+pub(crate) struct VipArgs {
+    #[command(flatten)]
+    store: StoreArg,
+    /// Virtual address with its prefix length, such as 192.168.1.100/24 [default: that of the previous call].
+    #[arg(long, value_parser = address)]
+    address: Option<VirtualAddress>,
+    /// Network interface for the virtual address [default: the one with the node's own address].
+    #[arg(long)]
+    interface: Option<String>,
+    /// File with a password of up to 8 characters, the same on all nodes. VRRP sends it unencrypted, so it
+    /// prevents mistakes, not attacks.
+    #[arg(long)]
+    password_file: Option<PathBuf>,
+    /// VRRP router id from 1 to 255, the same on all nodes. No other VRRP router in the network may have it
+    /// [default: derived from the cluster's id].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    router_id: Option<u8>,
+    #[command(flatten)]
+    docker: DockerArgs,
+    /// File to write, such as /etc/keepalived/keepalived.conf. The command overwrites only a file that it has
+    /// written itself [default: standard output].
+    #[arg(long)]
+    output: Option<PathBuf>,
+}
+
+impl VipArgs {
+    /// Arguments for `address`, with the defaults for password and router id.
+    pub(crate) fn new(
+        store: &Path,
+        address: Option<VirtualAddress>,
+        interface: Option<String>,
+        docker: DockerArgs,
+        output: &Path,
+    ) -> Self {
+        Self {
+            store: store.into(),
+            address,
+            interface,
+            password_file: None,
+            router_id: None,
+            docker,
+            output: Some(output.to_owned()),
+        }
+    }
+}
+
+/// The virtual IP address and its prefix length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VirtualAddress {
+    ip: IpAddr,
+    prefix: u8,
+}
+
+/// The settings of the virtual address. They are saved in the store, so that later calls need no options.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct VipSettings {
+    address: VirtualAddress,
+    interface: Option<String>,
+    password_file: Option<PathBuf>,
+    router_id: Option<u8>,
+    docker: DockerArgs,
+}
+
+/// The settings that must be the same on all nodes. A spare card carries them.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SharedVip {
+    address: VirtualAddress,
+    password: Option<String>,
+    router_id: Option<u8>,
+}
+
+impl SharedVip {
+    /// `None` if this node has no virtual address.
+    pub(crate) fn load(store: &Path) -> Result<Option<Self>, String> {
+        let layout = Layout::new(Arc::new(RealDisk), store);
+        if !layout.vip().exists() {
+            return Ok(None);
+        }
+        let saved = saved_settings(&layout)?;
+        Ok(Some(Self {
+            address: saved.address,
+            password: saved.password_file.as_deref().map(password).transpose()?,
+            router_id: saved.router_id,
+        }))
+    }
+
+    /// Writes keepalived's configuration to `output`, and the password beside it.
+    pub(crate) fn configure(&self, store: &Path, output: &Path) -> CommandResult {
+        let mut args = VipArgs::new(store, Some(self.address), None, DockerArgs::default(), output);
+        args.router_id = self.router_id;
+        if let Some(password) = &self.password {
+            let path = args
+                .password_file
+                .insert(output.with_file_name("bramble-password"));
+            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        vip(args)
+    }
+}
+
+/// Everything that determines the configuration.
+struct ConfigurationInput<'a> {
+    settings: &'a VipSettings,
+    password: Option<String>,
+    interface: String,
+    program: String,
+    store: String,
+    config: &'a Config,
+    /// This node's own address.
+    own: IpAddr,
+    identity: &'a Identity,
+    /// The cluster's nodes, in the order of their ids.
+    members: Vec<(NodeId, IpAddr)>,
+}
+
+pub(crate) fn vip(args: VipArgs) -> CommandResult {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let layout = Layout::new(Arc::clone(&disk), &args.store);
+    let identity = Identity::load(&layout).map_err(text)?;
+    let config = Config::load(&layout).map_err(text)?;
+    let own = config.listen.resolve(&SystemResolver).map_err(text)?.ip();
+    let settings = choose_settings(&args, &layout)?;
+    let store = std::path::absolute(&*args.store).map_err(text)?;
+    let input = ConfigurationInput {
+        password: settings.password_file.as_deref().map(password).transpose()?,
+        interface: match &settings.interface {
+            Some(interface) => interface.clone(),
+            None => interface_of(own)?,
+        },
+        program: keepalived_path(&std::env::current_exe().map_err(text)?)?,
+        store: keepalived_path(&store)?,
+        members: members(&layout, own, identity.node_id)?,
+        settings: &settings,
+        config: &config,
+        own,
+        identity: &identity,
+    };
+    let new_text = configuration(&input)?;
+    let saved = serde_json::to_vec_pretty(&settings).map_err(text)?;
+    let outcome = match &args.output {
+        None => {
+            print!("{new_text}");
+            Ok(())
+        }
+        Some(path) => write_configuration(&*disk, path, &new_text),
+    };
+    outcome?;
+    files::replace_file(&*disk, &layout.vip(), &saved, 0o600)
+        .map_err(|error| format!("cannot write {}: {error}", layout.vip().display()))
+}
+
+/// The settings from the command line. Without `--address`, those of the last call.
+fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings, String> {
+    if let Some(address) = args.address {
+        return Ok(VipSettings {
+            address,
+            interface: args.interface.clone(),
+            password_file: args
+                .password_file
+                .as_deref()
+                .map(std::path::absolute)
+                .transpose()
+                .map_err(text)?,
+            router_id: args.router_id,
+            docker: args.docker.clone(),
+        });
+    }
+    if args.interface.is_some() || args.password_file.is_some() || args.router_id.is_some() {
+        return Err("add --address: the other options are used only together with it".into());
+    }
+    saved_settings(layout)
+}
+
+fn saved_settings(layout: &Layout) -> Result<VipSettings, String> {
+    let saved = files::read(&**layout.disk(), &layout.vip());
+    let saved = saved.map_err(|_| {
+        "no virtual address is known: add --address 192.168.1.100/24, for example. Later calls remember \
+         it"
+        .to_owned()
+    })?;
+    serde_json::from_slice(&saved).map_err(|error| {
+        format!(
+            "{} is damaged ({error}): add --address to replace it",
+            layout.vip().display()
+        )
+    })
+}
+
+/// All nodes of the cluster, with this one. They are read from the store, so this works without a quorum.
+fn members(layout: &Layout, own_ip: IpAddr, own: NodeId) -> Result<Vec<(NodeId, IpAddr)>, String> {
+    let mut members = vec![(own, own_ip)];
+    for (id, member) in layout::load_members(layout) {
+        if id == own {
+            continue;
+        }
+        let unusable = |why: String| format!("cannot use the address of node {}: {why}", member.name);
+        let listen: NodeAddress = member.listen.parse().map_err(text).map_err(unusable)?;
+        let address = listen.resolve(&SystemResolver).map_err(text).map_err(unusable)?;
+        members.push((id, address.ip()));
+    }
+    members.sort_unstable_by_key(|(id, _)| *id);
+    Ok(members)
+}
+
+fn configuration(input: &ConfigurationInput) -> Result<String, String> {
+    let own = input.own;
+    let address = input.settings.address;
+    let peers: Vec<IpAddr> = input
+        .members
+        .iter()
+        .map(|(_, ip)| *ip)
+        .filter(|ip| *ip != own)
+        .collect();
+    if own.is_loopback() || input.members.len() - peers.len() != 1 {
+        return Err(format!(
+            "several nodes run on this machine ({own}): a virtual address needs each node on its own machine"
+        ));
+    }
+    if input
+        .members
+        .iter()
+        .any(|(_, ip)| ip.is_ipv4() != address.ip.is_ipv4())
+    {
+        return Err(format!(
+            "the virtual address {} and the nodes' addresses must all be IPv4, or all IPv6",
+            address.ip
+        ));
+    }
+    if input.members.iter().any(|(_, ip)| *ip == address.ip) {
+        return Err(format!(
+            "{} is the address of a node: choose a free one as the virtual address",
+            address.ip
+        ));
+    }
+    let rank = input
+        .members
+        .iter()
+        .position(|(id, _)| *id == input.identity.node_id);
+    let priority = rank.and_then(|rank| priority(rank, input.members.len()));
+    let priority = priority.ok_or("the cluster has too many nodes for VRRP's priorities")?;
+    let router_id = input
+        .settings
+        .router_id
+        .unwrap_or_else(|| router_id(&input.identity.cluster_id));
+
+    let mut out = String::new();
+    // Writing to a String cannot fail.
+    let _ = write!(
+        out,
+        "{MARK} for node {name}. It is written again when a node joins or leaves: changes are then lost.\n\
+         global_defs {{\n    router_id {name}\n    enable_script_security\n    script_user root\n}}\n\n\
+         # Fails unless this node is healthy and not draining. Until the first check, it counts as failed.\n\
+         vrrp_script bramble {{\n    script \"{program} health --vip --store {store}{docker}\"\n    \
+         interval {CHECK_INTERVAL_S}\n    timeout {CHECK_TIMEOUT_S}\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
+         vrrp_instance bramble {{\n    \
+         # The address stays on a healthy node, because each move interrupts connections.\n    \
+         state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {router_id}\n    \
+         priority {priority}\n    advert_int 1\n    unicast_src_ip {own}\n    unicast_peer {{\n",
+        name = input.config.name,
+        program = input.program,
+        store = input.store,
+        docker = input.settings.docker.to_arguments()?,
+        interface = input.interface,
+    );
+    for peer in peers {
+        let _ = writeln!(out, "        {peer}");
+    }
+    out.push_str("    }\n");
+    if let Some(password) = &input.password {
+        let _ = writeln!(
+            out,
+            "    authentication {{\n        auth_type PASS\n        auth_pass {password}\n    }}"
+        );
+    }
+    let _ = writeln!(
+        out,
+        "    virtual_ipaddress {{\n        {}/{} dev {}\n    }}\n    track_script {{\n        bramble\n    }}\n}}",
+        address.ip, address.prefix, input.interface
+    );
+    Ok(out)
+}
+
+/// The priority of the node at position `rank`: from 1 to 254, and different for each of `nodes`.
+fn priority(rank: usize, nodes: usize) -> Option<usize> {
+    let step = ((PRIORITY_FIRST - 1) / nodes.max(1)).min(PRIORITY_STEP_MAX);
+    (step > 0).then_some(PRIORITY_FIRST - rank * step)
+}
+
+/// The default VRRP router id: from 1 to 255, the same on all nodes, and most likely different from that of a
+/// second cluster in the same network.
+fn router_id(cluster_id: &str) -> u8 {
+    let hash = Sha256::digest(cluster_id.as_bytes());
+    let number = u16::from_be_bytes([hash[0], hash[1]]);
+    u8::try_from(number % 255).unwrap_or(0) + 1
+}
+
+fn password(path: &Path) -> Result<String, String> {
+    let text = files::read_text(&RealDisk, path);
+    let text = text.map_err(|error| format!("cannot read the password from {}: {error}", path.display()))?;
+    let password = text.trim_end_matches(['\r', '\n']);
+    let usable = (1..=PASSWORD_BYTES_MAX).contains(&password.len())
+        && password
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'+'));
+    if usable {
+        Ok(password.to_owned())
+    } else {
+        Err(format!(
+            "the password in {} is not usable: choose up to {PASSWORD_BYTES_MAX} letters, digits, '-', '_', \
+             '.' or '+'",
+            path.display()
+        ))
+    }
+}
+
+/// The name of the network interface with the address `ip`.
+fn interface_of(ip: IpAddr) -> Result<String, String> {
+    #[derive(Deserialize)]
+    struct Interface {
+        ifname: String,
+        addr_info: Vec<Assigned>,
+    }
+    #[derive(Deserialize)]
+    struct Assigned {
+        local: Option<IpAddr>,
+    }
+    let unknown = |why: String| {
+        format!("cannot find the network interface with the address {ip} ({why}): add --interface")
+    };
+    let output = Command::new("ip").args(["-json", "address", "show"]).output();
+    let output = output.map_err(|error| unknown(format!("ip: {error}")))?;
+    let all: Vec<Interface> =
+        serde_json::from_slice(&output.stdout).map_err(|error| unknown(format!("ip: {error}")))?;
+    all.into_iter()
+        .find(|interface| {
+            interface
+                .addr_info
+                .iter()
+                .any(|assigned| assigned.local == Some(ip))
+        })
+        .map(|interface| interface.ifname)
+        .ok_or_else(|| unknown("no interface has it".into()))
+}
+
+/// Whether another program or an administrator has written this configuration.
+pub(crate) fn is_foreign(path: &Path) -> Result<bool, String> {
+    match files::read_text(&RealDisk, path) {
+        Ok(text) => Ok(is_foreign_text(&text)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+    }
+}
+
+fn is_foreign_text(text: &str) -> bool {
+    !text.starts_with(MARK) && !text.trim().is_empty()
+}
+
+/// Writes the configuration, unless the file has it already. Only root can read it, because it may contain a
+/// password.
+fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandResult {
+    let name = path.display();
+    match files::read_text(disk, path) {
+        Ok(old) if old == new_text => {
+            println!("{name} is up to date");
+            return Ok(());
+        }
+        Ok(old) if is_foreign_text(&old) => {
+            return Err(format!(
+                "{name} was not written by `bramble vip`, and is left as it is: move it away, or add the \
+                 output of `bramble vip` to it yourself"
+            ));
+        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(format!("cannot read {name}: {error}"));
+        }
+        _ => {}
+    }
+    files::replace_file(disk, path, new_text.as_bytes(), 0o600)
+        .map_err(|error| format!("cannot write {name}: {error}"))?;
+    println!("{name} is written: now reload keepalived");
+    Ok(())
+}
+
+/// Parses an address with its prefix length.
+pub(crate) fn address(text: &str) -> Result<VirtualAddress, String> {
+    let wrong = || "give an IP address with its prefix length, such as 192.168.1.100/24".to_owned();
+    let (ip, prefix) = crate::human::parse::trim(text)
+        .split_once('/')
+        .ok_or_else(wrong)?;
+    let (ip, prefix): (IpAddr, u8) = (
+        ip.parse().map_err(|_| wrong())?,
+        prefix.parse().map_err(|_| wrong())?,
+    );
+    let longest = if ip.is_ipv4() { 32 } else { 128 };
+    if prefix == 0 || prefix > longest || ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
+        return Err(wrong());
+    }
+    Ok(VirtualAddress { ip, prefix })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data_dir::config::{OnQuorumLoss, ResourceLimits};
+
+    fn config(listen: &str) -> Config {
+        Config {
+            name: "pi-2".into(),
+            listen: listen.parse().unwrap(),
+            mount: "/mnt/cluster".into(),
+            engine: raftstore::kv::EngineKind::default(),
+            on_quorum_loss: OnQuorumLoss::default(),
+            mount_options: Vec::new(),
+            limits: ResourceLimits::default(),
+        }
+    }
+
+    fn written(listen: &str, virtual_address: &str, members: &[(NodeId, &str)]) -> Result<String, String> {
+        let settings = VipSettings {
+            address: address(virtual_address).unwrap(),
+            interface: None,
+            password_file: None,
+            router_id: None,
+            docker: DockerArgs::default(),
+        };
+        let identity = Identity {
+            format_version: 1,
+            cluster_id: "c".into(),
+            node_id: 2,
+            founder: false,
+            first_token: None,
+            started: true,
+            takeover: None,
+            is_temporary: false,
+        };
+        configuration(&ConfigurationInput {
+            settings: &settings,
+            password: Some("secret".into()),
+            interface: "eth0".into(),
+            program: "/usr/bin/bramble".into(),
+            store: "/var/lib/bramble/store".into(),
+            config: &config(listen),
+            own: listen.parse::<std::net::SocketAddr>().unwrap().ip(),
+            identity: &identity,
+            members: members
+                .iter()
+                .map(|(id, ip)| (*id, ip.parse().unwrap()))
+                .collect(),
+        })
+    }
+
+    #[test]
+    fn a_configuration_names_the_peers_and_a_priority_of_its_own() {
+        let three = [(1, "192.0.2.1"), (2, "192.0.2.2"), (7, "192.0.2.7")];
+        let text = written("192.0.2.2:7400", "192.0.2.100/24", &three).unwrap();
+        for line in [
+            "    state BACKUP\n    nopreempt\n",
+            "    priority 210\n",
+            "    unicast_src_ip 192.0.2.2\n    unicast_peer {\n        192.0.2.1\n        192.0.2.7\n    }\n",
+            "    script \"/usr/bin/bramble health --vip --store /var/lib/bramble/store\"\n",
+            "    init_fail\n",
+            "        auth_pass secret\n",
+            "        192.0.2.100/24 dev eth0\n",
+        ] {
+            assert!(text.contains(line), "{line:?} is missing in:\n{text}");
+        }
+        assert!(text.starts_with(MARK));
+    }
+
+    #[test]
+    fn addresses_that_cannot_work_are_refused() {
+        let one = [(2, "192.0.2.2")];
+        assert!(written("192.0.2.2:7400", "192.0.2.2/24", &one).is_err());
+        assert!(written("192.0.2.2:7400", "2001:db8::1/64", &one).is_err());
+        assert!(written("127.0.0.1:7400", "192.0.2.9/24", &[(2, "127.0.0.1")]).is_err());
+        assert!(
+            written(
+                "192.0.2.2:7400",
+                "192.0.2.9/24",
+                &[(1, "192.0.2.2"), (2, "192.0.2.2")]
+            )
+            .is_err()
+        );
+        for wrong in [
+            "192.0.2.2",
+            "192.0.2.2/33",
+            "192.0.2.2/0",
+            "x/24",
+            "127.0.0.1/8",
+            "0.0.0.0/8",
+            "224.0.0.1/8",
+        ] {
+            assert!(address(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(address("2001:db8::7/64").unwrap().prefix, 64);
+        assert!(keepalived_path(Path::new("/a b")).is_err() && keepalived_path(Path::new("/a\"")).is_err());
+    }
+
+    #[test]
+    fn priorities_differ() {
+        for nodes in 1..=249 {
+            let all: std::collections::BTreeSet<_> =
+                (0..nodes).map(|rank| priority(rank, nodes).unwrap()).collect();
+            assert!(all.len() == nodes && all.first() >= Some(&1) && all.last() < Some(&255));
+        }
+        assert_eq!(priority(0, 250), None);
+    }
+
+    #[test]
+    fn clusters_get_numbers_that_vrrp_allows() {
+        let ids: std::collections::BTreeSet<u8> = (0..2000).map(|n| router_id(&n.to_string())).collect();
+        assert!(!ids.contains(&0) && ids.len() > 240);
+    }
+
+    #[test]
+    fn a_foreign_configuration_is_left_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keepalived.conf");
+        let ours = format!("{MARK} one");
+        write_configuration(&RealDisk, &path, &ours).unwrap();
+        write_configuration(&RealDisk, &path, &ours).unwrap();
+        write_configuration(&RealDisk, &path, &format!("{MARK} two")).unwrap();
+        files::replace_file(&RealDisk, &path, b"vrrp_instance mine {}", 0o644).unwrap();
+        assert!(
+            write_configuration(&RealDisk, &path, &ours)
+                .unwrap_err()
+                .contains("move it away")
+        );
+    }
+
+    #[test]
+    fn passwords_fit_into_vrrp() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("password");
+        let read = |text: &str| {
+            files::replace_file(&RealDisk, &path, text.as_bytes(), 0o600).unwrap();
+            password(&path)
+        };
+        assert_eq!(read("12345678\n").unwrap(), "12345678");
+        for wrong in ["", "\n", "123456789", "a b", "a}"] {
+            assert!(read(wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn fuzz_the_file() {
+        crate::fuzz::json::<VipSettings>(
+            r#"{"address": {"ip": "192.0.2.9", "prefix": 24}, "docker": {"no_docker": true}}"#,
+        );
+    }
+}
