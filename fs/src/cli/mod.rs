@@ -153,7 +153,7 @@ fn dispatch(command: Command) -> CommandResult {
 
 fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResult {
     // Without a store, the daemon itself says what is wrong.
-    if !daemon::fd_store::has_keeper() && store.is_dir() {
+    if !daemon::process::fd_store::has_keeper() && store.is_dir() {
         match parent::run(store, die_with_parent)? {
             0 => return Ok(()),
             status => std::process::exit(status),

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::command::runtime::Runtime;
 use crate::command::text;
 use crate::daemon::end::RESTART_STATUS;
-use crate::daemon::{failed_starts, fd_store, instance_locks};
+use crate::daemon::process::{failed_starts, fd_store, instance_locks};
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::memory_dir::MemoryDir;
 

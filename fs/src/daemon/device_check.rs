@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use rustix::mount::UnmountFlags;
 
+use super::node::start_error::StartError;
 use super::run_error::RunError;
-use super::start_error::StartError;
 use super::upkeep::storage::StorageError;
 use crate::data_dir::config::ConfigError;
 use crate::data_dir::files;

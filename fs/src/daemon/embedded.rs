@@ -15,14 +15,14 @@ use raftstore::kv::EngineKind;
 use tokio::sync::mpsc;
 
 use super::end::{DaemonEnd, EndCause, MountEnd, MountStage, ProcessEnd};
-use super::fd_store::{CONNECTION, LISTENER, LOG};
 use super::lifecycle::ProcessParts;
 use super::offline::create;
-pub use super::panics::allow_panics_after_shutdown;
+use super::process::fd_store::{CONNECTION, LISTENER, LOG};
+pub use super::process::panics::allow_panics_after_shutdown;
+use super::process::signals::Signals;
+pub use super::process::signals::StopRequest;
 use super::run::run_store;
 use super::run_error::RunError;
-use super::signals::Signals;
-pub use super::signals::StopRequest;
 use super::temporary::OwnDevice;
 use crate::data_dir::layout::Store;
 use crate::docker::PluginSocket;

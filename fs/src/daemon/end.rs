@@ -2,8 +2,8 @@
 //!
 //! `shutdown.rs` carries the decision out for the node, and `run.rs` for the process.
 
+use super::process::signals::StopRequest;
 use super::run_error::RunError;
-use super::signals::StopRequest;
 use crate::cluster::client::wire::WireError;
 
 pub(super) const FAILURE_STATUS: i32 = 1;

@@ -10,7 +10,7 @@ use raftstore::clock::SystemClock;
 use raftstore::meta::{Ino, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fd_store;
+use super::process::fd_store;
 use crate::cluster::early_keep_alive;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::EarlierSession;

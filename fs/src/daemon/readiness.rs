@@ -6,7 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-use super::systemd::{notify, set_status};
+use super::process::systemd::{notify, set_status};
 use crate::cluster::session::SessionState;
 use crate::status::Inspector;
 

@@ -12,12 +12,13 @@ use raftstore::disk::RealDisk;
 use raftstore::meta::FEATURE_LEVEL;
 
 use super::end::{DaemonEnd, DeviceEnd, EndCause, MountEnd, MountStage, ProcessEnd};
+use super::lifecycle;
 use super::lifecycle::ProcessParts;
-use super::pid_file::PidFile;
 use super::predecessor::{self, Predecessor};
+use super::process::pid_file::PidFile;
+use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, panics};
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
-use super::{failed_starts, fd_store, instance_locks, lifecycle, logging, malloc, panics};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Store;

@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::task::JoinError;
 
-use super::start_error::StartError;
+use super::node::start_error::StartError;
 use super::upkeep::repairs::RepairError;
 use crate::cluster::client::wire::WireError;
 use crate::data_dir::config::ConfigError;

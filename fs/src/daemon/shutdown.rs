@@ -6,8 +6,8 @@ use super::end::{DaemonEnd, DeviceEnd, FAILURE_STATUS, MountEnd};
 use super::mounted::{MountedFilesystem, STOP_TIMEOUT};
 use super::node::RunningNode;
 use super::predecessor;
-use super::signals::{Signals, StopRequest};
-use super::systemd::notify;
+use super::process::signals::{Signals, StopRequest};
+use super::process::systemd::notify;
 use super::temporary::OwnDevice;
 
 pub(super) async fn shut_down(

@@ -17,8 +17,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::device_check::{check_device, device_failure, unmount_if_gone};
 use super::node::RunningNode;
+use super::predecessor;
+use super::process::{failed_starts, fd_store};
 use super::run_error::{RunError, TemporaryError};
-use super::{failed_starts, fd_store, predecessor};
 use crate::cluster::client::peers::Peers;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::session::EarlierSession;

@@ -1,7 +1,7 @@
 //! A node's directory: its layout, configuration, keys and identity.
 
 pub mod address;
-pub mod addresses;
+pub mod address_overrides;
 pub mod cipher;
 pub mod config;
 mod config_syntax;

@@ -4,7 +4,7 @@ use raftstore::raft::Member;
 
 use super::{json, run};
 use crate::data_dir::address::NodeAddress;
-use crate::data_dir::addresses::SetAddress;
+use crate::data_dir::address_overrides::SetAddress;
 use crate::data_dir::layout::Identity;
 use crate::data_dir::memory_dir::DeviceFailure;
 use crate::data_dir::token::JoinToken;

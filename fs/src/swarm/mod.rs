@@ -9,8 +9,8 @@
 mod bind_mounts;
 mod containers;
 pub mod docker;
+mod docker_client;
 mod enroll;
-mod http;
 pub mod rules;
 #[cfg(test)]
 mod tests;
@@ -18,6 +18,6 @@ mod tests;
 pub use bind_mounts::find_bind_mount;
 pub use containers::Container;
 pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
+pub use docker_client::{DockerSocket, is_service_stopped, pid_file};
 pub use enroll::{Enroll, EnrollLock, SwarmPeers, SwarmRegister};
-pub use http::{DockerSocket, is_service_stopped, pid_file};
 pub use rules::{NodeSwarmReport, SwarmReport};

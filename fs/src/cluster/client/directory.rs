@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use raftstore::meta::{NodeId, Reader};
 use raftstore::raft::Member;
 
-use crate::data_dir::addresses::{self, SetAddress};
+use crate::data_dir::address_overrides::{self, SetAddress};
 
 /// The members that this node knows: first those that the last run saved, then those in the replicated state.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ impl Directory {
             })
             .collect();
         let mut known = self.known.write();
-        let effective = addresses::apply(&known.set, &members);
+        let effective = address_overrides::apply(&known.set, &members);
         let changed = *known.members != effective || known.assigned_below != assigned_below;
         known.members = Arc::new(effective);
         known.replicated = members;
@@ -82,7 +82,7 @@ impl Directory {
     pub fn set_addresses(&self, set: Vec<SetAddress>) {
         let mut known = self.known.write();
         if !known.replicated.is_empty() {
-            known.members = Arc::new(addresses::apply(&set, &known.replicated));
+            known.members = Arc::new(address_overrides::apply(&set, &known.replicated));
         }
         known.set = set;
     }

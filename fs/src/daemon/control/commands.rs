@@ -13,7 +13,7 @@ use crate::cluster::client::wire::WireError;
 use crate::cluster::system_changes::{CHANGE_TIMEOUT, SystemChanges, no_quorum};
 use crate::cluster::{ClusterParts, raft};
 use crate::daemon::upkeep::drain::Drain;
-use crate::data_dir::addresses;
+use crate::data_dir::address_overrides;
 use crate::data_dir::layout::Layout;
 use crate::data_dir::token::{JoinToken, token_id};
 
@@ -80,7 +80,7 @@ impl AdminCommands {
     pub fn reload_addresses(&self) {
         self.cluster
             .directory
-            .set_addresses(addresses::load(&self.layout));
+            .set_addresses(address_overrides::load(&self.layout));
     }
 
     /// Removes this node, which is a temporary one, and gives its session to its owner.

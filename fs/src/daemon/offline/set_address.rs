@@ -1,7 +1,7 @@
 //! Changes a node's address while the cluster itself cannot: see [`addresses`].
 
 use crate::data_dir::address::NodeAddress;
-use crate::data_dir::addresses::{self, SetAddress};
+use crate::data_dir::address_overrides::{self, SetAddress};
 use crate::data_dir::config::{Config, ConfigError};
 use crate::data_dir::layout::{self, Layout, StoreError};
 use crate::data_dir::listen::{ListenError, check_listen};
@@ -51,7 +51,7 @@ pub fn set_address(
             names,
         });
     };
-    let mut all = addresses::load(layout);
+    let mut all = address_overrides::load(layout);
     let earlier = all
         .iter()
         .find(|set| set.name == name && set.listen == member.listen);

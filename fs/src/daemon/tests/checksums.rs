@@ -4,7 +4,7 @@ use raftstore::disk::Disk;
 use raftstore::kv::{self, Batch, EngineKind, EngineOptions};
 
 use super::*;
-use crate::daemon::failure::DaemonFailure;
+use crate::daemon::node::failure::DaemonFailure;
 
 /// Adds a row to a store's metadata behind the program's back.
 fn tamper(store: &Path) {

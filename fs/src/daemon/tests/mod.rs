@@ -11,10 +11,10 @@ use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
 use raftstore::meta::{FEATURE_LEVEL, FileKind, NewInode, Op, ROOT_INO, Reply};
 
-use super::environment::Environment;
 use super::node::RunningNode;
+use super::node::environment::Environment;
 use super::offline::create::{self, CreateError};
-use super::program::ThisProgram;
+use super::process::program::ThisProgram;
 use super::upkeep::housekeeping;
 use crate::backend::{Backend, Propose, ReadSet};
 use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};

@@ -11,9 +11,9 @@ use raftstore::meta::{Data, Op, WriteAt};
 
 use super::{Lab, PATIENCE, create, create_op, environment, launch, sees, show_log, until};
 use crate::backend::{Backend, BackendError, Propose};
-use crate::daemon::environment::Environment;
-use crate::daemon::failure::DaemonFailure;
 use crate::daemon::node::RunningNode;
+use crate::daemon::node::environment::Environment;
+use crate::daemon::node::failure::DaemonFailure;
 use crate::daemon::offline::recovery::{self, ClosedStore};
 use crate::daemon::upkeep::failed_writes;
 use crate::data_dir::config::Config;

@@ -4,8 +4,8 @@ use raftstore::meta::MetaError;
 
 use super::*;
 use crate::cluster::session::EarlierSession;
-use crate::daemon::environment::EarlierMount;
-use crate::daemon::mount_slots::OpenFilesSlot;
+use crate::daemon::node::environment::EarlierMount;
+use crate::daemon::node::mount_slots::OpenFilesSlot;
 use crate::mount_log::{EarlierLog, LoggedBatch, MountLog, for_batch, for_request};
 
 /// Runs a daemon until it has continued the session of `earlier`, and settles the proposals.

@@ -21,7 +21,7 @@ use raftstore::raft::{Entry, LogId, Member, Vote};
 use super::{ClosedStore, RecoveryError};
 use crate::cluster::client::peers::{Lane, Peers};
 use crate::cluster::client::wire::WireError;
-use crate::data_dir::addresses;
+use crate::data_dir::address_overrides;
 use crate::data_dir::layout::{Store, Takeover};
 use crate::data_dir::tls::{Credentials, TlsError};
 
@@ -72,8 +72,8 @@ pub fn registered_members(closed: &ClosedStore) -> Result<Vec<(NodeId, Member)>,
     let members = nodes
         .map(|NodeInfo { id, name, listen, .. }| (id, Member { name, listen }))
         .collect();
-    let set = addresses::load(&closed.store.layout);
-    Ok(addresses::apply(&set, &members).into_iter().collect())
+    let set = address_overrides::load(&closed.store.layout);
+    Ok(address_overrides::apply(&set, &members).into_iter().collect())
 }
 
 /// Marks the store, so that its node continues alone from its next start on.

@@ -9,12 +9,12 @@ use tokio::task::JoinSet;
 use super::environment::Environment;
 use super::mount_slots::MountSlots;
 use super::parts::NodeParts;
-use super::upkeep::drain::Drain;
-use super::upkeep::leftovers::Leftovers;
-use super::upkeep::repairs::Repairs;
-use super::upkeep::storage::Storage;
 use crate::backup::BackupService;
 use crate::chunk::ChunkMaintenance;
+use crate::daemon::upkeep::drain::Drain;
+use crate::daemon::upkeep::leftovers::Leftovers;
+use crate::daemon::upkeep::repairs::Repairs;
+use crate::daemon::upkeep::storage::Storage;
 use crate::data_dir::layout::Store;
 use crate::data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
 use crate::device::health::BlockDevice;
@@ -66,15 +66,15 @@ impl DaemonState for ThisDaemon {
 }
 
 #[derive(Clone)]
-pub(super) struct Monitoring {
-    pub(super) inspector: Arc<Inspector>,
-    pub(super) alerts: Arc<AlertCommands>,
-    pub(super) backups: Arc<BackupService>,
+pub(crate) struct Monitoring {
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) alerts: Arc<AlertCommands>,
+    pub(crate) backups: Arc<BackupService>,
     wear: Arc<WearRecorder>,
 }
 
 impl Monitoring {
-    pub(super) fn new(
+    pub(crate) fn new(
         store: &Store,
         storage: &Storage,
         environment: &Environment,
@@ -152,7 +152,7 @@ impl Monitoring {
     }
 
     /// Starts the periodic check. It sends the alerts, and its readings make up the history of the device.
-    pub(super) fn start(&self, tasks: &mut JoinSet<()>, clock: Arc<dyn Clock>) {
+    pub(crate) fn start(&self, tasks: &mut JoinSet<()>, clock: Arc<dyn Clock>) {
         let inspector = Arc::clone(&self.inspector);
         let mut watch = AlertWatch::new(
             Arc::clone(&self.alerts.state),
@@ -169,7 +169,7 @@ impl Monitoring {
     }
 
     /// Saves a last reading before the daemon ends. Blocks.
-    pub(super) fn finish(&self) {
+    pub(crate) fn finish(&self) {
         self.inspector.vitals();
         self.wear.save();
     }

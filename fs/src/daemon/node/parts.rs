@@ -13,10 +13,6 @@ use super::environment::Environment;
 use super::journal_payloads::JournalPayloads;
 use super::keep_alive_stats::ProcessStats;
 use super::start_error::StartError;
-use super::upkeep::drain::Drain;
-use super::upkeep::leftovers::Leftovers;
-use super::upkeep::stall::StallDetector;
-use super::upkeep::storage::{Storage, StorageError};
 use crate::chunk::{
     ChunkMaintenance, ChunkReplicator, ChunkWatcher, MaintenanceOptions, MetaView, ReplicatorOptions,
     ReplicatorParts,
@@ -38,7 +34,11 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::raft::{self, Raft};
 use crate::cluster::session::SessionKeeper;
 use crate::cluster::system_changes::SystemChanges;
-use crate::data_dir::addresses;
+use crate::daemon::upkeep::drain::Drain;
+use crate::daemon::upkeep::leftovers::Leftovers;
+use crate::daemon::upkeep::stall::StallDetector;
+use crate::daemon::upkeep::storage::{Storage, StorageError};
+use crate::data_dir::address_overrides;
 use crate::data_dir::device::device_of;
 use crate::data_dir::layout::{self, Store};
 use crate::data_dir::tls::Credentials;
@@ -222,7 +222,7 @@ pub(crate) async fn start_raft(
     if let Some(takeover) = &store.identity.takeover {
         directory.refuse_below(takeover.refused_below, store.identity.node_id);
     }
-    directory.set_addresses(addresses::load(&store.layout));
+    directory.set_addresses(address_overrides::load(&store.layout));
     directory
         .update(&storage.meta.reader())
         .map_err(StorageError::from)?;

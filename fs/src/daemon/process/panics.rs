@@ -3,7 +3,7 @@
 /// tokio's timers panic with this text once their runtime has shut down.
 const AFTER_SHUTDOWN: &str = "context was found, but it is being shutdown";
 
-pub(super) fn set_up() {
+pub(crate) fn set_up() {
     raftstore::kv::abort_on_other_panics();
     allow_panics_after_shutdown();
 }

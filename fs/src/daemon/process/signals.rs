@@ -14,10 +14,10 @@ pub enum StopRequest {
     Restart,
 }
 
-pub(super) struct Signals(pub(super) mpsc::Receiver<StopRequest>);
+pub(crate) struct Signals(pub(crate) mpsc::Receiver<StopRequest>);
 
 impl Signals {
-    pub(super) fn new() -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut restart = signal(SignalKind::user_defined1())?;
@@ -38,7 +38,7 @@ impl Signals {
         Ok(Self(requests))
     }
 
-    pub(super) async fn next(&mut self) -> StopRequest {
+    pub(crate) async fn next(&mut self) -> StopRequest {
         self.0.recv().await.unwrap_or(StopRequest::Stop)
     }
 }

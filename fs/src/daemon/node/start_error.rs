@@ -4,7 +4,7 @@ use std::io;
 
 use raftstore::meta::FEATURE_LEVEL;
 
-use super::upkeep::storage::StorageError;
+use crate::daemon::upkeep::storage::StorageError;
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::tls::TlsError;
 

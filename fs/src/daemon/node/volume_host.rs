@@ -23,12 +23,12 @@ const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(5);
 const DOWN_AFTER_MS: u64 = 6000;
 
 pub struct VolumeHost {
-    pub(super) id: NodeId,
-    pub(super) meta: Arc<MetaStore>,
-    pub(super) session: Arc<SessionKeeper>,
-    pub(super) directory: Arc<Directory>,
-    pub(super) peers: Arc<Peers>,
-    pub(super) open_files: Arc<dyn OpenFiles>,
+    pub(crate) id: NodeId,
+    pub(crate) meta: Arc<MetaStore>,
+    pub(crate) session: Arc<SessionKeeper>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) open_files: Arc<dyn OpenFiles>,
 }
 
 impl VolumeHost {

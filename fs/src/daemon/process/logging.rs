@@ -7,7 +7,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 /// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
 const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
 
-pub(super) fn start() {
+pub(crate) fn start() {
     let wanted = std::env::var("BRAMBLE_LOG").unwrap_or_default();
     let filter = if wanted.is_empty() { LOGGED } else { &wanted };
     let (filter, refused) = match filter.parse::<Targets>() {

@@ -8,12 +8,12 @@ use raftstore::clock::Clock;
 use raftstore::disk::Space;
 use raftstore::journal::Journal;
 
-use super::upkeep::drain::Drain;
-use super::upkeep::stall::StallDetector;
 use crate::chunk::ChunkMaintenance;
 use crate::chunk::store::ChunkStore;
 use crate::cluster::checksums::MetaChecksums;
 use crate::cluster::session::StatsSource;
+use crate::daemon::upkeep::drain::Drain;
+use crate::daemon::upkeep::stall::StallDetector;
 use crate::data_dir::layout::Layout;
 use crate::device::weight::DeviceWeight;
 use crate::status::process::{WriteRate, memory_resident_bytes, written_bytes};

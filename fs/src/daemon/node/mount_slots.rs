@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use raftstore::meta::Ino;
 
-use super::control::volumes::VolumesSlot;
 use crate::cluster::lease_client::LeaseHolderSlot;
 use crate::cluster::server::meta::OpenFiles;
+use crate::daemon::control::volumes::VolumesSlot;
 use crate::docker::cut_off::CutOffContainers;
 use crate::docker::local_volumes::LocalVolumes;
 use crate::lease::LeaseHolder;
@@ -18,17 +18,17 @@ use crate::volumes::Volumes;
 
 #[derive(Clone, Default)]
 pub struct MountSlots {
-    pub(super) open_files: Arc<OpenFilesSlot>,
-    pub(super) lease_holder: Arc<LeaseHolderSlot>,
-    pub(super) volumes: Arc<VolumesSlot>,
-    pub(super) cut_off: Arc<CutOffContainers>,
-    pub(super) local_volumes: Arc<LocalVolumes>,
-    pub(super) vfs: Arc<Mutex<Weak<Vfs>>>,
+    pub(crate) open_files: Arc<OpenFilesSlot>,
+    pub(crate) lease_holder: Arc<LeaseHolderSlot>,
+    pub(crate) volumes: Arc<VolumesSlot>,
+    pub(crate) cut_off: Arc<CutOffContainers>,
+    pub(crate) local_volumes: Arc<LocalVolumes>,
+    pub(crate) vfs: Arc<Mutex<Weak<Vfs>>>,
     mounted: Arc<AtomicBool>,
 }
 
 impl MountSlots {
-    pub(super) fn new(mounted: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(mounted: Arc<AtomicBool>) -> Self {
         Self {
             mounted,
             ..Self::default()
@@ -36,7 +36,7 @@ impl MountSlots {
     }
 
     /// Called just before the filesystem is mounted. From then on this node gets leases.
-    pub(super) fn fill(
+    pub(crate) fn fill(
         &self,
         holder: Arc<dyn LeaseHolder>,
         open_files: Arc<dyn OpenFiles>,
@@ -47,12 +47,12 @@ impl MountSlots {
         self.volumes.set(volumes);
     }
 
-    pub(super) fn set_mounted(&self, mounted: bool) {
+    pub(crate) fn set_mounted(&self, mounted: bool) {
         self.mounted.store(mounted, Ordering::Relaxed);
     }
 
     #[must_use]
-    pub(super) fn is_mounted(&self) -> bool {
+    pub(crate) fn is_mounted(&self) -> bool {
         self.mounted.load(Ordering::Relaxed)
     }
 }

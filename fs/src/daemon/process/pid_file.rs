@@ -5,10 +5,10 @@ use crate::data_dir::layout::Layout;
 
 /// Holds the id of the process that stops the node when it gets SIGTERM: the daemon, or its parent.
 /// The file is deleted when this is dropped.
-pub(super) struct PidFile(pub(super) Layout);
+pub(crate) struct PidFile(pub(crate) Layout);
 
 impl PidFile {
-    pub(super) fn write(layout: &Layout) -> std::io::Result<()> {
+    pub(crate) fn write(layout: &Layout) -> std::io::Result<()> {
         let pid = if fd_store::belongs_to_parent() {
             std::os::unix::process::parent_id()
         } else {

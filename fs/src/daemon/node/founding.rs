@@ -8,10 +8,10 @@ use openraft::errors::{InitializeError, RaftError};
 use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply};
 use raftstore::raft::Member;
 
-use super::offline::create::FIRST_NODE;
 use super::parts::NodeParts;
 use super::start_error::StartError;
 use crate::cluster::former_members::FormerMembers;
+use crate::daemon::offline::create::FIRST_NODE;
 use crate::data_dir::layout::{Store, Takeover};
 
 /// The founder is the only voter, so only its own device can delay the election.

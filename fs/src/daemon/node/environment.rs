@@ -6,9 +6,9 @@ use std::time::Duration;
 use raftstore::clock::Clock;
 use tokio::runtime::Handle;
 
-use super::program::ThisProgram;
 use crate::cluster::server::meta::OpenFiles;
 use crate::cluster::session::EarlierSession;
+use crate::daemon::process::program::ThisProgram;
 use crate::mount_log::MountLog;
 use crate::swarm::Docker;
 
@@ -16,7 +16,7 @@ pub struct Environment {
     pub clock: Arc<dyn Clock>,
     /// Serves the connections for chunks. These cannot delay Raft if it is another runtime than the node's.
     pub chunk_runtime: Handle,
-    /// How often the journal is checked: [`super::upkeep::housekeeping::INTERVAL`], or more often in tests.
+    /// How often the journal is checked: [`crate::daemon::upkeep::housekeeping::INTERVAL`], or more often in tests.
     pub housekeeping_interval: Duration,
     /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
     pub feature_level: u32,
@@ -24,14 +24,14 @@ pub struct Environment {
     pub docker: Option<Arc<dyn Docker>>,
     /// The log of this daemon's mount.
     pub mount_log: Arc<MountLog>,
-    pub(super) program: Arc<ThisProgram>,
-    pub(super) earlier: Option<EarlierMount>,
+    pub(crate) program: Arc<ThisProgram>,
+    pub(crate) earlier: Option<EarlierMount>,
     /// Says that the device has failed, if this is a temporary node.
-    pub(super) device_warning: Option<String>,
+    pub(crate) device_warning: Option<String>,
 }
 
 /// What this daemon must know from its start on, to continue the mount of an earlier one.
-pub(super) struct EarlierMount {
-    pub(super) session: Option<EarlierSession>,
-    pub(super) open_files: Arc<dyn OpenFiles>,
+pub(crate) struct EarlierMount {
+    pub(crate) session: Option<EarlierSession>,
+    pub(crate) open_files: Arc<dyn OpenFiles>,
 }

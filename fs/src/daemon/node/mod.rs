@@ -1,5 +1,19 @@
 //! Starts and stops a node.
 
+pub mod background;
+pub mod backup_host;
+pub mod environment;
+pub mod failure;
+pub mod founding;
+pub mod journal_payloads;
+pub mod keep_alive_stats;
+pub mod monitoring;
+pub mod mount_slots;
+pub mod parts;
+pub mod serving;
+pub mod start_error;
+pub mod volume_host;
+
 use std::sync::Arc;
 
 use raftstore::journal::{Journal, SpaceCondition};
@@ -7,18 +21,17 @@ use raftstore::meta::{MetaStore, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::environment::Environment;
+use self::failure::DaemonFailure;
+use self::monitoring::Monitoring;
+use self::mount_slots::MountSlots;
+use self::serving::ServerParts;
+use self::start_error::StartError;
+use self::volume_host::VolumeHost;
 use super::control::commands::AdminCommands;
-use super::environment::Environment;
-use super::failure::DaemonFailure;
-use super::monitoring::Monitoring;
-use super::mount_slots::MountSlots;
 use super::offline::recovery;
-use super::serving::ServerParts;
-use super::start_error::StartError;
 use super::upkeep::storage::{Storage, StorageError};
 use super::upkeep::{drain, stall};
-use super::volume_host::VolumeHost;
-use super::{background, backup_host, failure, found, parts, serving};
 use crate::cluster::backend::NodeBackend;
 use crate::cluster::client::wire::WireError;
 use crate::cluster::journal_check::{JournalCheck, KnownJournals};
@@ -146,8 +159,8 @@ impl RunningNode {
             known: known_journals,
         };
         failure::watch_journal(&mut tasks, check, &failure);
-        found::found_cluster(&mut store, &shared, environment.feature_level).await?;
-        found::remove_others(&mut store, &shared).await?;
+        founding::found_cluster(&mut store, &shared, environment.feature_level).await?;
+        founding::remove_others(&mut store, &shared).await?;
         let interval = environment.housekeeping_interval;
         background::start(
             &mut tasks,

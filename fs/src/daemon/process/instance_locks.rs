@@ -43,7 +43,7 @@ pub fn lock_store(file: impl AsFd, memory: &MemoryDir) -> Result<(), StoreError>
         .ok_or_else(|| StoreError::Locked(memory.device_store().root().to_owned()))
 }
 
-pub(super) fn lock_mount_point(file: impl AsFd, mount: &Path) -> Result<(), MountPointError> {
+pub(crate) fn lock_mount_point(file: impl AsFd, mount: &Path) -> Result<(), MountPointError> {
     // In another mount namespace, the same path is another mount point.
     let namespace = std::fs::metadata("/proc/self/ns/mnt").map_or(0, |namespace| namespace.ino());
     let path: std::path::PathBuf = mount.components().collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::data_dir::memory_dir::MemoryDir;
 
-const SCRIPT: &str = include_str!("../../../scripts/systemd/daemon-ended");
+const SCRIPT: &str = include_str!("../../../../scripts/systemd/daemon-ended");
 /// The script has ended the mount.
 const GAVE_UP_STATUS: i32 = 3;
 /// A daemon that has started and waited this long for a majority does not count as a failed start.
@@ -24,13 +24,13 @@ pub fn give_up(memory: &MemoryDir) {
 }
 
 /// Notes that this daemon works, so that the minute begins again at its end.
-pub(super) fn note_working(memory: &MemoryDir) {
+pub(crate) fn note_working(memory: &MemoryDir) {
     if let Err(error) = memory.create() {
         tracing::debug!(%error, "cannot note that this daemon works");
     }
 }
 
-pub(super) async fn note_waiting(memory: MemoryDir) {
+pub(crate) async fn note_waiting(memory: MemoryDir) {
     loop {
         tokio::time::sleep(WAITING_INTERVAL).await;
         note_working(&memory);

@@ -9,13 +9,13 @@ use crate::cluster::client::wire::WireError;
 use crate::cluster::server::program::RunningProgram;
 use crate::mount_log::MountLog;
 
-pub(super) struct ThisProgram {
+pub(crate) struct ThisProgram {
     log: Arc<MountLog>,
     replacement: Notify,
 }
 
 impl ThisProgram {
-    pub(super) fn new(log: Arc<MountLog>) -> Arc<Self> {
+    pub(crate) fn new(log: Arc<MountLog>) -> Arc<Self> {
         Arc::new(Self {
             log,
             replacement: Notify::new(),
@@ -23,7 +23,7 @@ impl ThisProgram {
     }
 
     /// Returns once another program must take the place of this one.
-    pub(super) async fn replaced(&self) {
+    pub(crate) async fn replaced(&self) {
         self.replacement.notified().await;
     }
 }

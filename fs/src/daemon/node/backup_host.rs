@@ -7,11 +7,11 @@ use tokio::task::JoinSet;
 
 use super::mount_slots::MountSlots;
 use super::parts::NodeParts;
-use super::upkeep::drain::Drain;
 use crate::backup::{BackupHost, BackupScheduler, BackupService, HostCondition};
 use crate::cluster::client::directory::Directory;
 use crate::cluster::leader::leadership::Leadership;
 use crate::cluster::session::SessionKeeper;
+use crate::daemon::upkeep::drain::Drain;
 use crate::data_dir::layout::Store;
 use crate::task::SpawnBoxed as _;
 
@@ -52,7 +52,7 @@ impl BackupHost for ThisHost {
     }
 }
 
-pub(super) fn start(
+pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
     store: &Store,

@@ -16,21 +16,21 @@ const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
 const JOBS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
-pub(super) fn notify(state: &[NotifyState]) {
+pub(crate) fn notify(state: &[NotifyState]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::debug!(%error, "cannot notify systemd");
     }
 }
 
 /// Sets the text that `systemctl status` shows.
-pub(super) fn set_status(what: &str) {
+pub(crate) fn set_status(what: &str) {
     // In this protocol, a line feed ends the value.
     notify(&[NotifyState::Status(&what.replace('\n', " "))]);
 }
 
 /// Whether systemd stops this service only to start it again. Also true without an answer: an unmount would take the
 /// files away from all programs, and bramble.service sends another signal for a stop.
-pub(super) async fn may_be_restarting() -> bool {
+pub(crate) async fn may_be_restarting() -> bool {
     let Some(unit) = own_unit() else { return false };
     let mut command = tokio::process::Command::new("systemctl");
     command
@@ -66,14 +66,14 @@ fn has_restart(jobs: &str, unit: &str) -> bool {
 /// Notifies systemd's watchdog while the daemon works: its tasks are scheduled, and the threads that serve
 /// the mount answer. A daemon that waits for a quorum or for a slow device has not hung, so neither is
 /// checked.
-pub(super) struct Watchdog {
+pub(crate) struct Watchdog {
     every: Duration,
     task: JoinHandle<()>,
 }
 
 impl Watchdog {
     /// Notifies as long as the daemon's tasks are scheduled. Returns `None` if systemd has set no watchdog.
-    pub(super) fn start() -> Option<Self> {
+    pub(crate) fn start() -> Option<Self> {
         let every = sd_notify::watchdog_enabled()? / NOTIFICATIONS_PER_TIMEOUT;
         let notifications = async move {
             loop {
@@ -88,7 +88,7 @@ impl Watchdog {
     }
 
     /// From now on, notifies only if the threads that serve the mount answer, too.
-    pub(super) fn watch_mount(&mut self, mount: &Path) {
+    pub(crate) fn watch_mount(&mut self, mount: &Path) {
         let (every, probe) = (self.every, MountProbe::new(mount, ProbeTarget::Threads));
         let notifications = async move {
             loop {

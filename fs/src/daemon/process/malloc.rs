@@ -22,7 +22,7 @@ const GROWTH_BYTES_MIN: u64 = 2 << 20;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Sets malloc's parameters. Must be called before other threads start.
-pub(super) fn set_up() {
+pub(crate) fn set_up() {
     #[expect(
         unsafe_code,
         reason = "mallopt has no safe wrapper; it only sets parameters, before threads exist"
@@ -36,7 +36,7 @@ pub(super) fn set_up() {
 }
 
 /// Returns malloc's free memory to the kernel whenever the process is large and has grown. Never ends.
-pub(super) async fn return_free_memory() {
+pub(crate) async fn return_free_memory() {
     let mut lowest_bytes = 0;
     loop {
         task::next_round(INTERVAL).await;
