@@ -3,8 +3,6 @@
 //! Only [`cli`] and [`embedded`] are public: the compiler reports everything that neither they nor a test use.
 
 #[cfg(test)]
-mod fuzz;
-#[cfg(test)]
 mod layers;
 
 mod backend;
@@ -22,6 +20,9 @@ mod fuse;
 mod human;
 mod import;
 mod lease;
+#[cfg(test)]
+mod manual_clock;
+mod mount;
 mod mount_log;
 mod posix;
 mod status;

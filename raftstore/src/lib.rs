@@ -8,8 +8,6 @@
 pub mod blocking;
 pub mod clock;
 pub mod disk;
-#[cfg(test)]
-mod fuzz;
 pub mod journal;
 pub mod kv;
 pub mod latency;

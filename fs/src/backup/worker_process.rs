@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
 use super::results::RunClaim;
-use crate::fuse::probe::THIS_PROGRAM;
+use crate::mount::probe::THIS_PROGRAM;
 
 /// For the worker itself, ssh or rclone, the packs on their way, and the page cache.
 const EXTRA_BYTES: u64 = 150 << 20;

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::machine::Machine;
 use crate::command::{CommandResult, text};
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 
 /// Filesystems on which a store can be.
 const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::command::{CommandResult, text};
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 use crate::vip;
 
 /// The drop-ins of Docker's service.

@@ -42,8 +42,8 @@ use crate::data_dir::tls::Credentials;
 use crate::data_dir::token::JoinToken;
 use crate::device::volatile::{self, IN_MEMORY_ADVICE};
 use crate::docker::PluginSocket;
-use crate::fuse::mount_point;
 use crate::human::parse;
+use crate::mount::mount_point;
 use crate::swarm::{Docker, DockerError, Enroll};
 use crate::vip::check::DockerArgs;
 

@@ -170,6 +170,6 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<SwarmRecord>(r#"{"swarm_id": "abc", "by": "pi-1"}"#);
+        bramble_fuzz::json::<SwarmRecord>(r#"{"swarm_id": "abc", "by": "pi-1"}"#);
     }
 }

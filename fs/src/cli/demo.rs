@@ -18,7 +18,7 @@ use crate::command::{CommandResult, admin, text};
 use crate::daemon::offline::create;
 use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::memory_dir::MemoryDir;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 use crate::status::web::WEB_VARIABLE;
 
 const NODES: usize = 3;

@@ -34,7 +34,7 @@ use crate::data_dir::address::NodeAddress;
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::docker::{PluginSocket, describe};
 use crate::fuse::notify_process;
-use crate::fuse::probe::{self, ProbeTarget};
+use crate::mount::probe::{self, ProbeTarget};
 use crate::status::Urgency;
 use crate::{bootstrap, daemon, import, vip};
 

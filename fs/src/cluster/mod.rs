@@ -7,6 +7,8 @@ pub mod coalesce;
 pub mod early_keep_alive;
 pub mod former_members;
 pub mod frames;
+#[cfg(test)]
+mod fuzz;
 pub mod journal_check;
 pub mod leader;
 pub mod lease_client;

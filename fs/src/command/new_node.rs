@@ -11,7 +11,7 @@ use crate::data_dir::address::NodeAddress;
 use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use crate::data_dir::engine_name;
 use crate::data_dir::memory_dir::MemoryDir;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 
 /// Arguments of `init` and `join` about the new node.
 #[derive(Debug, Args)]

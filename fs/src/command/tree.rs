@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 
 use super::text;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 
 /// Directory in the root of the filesystem.
 pub(crate) const DIR: &str = ".bramble";

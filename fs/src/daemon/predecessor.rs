@@ -17,7 +17,7 @@ use crate::cluster::session::EarlierSession;
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::layout::{self, Layout};
 use crate::data_dir::tls::Credentials;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 use crate::mount_log::EarlierLog;
 use crate::status::process;
 use crate::task;

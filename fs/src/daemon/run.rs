@@ -26,7 +26,7 @@ use crate::data_dir::listen::listen_error;
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::data_dir::web_port::listen_with_priority;
 use crate::docker::PluginSocket;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 use crate::task;
 
 /// Runs the daemon, and ends the process with it. Returns only if the process cannot become the daemon of `store`.

@@ -12,7 +12,7 @@ use crate::data_dir::layout::StoreError;
 use crate::data_dir::listen::ListenError;
 use crate::data_dir::tls::TlsError;
 use crate::fuse::MountError;
-use crate::fuse::mount_point::MountPointError;
+use crate::mount::mount_point::MountPointError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {

@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn fuzz_the_configuration() {
-        crate::fuzz::run("config.json", &[PLAIN.into(), TYPED.into()], &|bytes| {
+        bramble_fuzz::run("config.json", &[PLAIN.into(), TYPED.into()], &|bytes| {
             from_bytes::<Config>(bytes).is_ok_and(|config| config.validate().is_ok())
         });
     }

@@ -8,6 +8,8 @@ mod config_syntax;
 pub mod device;
 pub mod engine_name;
 pub mod files;
+#[cfg(test)]
+mod fuzz;
 pub mod layout;
 pub mod listen;
 pub mod memory_dir;

@@ -94,28 +94,6 @@ mod tests {
     }
 
     #[test]
-    fn work_in_the_background_gets_its_share() {
-        use crate::chunk::{MaintenanceOptions, MergerOptions};
-        let rates = |write_bytes_per_s| {
-            let device = DeviceSpeed {
-                write_bytes_per_s,
-                ..STICK
-            };
-            let maintenance = MaintenanceOptions::for_device(&device);
-            let merger = MergerOptions::for_device(&device);
-            let rates = [
-                merger.merge_bytes_per_s_max,
-                maintenance.repair_bytes_per_s_max,
-                maintenance.compact_bytes_per_s_max,
-            ];
-            rates.map(|rate| rate >> 10)
-        };
-        assert_eq!(rates(10 << 20), [5 << 10, 5 << 10, 1280]);
-        assert_eq!(rates(1), [1 << 10, 1 << 10, 256]);
-        assert_eq!(rates(u64::MAX), [32 << 10, 32 << 10, 8 << 10]);
-    }
-
-    #[test]
     fn what_is_damaged_or_nonsense_is_none() {
         let good = STICK.encode().into_bytes();
         for seed in 0..2000 {

@@ -338,6 +338,6 @@ mod tests {
 
     #[test]
     fn fuzz_requests() {
-        crate::fuzz::json::<DriverRequest>(r#"{"Name": "web", "Opts": {"size": "1G"}, "ID": "abc"}"#);
+        bramble_fuzz::json::<DriverRequest>(r#"{"Name": "web", "Opts": {"size": "1G"}, "ID": "abc"}"#);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
-use crate::fuse::{mount_point, probe};
+use crate::mount::{mount_point, probe};
 use crate::task;
 
 /// If a check takes longer, there is most likely no quorum.

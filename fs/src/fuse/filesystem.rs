@@ -675,7 +675,7 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if name == super::ALIVE_XATTR {
+        if name == crate::mount::ALIVE_XATTR {
             return answer_xattr(reply, b"yes", size);
         }
         let name = owned(name);

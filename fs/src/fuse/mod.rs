@@ -9,20 +9,14 @@ mod convert;
 mod filesystem;
 mod lock_processes;
 mod mount;
-pub mod mount_point;
 mod notifier;
 pub mod notify_process;
-pub mod probe;
 mod readers;
 mod reply;
 mod request_times;
 mod tasks;
 #[cfg(test)]
 mod tests;
-
-/// An extended attribute that no file has. The threads that serve the mount answer a request for it
-/// themselves, without the layers below. The daemon's watchdog sends such requests.
-pub const ALIVE_XATTR: &str = "trusted.bramble.alive";
 
 pub use mount::{MountError, MountHandle, MountOptions, can_be_continued, continue_mount, mount};
 pub use request_times::request_times;

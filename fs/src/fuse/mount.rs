@@ -10,8 +10,8 @@ use fuser::{BackgroundSession, Config, InitFlags, MountOption, Negotiated, Sessi
 use tokio::runtime::Handle;
 
 use super::filesystem::{BrambleFilesystem, may_bypass_cache};
-use super::mount_point::{self, MountPointError, UnmountAttempt};
 use super::notifier::{self, FuseNotifier};
+use crate::mount::mount_point::{self, MountPointError, UnmountAttempt};
 use crate::mount_log::{Connection, MountLog};
 use crate::posix::Vfs;
 

@@ -17,7 +17,7 @@ use std::thread;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::probe::THIS_PROGRAM;
+use crate::mount::probe::THIS_PROGRAM;
 
 /// The name of the command that calls [`serve`].
 pub const COMMAND: &str = "notify-kernel";

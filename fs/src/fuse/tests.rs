@@ -79,7 +79,7 @@ impl Mounts {
 fn unmount(mount: MountHandle) -> Unmounted {
     let path = mount.path().to_owned();
     let outcome = mount.unmount().unwrap();
-    assert!(!super::mount_point::is_mounted(&path).unwrap());
+    assert!(!crate::mount::mount_point::is_mounted(&path).unwrap());
     outcome
 }
 

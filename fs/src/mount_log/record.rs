@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn fuzz_records() {
-        crate::fuzz::postcard::<Record>(&[]);
+        bramble_fuzz::postcard::<Record>(&[]);
         let log = [Record::BatchDone, Record::Lease(1, true)].map(|record| frame(&record).unwrap());
-        crate::fuzz::run("the mount log", &[log.concat()], &|bytes| {
+        bramble_fuzz::run("the mount log", &[log.concat()], &|bytes| {
             next_record(bytes).is_some()
         });
     }

@@ -38,9 +38,9 @@ use crate::cluster::session::{SessionKeeper, SessionState};
 use crate::data_dir::config::Config;
 use crate::data_dir::layout::Layout;
 use crate::device::{DeviceSpeed, volatile};
-use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::fuse::request_times;
 use crate::lease::HolderStatus;
+use crate::mount::probe::{MountProbe, ProbeError, ProbeTarget};
 
 /// Each part of a health check must succeed within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -587,7 +587,7 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<VipSettings>(
+        bramble_fuzz::json::<VipSettings>(
             r#"{"address": {"ip": "192.0.2.9", "prefix": 24}, "docker": {"no_docker": true}}"#,
         );
     }

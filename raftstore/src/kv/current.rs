@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn fuzz_the_file() {
         let sample = b"bramble-metadata 1\nengine sled\ngeneration 1234567\n".to_vec();
-        crate::fuzz::run(CURRENT, &[sample], &|bytes| {
+        bramble_fuzz::run(CURRENT, &[sample], &|bytes| {
             let last = format!("crc32 {:08x}\n", crc32fast::hash(bytes));
             CurrentFile::parse(&[bytes, last.as_bytes()].concat()).is_ok()
         });

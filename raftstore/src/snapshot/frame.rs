@@ -179,7 +179,7 @@ mod tests {
                 .0
                 .to_vec()
         });
-        crate::fuzz::run("snapshot frames", &samples, &|bytes| {
+        bramble_fuzz::run("snapshot frames", &samples, &|bytes| {
             let frame = [bytes, &crc32fast::hash(bytes).to_le_bytes()].concat();
             SnapshotFrame::decode(&frame.into(), 0).is_ok()
         });

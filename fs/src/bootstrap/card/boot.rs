@@ -33,7 +33,7 @@ use crate::data_dir::layout::Layout;
 use crate::data_dir::tls::Credentials;
 use crate::data_dir::token::JoinToken;
 use crate::docker::PluginSocket;
-use crate::fuse::mount_point;
+use crate::mount::mount_point;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

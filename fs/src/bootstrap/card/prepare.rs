@@ -20,8 +20,8 @@ use crate::command::{CommandResult, admin, text, token};
 use crate::data_dir::files;
 use crate::data_dir::token::{JoinToken, token_id};
 use crate::docker::PluginSocket;
-use crate::fuse::mount_point;
 use crate::human::{human_time, parse};
+use crate::mount::mount_point;
 use crate::swarm::{Docker as _, DockerError, SwarmState};
 use crate::vip::SharedVip;
 

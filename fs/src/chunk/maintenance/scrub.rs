@@ -216,6 +216,6 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<ScrubProgress>(r#"{"waited_s": 1, "after": [1, 2], "last": {"read": 3}}"#);
+        bramble_fuzz::json::<ScrubProgress>(r#"{"waited_s": 1, "after": [1, 2], "last": {"read": 3}}"#);
     }
 }

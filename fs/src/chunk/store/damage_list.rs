@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn fuzz_the_list() {
-        crate::fuzz::run(NAME, &[vec![1; 2 * ENTRY_BYTES]], &|entries| {
+        bramble_fuzz::run(NAME, &[vec![1; 2 * ENTRY_BYTES]], &|entries| {
             let crc = crc32fast::hash(entries).to_le_bytes();
             decode(entries).is_some() | decode(&[&MAGIC[..], &crc, &[0; 4], entries].concat()).is_some()
         });

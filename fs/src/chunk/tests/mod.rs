@@ -2,6 +2,7 @@
 
 mod merging;
 mod model;
+mod rates;
 mod reading;
 mod reclaiming;
 mod repairing;

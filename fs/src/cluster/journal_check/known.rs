@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<BTreeMap<NodeId, KnownJournal>>(
+        bramble_fuzz::json::<BTreeMap<NodeId, KnownJournal>>(
             r#"{"1": {"start": {"starts": 1, "nonce": 2}, "frames": 3}}"#,
         );
     }

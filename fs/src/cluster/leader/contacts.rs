@@ -87,7 +87,7 @@ impl LeaderContacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::leader::testing::ManualClock;
+    use crate::manual_clock::ManualClock;
 
     #[test]
     fn only_contacts_with_earlier_leaders_count() {

@@ -15,6 +15,4 @@ pub mod reconcile;
 pub mod session_timer;
 pub mod sessions;
 pub mod temporary;
-#[cfg(test)]
-pub mod testing;
 pub mod transfer;

@@ -47,7 +47,7 @@ mod tests {
     use bramble_proto::KeepAliveRequest;
 
     use super::*;
-    use crate::cluster::leader::testing::ManualClock;
+    use crate::manual_clock::ManualClock;
 
     #[test]
     fn only_the_observed_silence_of_a_whole_machine_counts() {

@@ -18,7 +18,7 @@ use crate::data_dir::files;
 use crate::data_dir::layout::StoreError;
 use crate::data_dir::memory_dir::MemoryDir;
 use crate::data_dir::token::hash_secret;
-use crate::fuse::mount_point::MountPointError;
+use crate::mount::mount_point::MountPointError;
 
 /// A daemon that was just killed keeps its locks for a moment.
 const ATTEMPTS_MAX: u32 = 20;

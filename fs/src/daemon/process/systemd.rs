@@ -6,7 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
 
-use crate::fuse::probe::{MountProbe, ProbeError, ProbeTarget};
+use crate::mount::probe::{MountProbe, ProbeError, ProbeTarget};
 use crate::task;
 
 /// Notifications that are sent within systemd's watchdog timeout, so that a late one does no harm.

@@ -96,6 +96,6 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<Failures>(r#"["write error"]"#);
+        bramble_fuzz::json::<Failures>(r#"["write error"]"#);
     }
 }

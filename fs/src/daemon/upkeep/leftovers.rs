@@ -246,6 +246,6 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<Vec<Leftover>>(r#"[{"name": "a", "bytes": 1, "hours": 2, "stays": false}]"#);
+        bramble_fuzz::json::<Vec<Leftover>>(r#"[{"name": "a", "bytes": 1, "hours": 2, "stays": false}]"#);
     }
 }

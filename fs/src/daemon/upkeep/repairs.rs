@@ -185,6 +185,6 @@ mod tests {
 
     #[test]
     fn fuzz_the_file() {
-        crate::fuzz::json::<Vec<Repair>>(r#"[{"at_s": 1, "what": "the journal", "done": true}]"#);
+        bramble_fuzz::json::<Vec<Repair>>(r#"[{"at_s": 1, "what": "the journal", "done": true}]"#);
     }
 }

@@ -14,9 +14,9 @@ use super::*;
 use crate::backend::{
     AnswerKind, Backend, CachedAnswer, KernelEntry, KernelNotifier, Propose, QuorumTimeout, ReadSet,
 };
-use crate::cluster::leader::testing::ManualClock;
 use crate::lease::table::{LeaseOrder, LeaseTable};
 use crate::lease::{GrantCount, LINK_MESSAGES_MAX, LeaseHolder, LeaseLink, ToLeader};
+use crate::manual_clock::ManualClock;
 use crate::mount_log::MountLog;
 use crate::posix::{LockRange, LockRequest};
 use crate::write_behind::{self, LeasedBackend, WriteBehindOptions};

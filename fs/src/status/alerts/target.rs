@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn fuzz_addresses() {
         let samples = ["ntfy:https://example.org/a".into(), "mail:<a@example.org>".into()];
-        crate::fuzz::run("an address for alerts", &samples, &|bytes| {
+        bramble_fuzz::run("an address for alerts", &samples, &|bytes| {
             String::from_utf8_lossy(bytes).parse::<AlertTarget>().is_ok()
         });
     }

@@ -149,7 +149,7 @@ fn counters_continue_after_a_crash_and_end_with_their_store() {
 fn fuzz_the_history() {
     let sample =
         r#"{"running_s":9,"repairs_s":[1],"samples_today":47,"days":[{"used_bytes":5,"sync_us":1}]}"#;
-    crate::fuzz::run("the history of a device", &[sample.into()], &|bytes| {
+    bramble_fuzz::run("the history of a device", &[sample.into()], &|bytes| {
         let history = serde_json::from_slice(bytes);
         history
             .map(|history| {

@@ -1,10 +1,10 @@
 //! No bytes make the journal panic.
 
+use bramble_fuzz as fuzz;
 use proptest::prelude::*;
 
 use super::*;
 use crate::disk::Open;
-use crate::fuzz;
 use crate::journal::batch::{HeadState, PurgeBody, records};
 use crate::journal::format::{
     ChecksumSeed, FrameHeader, FrameKind, RecordKind, SegmentHeader, decode_record, encode_record,

@@ -21,7 +21,7 @@ fn headers() {
         encode_void(&AT, 2),
         directory_header(&[0; ENTRY_BYTES]),
     ];
-    crate::fuzz::run("headers of packs", &samples, &|bytes| {
+    bramble_fuzz::run("headers of packs", &samples, &|bytes| {
         let mut block = [bytes, &[0; BLOCK_BYTES]].concat();
         let block = &mut block[..BLOCK_BYTES];
         put_u32(block, PACK_CRC_AT, crc32fast::hash(&block[..PACK_CRC_AT]));
@@ -37,7 +37,7 @@ fn headers() {
 #[test]
 fn directories() {
     let entry = [1, 0, 0, 0].repeat(ENTRY_BYTES / 4);
-    crate::fuzz::run("directories of packs", &[entry.repeat(3)], &|body| {
+    bramble_fuzz::run("directories of packs", &[entry.repeat(3)], &|body| {
         let header = decode_directory_header(&directory_header(body), &AT);
         header.is_some_and(|header| decode_directory(&header, &AT, body).is_some())
     });

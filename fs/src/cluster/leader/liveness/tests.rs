@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::leader::testing::ManualClock;
+use crate::manual_clock::ManualClock;
 
 fn call(node: NodeId, session: u64) -> KeepAliveRequest {
     KeepAliveRequest {

@@ -1,10 +1,10 @@
 //! Fuzzes log entries and stored rows. An entry that makes `apply` fail would stop all nodes, at each start.
 
+use bramble_fuzz as fuzz;
 use bytes::Bytes;
 
 use super::damage::full;
 use super::support::*;
-use crate::fuzz;
 use crate::kv::prefix_range;
 use crate::meta::apply::acl::Acl;
 use crate::meta::*;

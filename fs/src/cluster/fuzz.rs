@@ -7,12 +7,12 @@ use raftstore::TypeConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::{postcard, run};
 use crate::cluster::client::lease_wire::{FromHolder, ToHolder};
 use crate::cluster::client::wire::WireError;
 use crate::cluster::leader::leadership::Decided;
 use crate::cluster::server::swarm::parse_report;
 use crate::data_dir::tls::{self, Authority, KeyRequest};
+use bramble_fuzz::{postcard, run};
 
 /// Fuzzes a protobuf message, and the function that converts it.
 fn protobuf<T: Message + Default>(convert: fn(T) -> bool) {

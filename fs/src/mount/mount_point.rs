@@ -84,7 +84,7 @@ fn is_stale_mount(path: &Path) -> Result<bool, MountPointError> {
 }
 
 /// Ends the mount of a killed daemon if calls there still hang. That happens if its process for notifications waits
-/// in the kernel: see [`super::notify_process`]. A running daemon answers at once, also without a quorum.
+/// in the kernel: see `notify_process` in `bramble-fuse`. A running daemon answers at once, also without a quorum.
 fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
     if !is_mounted(path)? {
         return Ok(());
@@ -120,7 +120,7 @@ pub fn check(path: &Path) -> Result<(), MountPointError> {
 }
 
 /// Right before a mount: removes the mount of a killed daemon, but no other mount. Returns the absolute path.
-pub(super) fn prepare(path: &Path) -> Result<PathBuf, MountPointError> {
+pub(crate) fn prepare(path: &Path) -> Result<PathBuf, MountPointError> {
     if is_stale_mount(path)? {
         tracing::warn!(mount = %path.display(), "removing the stale mount of a killed daemon");
         detach(path)?;
@@ -172,7 +172,7 @@ pub fn has_ended(connection: impl AsFd) -> bool {
 }
 
 /// Sets or clears `nosuid` and `nodev` on the Bramble mount on `path`. Sends no request to the filesystem.
-pub(super) fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()> {
+pub(crate) fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()> {
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     let line = find_device(&table, path).and(find_line(&table, path));
     let options = line
@@ -203,7 +203,7 @@ pub(super) fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Re
 }
 
 /// The result of [`unmount_unused`].
-pub(super) enum UnmountAttempt {
+pub(crate) enum UnmountAttempt {
     Unmounted,
     InUse,
     /// Someone else has unmounted it before.
@@ -211,7 +211,7 @@ pub(super) enum UnmountAttempt {
 }
 
 /// Unmounts the Bramble mount on `path` if no program uses it.
-pub(super) fn unmount_unused(path: &Path) -> UnmountAttempt {
+pub(crate) fn unmount_unused(path: &Path) -> UnmountAttempt {
     if !mounted(path).is_ok_and(|kind| kind.is_some_and(|kind| kind == MOUNT_TYPE)) {
         return UnmountAttempt::NotMounted;
     }
@@ -230,7 +230,7 @@ pub fn detach(path: &Path) -> Result<(), MountPointError> {
 
 /// Sets how far the kernel reads ahead in a file that is read sequentially. Its default is smaller than a
 /// chunk. This must not access the mounted filesystem, which may have to wait for a quorum.
-pub(super) fn set_read_ahead(path: &Path, bytes: u64) -> io::Result<()> {
+pub(crate) fn set_read_ahead(path: &Path, bytes: u64) -> io::Result<()> {
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     let device = find_device_numbers(&table, path).ok_or(io::ErrorKind::NotFound)?;
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel")]
@@ -363,7 +363,10 @@ mod tests {
             Err(MountPointError::Missing(_))
         ));
         let file = dir.path().join("file");
-        crate::data_dir::files::replace_file(&raftstore::disk::RealDisk, &file, b"x", 0o600).unwrap();
+        tempfile::NamedTempFile::new_in(&dir)
+            .unwrap()
+            .persist(&file)
+            .unwrap();
         assert!(matches!(check_new(&file), Err(MountPointError::NotDirectory(_))));
         assert!(matches!(check_new(dir.path()), Err(MountPointError::NotEmpty(_))));
         assert!(

@@ -1,10 +1,17 @@
-//! A seeded fuzzer for the unit tests of decoders. The crate `bramble` includes this file too.
+//! A seeded fuzzer for the unit tests of decoders. Each such test has `fuzz` in its name.
 //!
 //! It mutates samples, and keeps accepted inputs as further samples. A decoder fails if it panics, overflows a small
 //! stack, or allocates much more memory than its input explains.
 //!
 //! An ordinary run tries the same inputs each time. With `BRAMBLE_FUZZ_S=N`, each decoder gets new inputs for N seconds.
 //! `BRAMBLE_TEST_SEED` repeats a run.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a panic fails the test"
+)]
 
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -47,7 +54,7 @@ const FRAGMENTS: [&[u8]; 12] = [
 ];
 
 /// Fuzzes `decode`, which returns whether it has accepted the input. It must accept all `samples`.
-pub(crate) fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sync)) {
+pub fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sync)) {
     let number = |variable| {
         std::env::var(variable)
             .ok()
@@ -76,7 +83,7 @@ pub(crate) fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bo
 }
 
 /// Fuzzes the postcard decoder of `T`. A decoded value must encode to bytes that decode to the same value.
-pub(crate) fn postcard<T: Serialize + DeserializeOwned>(samples: &[T]) {
+pub fn postcard<T: Serialize + DeserializeOwned>(samples: &[T]) {
     let encode = |value: &T| postcard::to_stdvec(value).unwrap();
     let samples: Vec<_> = samples.iter().map(encode).collect();
     run(std::any::type_name::<T>(), &samples, &|bytes| {
@@ -84,6 +91,13 @@ pub(crate) fn postcard<T: Serialize + DeserializeOwned>(samples: &[T]) {
         encoded
             .inspect(|bytes| assert_eq!(*bytes, encode(&postcard::from_bytes(bytes).unwrap())))
             .is_ok()
+    });
+}
+
+/// Fuzzes the JSON decoder of `T`.
+pub fn json<T: DeserializeOwned>(sample: &str) {
+    run(std::any::type_name::<T>(), &[sample.into()], &|bytes| {
+        serde_json::from_slice::<T>(bytes).is_ok()
     });
 }
 

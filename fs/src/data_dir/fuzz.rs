@@ -2,7 +2,6 @@
 
 use raftstore::raft::Member;
 
-use super::{json, run};
 use crate::data_dir::address::NodeAddress;
 use crate::data_dir::address_overrides::SetAddress;
 use crate::data_dir::layout::Identity;
@@ -10,6 +9,7 @@ use crate::data_dir::memory_dir::DeviceFailure;
 use crate::data_dir::token::JoinToken;
 use crate::device::DeviceSpeed;
 use crate::human::parse;
+use bramble_fuzz::{json, run};
 
 fn text(name: &str, samples: &[&str], parse: fn(&str) -> bool) {
     let samples: Vec<Vec<u8>> = samples.iter().map(|sample| (*sample).into()).collect();
