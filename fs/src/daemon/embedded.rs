@@ -108,7 +108,7 @@ impl StorePlace {
 }
 
 /// The other engines bypass [`Disk`].
-fn open_in_memory(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, RunError> {
+pub(super) fn open_in_memory(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, RunError> {
     let mut store = Store::open(disk, path)?;
     store.config.engine = EngineKind::Memory;
     Ok(store)

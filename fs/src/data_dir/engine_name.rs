@@ -11,7 +11,7 @@ use crate::human::parse;
 fn offered() -> impl Iterator<Item = EngineKind> {
     EngineKind::ALL
         .into_iter()
-        .filter(|kind| cfg!(test) || *kind != EngineKind::Memory)
+        .filter(|kind| *kind != EngineKind::Memory)
 }
 
 pub fn argument() -> impl TypedValueParser<Value = EngineKind> {

@@ -145,7 +145,7 @@ impl TestSetup {
             name: "alone".into(),
             listen: free_address().into(),
             mount: "/mnt".into(),
-            engine: EngineKind::Memory,
+            engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
             limits: ResourceLimits {
@@ -169,7 +169,8 @@ impl TestSetup {
     /// Starts the node, and waits until it serves.
     async fn start(&self, disk: &Arc<RecordingDisk>, store: &Path, interval: Duration) -> RunningNode {
         disk.update(|progress| progress.phase = Phase::Starting);
-        let store = Store::open(Arc::clone(disk) as Arc<dyn Disk>, store).unwrap();
+        let store =
+            crate::daemon::embedded::open_in_memory(Arc::clone(disk) as Arc<dyn Disk>, store).unwrap();
         let environment = Environment {
             housekeeping_interval: interval,
             ..environment()

@@ -266,10 +266,7 @@ async fn a_journal_that_cannot_be_written_is_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_daemon_learns_of_a_change_with_unknown_outcome() {
     let (lab, disk) = (Lab::new(), Arc::new(SimDisk::new()));
-    let config = Config {
-        engine: EngineKind::Memory,
-        ..lab.config("alone")
-    };
+    let config = lab.config("alone");
     let store = lab.store(0);
     disk.create_dir_all(lab.dir.path()).unwrap();
     create::init(disk.clone(), &store, &config, Duration::from_secs(600)).unwrap();
@@ -280,7 +277,7 @@ async fn the_next_daemon_learns_of_a_change_with_unknown_outcome() {
         mount_log,
         ..environment()
     };
-    let store = Store::open(disk.clone(), &store).unwrap();
+    let store = crate::daemon::embedded::open_in_memory(disk.clone(), &store).unwrap();
     let listener = config.listen.listen().unwrap();
     let node = RunningNode::start(store, listener, environment).await.unwrap();
     node.ready().await.unwrap();
