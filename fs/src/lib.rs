@@ -1,35 +1,11 @@
-//! The `bramble` program. ARCHITECTURE.md draws its layers, and `layers.rs` keeps their imports pointing one way.
-//!
-//! Only [`cli`] and [`embedded`] are public: the compiler reports everything that neither they nor a test use.
+//! The commands of the `bramble` program. The crates in `fs/crates` do the work: ARCHITECTURE.md draws them.
 
+mod bootstrap;
+pub mod cli;
+mod command;
+mod import;
 #[cfg(test)]
 mod layers;
-
-mod backend;
-mod backup;
-mod bootstrap;
-mod chunk;
-pub mod cli;
-mod cluster;
-mod command;
-mod daemon;
-mod data_dir;
-mod device;
-mod docker;
-mod fuse;
-mod human;
-mod import;
-mod lease;
-#[cfg(test)]
-mod manual_clock;
-mod mount;
-mod mount_log;
-mod posix;
-mod status;
-mod swarm;
-mod task;
 mod vip;
-mod volumes;
-mod write_behind;
 
-pub use daemon::embedded;
+pub use bramble_daemon::embedded;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::mount::mount_point::MOUNT_TYPE;
+use bramble_base::mount::mount_point::MOUNT_TYPE;
 
 /// Returns the advice for the machine whose root directory is `root`.
 pub(super) fn for_machine(root: &Path, mount: &Path) -> Vec<String> {

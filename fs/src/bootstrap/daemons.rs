@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bramble_cluster::client::peers::{Lane, Peers as Connections};
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::server::swarm::parse_report;
+use bramble_data_dir::layout::Layout;
+use bramble_data_dir::tls::Credentials;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{SwarmLookRequest, SwarmRemoveRequest};
+use bramble_swarm::{NodeSwarmReport, SwarmPeers, SwarmReport};
 use raftstore::disk::RealDisk;
 
-use crate::cluster::client::peers::{Lane, Peers as Connections};
-use crate::cluster::client::wire::WireError;
-use crate::cluster::server::swarm::parse_report;
 use crate::command::{admin, text};
-use crate::data_dir::layout::Layout;
-use crate::data_dir::tls::Credentials;
-use crate::swarm::{NodeSwarmReport, SwarmPeers, SwarmReport};
 
 /// Long enough for the other daemon to ask its Docker first.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(10);

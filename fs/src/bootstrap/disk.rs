@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use bramble_base::mount::mount_point;
 use serde::Deserialize;
 
 use super::machine::Machine;
 use crate::command::{CommandResult, text};
-use crate::mount::mount_point;
 
 /// Filesystems on which a store can be.
 const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
@@ -301,7 +301,7 @@ fn confirm(
         DiskContents::Data(what) => format!("{name} is not empty: it holds {what}"),
         _ => format!("{name} is a whole disk, which seems to be blank"),
     };
-    let size = crate::human::human_bytes(device.size);
+    let size = bramble_base::human::human_bytes(device.size);
     let question = format!("{holds}.\nAll data on it ({size}) will be erased. To confirm, type {name}:");
     match machine.ask(&question) {
         Some(answer) if answer == name => Ok(()),

@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use bramble_base::mount::mount_point;
+
 use crate::command::{CommandResult, text};
-use crate::mount::mount_point;
 use crate::vip;
 
 /// The drop-ins of Docker's service.

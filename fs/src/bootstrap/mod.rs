@@ -18,6 +18,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::device::volatile::{self, IN_MEMORY_ADVICE};
+use bramble_base::human::parse;
+use bramble_base::mount::mount_point;
+use bramble_daemon::offline::create::{self, CreateError};
+use bramble_daemon::offline::set_address::set_address;
+use bramble_data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
+use bramble_data_dir::config::{Config, OnQuorumLoss};
+use bramble_data_dir::layout::{Identity, Layout};
+use bramble_data_dir::tls::Credentials;
+use bramble_data_dir::token::JoinToken;
+use bramble_docker::PluginSocket;
+use bramble_swarm::{Docker, DockerError, Enroll};
 use clap::Args;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
@@ -33,18 +45,6 @@ use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::token::TokenSource;
 use crate::command::{CommandResult, admin, text};
-use crate::daemon::offline::create::{self, CreateError};
-use crate::daemon::offline::set_address::set_address;
-use crate::data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
-use crate::data_dir::config::{Config, OnQuorumLoss};
-use crate::data_dir::layout::{Identity, Layout};
-use crate::data_dir::tls::Credentials;
-use crate::data_dir::token::JoinToken;
-use crate::device::volatile::{self, IN_MEMORY_ADVICE};
-use crate::docker::PluginSocket;
-use crate::human::parse;
-use crate::mount::mount_point;
-use crate::swarm::{Docker, DockerError, Enroll};
 use crate::vip::check::DockerArgs;
 
 const FSTAB: &str = "/etc/fstab";
@@ -210,7 +210,7 @@ impl Bootstrap<'_> {
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
-            limits: crate::data_dir::config::ResourceLimits::default(),
+            limits: bramble_data_dir::config::ResourceLimits::default(),
         };
         config.validate().map_err(text)
     }

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bramble_swarm::{EnrollLock, SwarmRegister};
 use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{text, tree};
-use crate::swarm::{EnrollLock, SwarmRegister};
 
 /// Name of the record, in `.bramble`.
 const RECORD_NAME: &str = "swarm.json";

@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_data_dir::memory_dir::MemoryDir;
+use bramble_docker::PluginSocket;
+
 use super::machine::Machine;
 use crate::command::daemon_error::DaemonError;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
 use crate::command::{CommandResult, admin};
-use crate::data_dir::memory_dir::MemoryDir;
-use crate::docker::PluginSocket;
 
 const UNIT: &str = "bramble.service";
 /// Between two checks whether the node is healthy.

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cluster::leader::membership::voters_wanted;
+use bramble_cluster::leader::membership::voters_wanted;
+use bramble_status::Status;
+
 use crate::command::admin;
-use crate::status::Status;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many checks in a row must find nothing to do. A new node gets its chunks in several steps, and seems
@@ -116,7 +117,7 @@ pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::MemberStatus;
+    use bramble_status::MemberStatus;
 
     fn status() -> Status {
         let node = |id: u64| MemberStatus {

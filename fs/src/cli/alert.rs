@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bramble_base::human::parse;
 use bramble_proto::AlertRequest;
+use bramble_status::alerts::{AlertCommand, AlertTarget, MailAccount, WebAddress};
 use clap::{Args, Subcommand};
 
 use crate::command::admin::ask;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
 use crate::command::{CommandResult, text};
-use crate::human::parse;
-use crate::status::alerts::{AlertCommand, AlertTarget, MailAccount, WebAddress};
 
 /// The daemon waits for a quorum, sends a test message, and commits the change.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(60);

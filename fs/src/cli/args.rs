@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bramble_base::human::parse::{self, ValueError};
+use bramble_data_dir::address::NodeAddress;
+use bramble_docker::PluginSocket;
 use clap::{Parser, Subcommand};
 
 use super::alert::AlertArgs;
@@ -14,9 +17,6 @@ use crate::bootstrap::card::prepare::CardArgs;
 use crate::command::new_node::MakeArgs;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::TokenSource;
-use crate::data_dir::address::NodeAddress;
-use crate::docker::PluginSocket;
-use crate::human::parse::{self, ValueError};
 use crate::import::ImportArgs;
 use crate::vip::VipArgs;
 use crate::vip::check::DockerArgs;

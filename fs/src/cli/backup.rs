@@ -5,26 +5,26 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_backup::client::{
+    self, BackupCatalog, BackupDaemon, BackupError, FoundBackups, RepositoryOrigin, ResticRepository,
+    RestoreOutcome, StoredBackup, VolumeRestorer,
+};
+use bramble_backup::{
+    BackupCall, BackupOverview, BackupRetention, BackupSettings, BackupTask, RunClaim, parse_environment,
+    parse_time_of_day,
+};
+use bramble_base::human::calendar::{self, shown_time};
+use bramble_base::human::{DAY_S, human_bytes, parse};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{BackupRequest, VolumeRequest};
 use clap::{Args, Subcommand};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::backup::client::{
-    self, BackupCatalog, BackupDaemon, BackupError, FoundBackups, RepositoryOrigin, ResticRepository,
-    RestoreOutcome, StoredBackup, VolumeRestorer,
-};
-use crate::backup::{
-    BackupCall, BackupOverview, BackupRetention, BackupSettings, BackupTask, RunClaim, parse_environment,
-    parse_time_of_day,
-};
 use crate::command::admin::{self, ask};
 use crate::command::store_arg::StoreArg;
 use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
 use crate::command::{CommandResult, text, tree};
-use crate::human::calendar::{self, shown_time};
-use crate::human::{DAY_S, human_bytes, parse};
 
 /// The daemon waits for a quorum, and commits up to two changes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);

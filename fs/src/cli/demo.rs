@@ -7,6 +7,11 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::mount::mount_point;
+use bramble_daemon::offline::create;
+use bramble_data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
+use bramble_data_dir::memory_dir::MemoryDir;
+use bramble_status::web::WEB_VARIABLE;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
 use tokio::process::{Child, Command};
@@ -15,11 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::trusted_dir;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin, text};
-use crate::daemon::offline::create;
-use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
-use crate::data_dir::memory_dir::MemoryDir;
-use crate::mount::mount_point;
-use crate::status::web::WEB_VARIABLE;
 
 const NODES: usize = 3;
 /// A node that takes longer to start has failed.
@@ -242,7 +242,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
     Command::new(program)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
         .arg(directory.store(n))
-        .env(crate::device::volatile::DISPOSABLE_VARIABLE, "yes")
+        .env(bramble_base::device::volatile::DISPOSABLE_VARIABLE, "yes")
         .env(WEB_VARIABLE, format!("127.0.0.{n}"))
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(text)?)

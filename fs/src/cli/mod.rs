@@ -21,6 +21,13 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use bramble_base::mount::probe::{self, ProbeTarget};
+use bramble_daemon as daemon;
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::memory_dir::MemoryDir;
+use bramble_docker::{PluginSocket, describe};
+use bramble_fuse::notify_process;
+use bramble_status::Urgency;
 use clap::Parser;
 use raftstore::disk::RealDisk;
 
@@ -30,13 +37,7 @@ use crate::command::runtime::Runtime;
 use crate::command::store_arg::store_option;
 use crate::command::token::TokenSource;
 use crate::command::{CommandResult, text};
-use crate::data_dir::address::NodeAddress;
-use crate::data_dir::memory_dir::MemoryDir;
-use crate::docker::{PluginSocket, describe};
-use crate::fuse::notify_process;
-use crate::mount::probe::{self, ProbeTarget};
-use crate::status::Urgency;
-use crate::{bootstrap, daemon, import, vip};
+use crate::{bootstrap, import, vip};
 
 /// Runs the program with the arguments of this process.
 #[must_use]

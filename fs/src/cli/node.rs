@@ -4,7 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_daemon::offline::set_address::{self, ChangedAddress};
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::layout::{Identity, Layout, StoreError};
+use bramble_data_dir::memory_dir::served_layout;
 use bramble_proto::{KeepNodeRequest, ReloadAddressesRequest, RemoveNodeRequest, ScrubRequest};
+use bramble_status::Urgency;
 use raftstore::disk::RealDisk;
 use tokio::time::Instant;
 
@@ -14,11 +19,6 @@ use crate::command::admin::{
 use crate::command::daemon_error::DaemonError;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, text};
-use crate::daemon::offline::set_address::{self, ChangedAddress};
-use crate::data_dir::address::NodeAddress;
-use crate::data_dir::layout::{Identity, Layout, StoreError};
-use crate::data_dir::memory_dir::served_layout;
-use crate::status::Urgency;
 
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
     println!("{}", fetch_status(store)?);

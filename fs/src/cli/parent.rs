@@ -10,6 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use bramble_daemon::end::RESTART_STATUS;
+use bramble_daemon::process::{failed_starts, fd_store, instance_locks};
+use bramble_data_dir::layout::StoreError;
+use bramble_data_dir::memory_dir::MemoryDir;
 use rustix::io::FdFlags;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::process::Signal;
@@ -21,10 +25,6 @@ use tokio::time::Instant;
 
 use crate::command::runtime::Runtime;
 use crate::command::text;
-use crate::daemon::end::RESTART_STATUS;
-use crate::daemon::process::{failed_starts, fd_store, instance_locks};
-use crate::data_dir::layout::StoreError;
-use crate::data_dir::memory_dir::MemoryDir;
 
 /// The daemon's messages are shorter.
 const MESSAGE_BYTES_MAX: usize = 4096;

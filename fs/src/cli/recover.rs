@@ -5,6 +5,10 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bramble_base::human::calendar::rfc3339;
+use bramble_base::human::human_bytes;
+use bramble_daemon::offline::recovery::{self, ClosedStore, Survey};
+use bramble_data_dir::layout::{Store, load_members};
 use raftstore::disk::{Disk, RealDisk};
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
@@ -12,10 +16,6 @@ use raftstore::raft::Member;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::store_option;
 use crate::command::{CommandResult, text};
-use crate::daemon::offline::recovery::{self, ClosedStore, Survey};
-use crate::data_dir::layout::{Store, load_members};
-use crate::human::calendar::rfc3339;
-use crate::human::human_bytes;
 
 /// The word that the administrator types to confirm.
 const CONFIRMATION: &str = "recover";

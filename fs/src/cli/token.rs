@@ -1,12 +1,12 @@
 //! `bramble token ls` and `bramble token rm`.
 
+use bramble_base::human::{human_time, parse};
+use bramble_data_dir::token::{CARD_VALID_S, JoinToken, token_id};
 use clap::Subcommand;
 
 use crate::command::CommandResult;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::{list, remove};
-use crate::data_dir::token::{CARD_VALID_S, JoinToken, token_id};
-use crate::human::{human_time, parse};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenCommand {

@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::wire::WireError;
+use bramble_data_dir::memory_dir::served_layout;
+use bramble_data_dir::tls::Credentials;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
+use bramble_status::Status;
 use tonic::Code;
 
 use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
-use crate::cluster::client::peers::{Lane, Peers};
-use crate::cluster::client::wire::WireError;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin, text};
-use crate::data_dir::memory_dir::served_layout;
-use crate::data_dir::tls::Credentials;
-use crate::status::Status;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A node answers a request within this time.
@@ -78,7 +78,7 @@ fn order(status: &Status) -> Vec<Member> {
     let mut nodes: Vec<_> = status.cluster.nodes.iter().collect();
     let leads = |name: &String| status.cluster.leader.as_ref() == Some(name);
     nodes.sort_by_key(|node| (node.id == status.node.id, leads(&node.name), node.id));
-    let member = |node: &crate::status::MemberStatus| Member {
+    let member = |node: &bramble_status::MemberStatus| Member {
         name: node.name.clone(),
         listen: node.listen.clone(),
     };
@@ -160,7 +160,7 @@ async fn ask(peers: &Peers, member: &Member) -> Result<Option<StartNewProgramRes
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::MemberStatus;
+    use bramble_status::MemberStatus;
 
     #[test]
     fn the_leader_comes_late_and_this_node_last() {

@@ -4,20 +4,20 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
+use bramble_base::human::human_bytes;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{
     QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRequest, VolumeRestore, VolumeSet,
     VolumeSnapshot,
 };
+use bramble_volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 use raftstore::meta::Project;
 use serde::de::DeserializeOwned;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
-use crate::backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
 use crate::command::CommandResult;
 use crate::command::admin::{TIMEOUT, ask};
-use crate::human::human_bytes;
-use crate::volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 
 /// A clone or a restore takes longer for more files. The daemon itself ends one that makes no progress.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);

@@ -3,8 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_daemon::control::socket::short_socket_path;
+use bramble_data_dir::layout::Identity;
+use bramble_data_dir::memory_dir::served_layout;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::{CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusRequest};
+use bramble_status::Status;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
@@ -13,10 +17,6 @@ use super::CommandResult;
 use super::daemon_error::DaemonError;
 use super::runtime::Runtime;
 use super::store_arg::{DEFAULT_STORE, store_option};
-use crate::daemon::control::socket::short_socket_path;
-use crate::data_dir::layout::Identity;
-use crate::data_dir::memory_dir::served_layout;
-use crate::status::Status;
 
 /// A healthy node answers within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
+use bramble_cluster::client::wire::WireError;
+use bramble_data_dir::layout::StoreError;
 use bramble_proto::HealthResponse;
-
-use crate::cluster::client::wire::WireError;
-use crate::data_dir::layout::StoreError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DaemonError {

@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
+use bramble_base::mount::mount_point;
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
+use bramble_data_dir::engine_name;
+use bramble_data_dir::memory_dir::MemoryDir;
 use clap::Args;
 use raftstore::kv::EngineKind;
 
 use super::store_arg::StoreArg;
 use super::text;
-use crate::data_dir::address::NodeAddress;
-use crate::data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
-use crate::data_dir::engine_name;
-use crate::data_dir::memory_dir::MemoryDir;
-use crate::mount::mount_point;
 
 /// Arguments of `init` and `join` about the new node.
 #[derive(Debug, Args)]

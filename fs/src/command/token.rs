@@ -3,13 +3,13 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use bramble_base::human::parse;
+use bramble_data_dir::token::JoinToken;
 use bramble_proto::{ListTokensRequest, ListedToken, RemoveTokenRequest};
 use clap::Args;
 
 use super::admin::{TIMEOUT, ask};
 use super::{CommandResult, text};
-use crate::data_dir::token::JoinToken;
-use crate::human::parse;
 
 /// Far more than a token or a password takes.
 pub(crate) const SECRET_FILE_BYTES_MAX: u64 = 4096;

@@ -3,10 +3,10 @@
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use bramble_base::mount::mount_point;
 use rustix::fs::{Mode, OFlags};
 
 use super::text;
-use crate::mount::mount_point;
 
 /// Directory in the root of the filesystem.
 pub(crate) const DIR: &str = ".bramble";

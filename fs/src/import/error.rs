@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bramble_base::human::human_bytes;
 use rustix::io::Errno;
 
 use super::listing::NAMES_MAX;
-use crate::human::human_bytes;
 
 pub(super) type ImportResult<T> = Result<T, ImportError>;
 

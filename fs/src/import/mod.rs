@@ -24,24 +24,24 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::human::{human_bytes, parse};
+use bramble_data_dir::config::Config;
+use bramble_data_dir::layout::Layout;
 use clap::{ArgGroup, Args};
-use raftstore::clock::{Clock, SystemClock};
-use raftstore::disk::RealDisk;
-use raftstore::meta::VOLUMES_DIRECTORY;
-
-use self::output::say;
-use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, admin, text, tree};
-use crate::data_dir::config::Config;
-use crate::data_dir::layout::Layout;
-use crate::human::{human_bytes, parse};
 use error::{ImportError, ImportResult};
 use listing::OpenTree;
 use pass::{CopyPass, PassReport};
 use plan::Reread;
+use raftstore::clock::{Clock, SystemClock};
+use raftstore::disk::RealDisk;
+use raftstore::meta::VOLUMES_DIRECTORY;
 use record::ImportRecord;
 use source::{ImportSource, SourceView};
 use target::ImportTarget;
+
+use self::output::say;
+use crate::command::store_arg::StoreArg;
+use crate::command::{CommandResult, admin, text, tree};
 
 /// Limit for the passes while the stack runs.
 const LIVE_PASSES_MAX: u32 = 6;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_base::human::human_bytes;
 use raftstore::clock::{Clock, Timestamp};
 
 use super::copier::{CopyOutcome, FileCopier};
@@ -15,7 +16,6 @@ use super::record::{CopyState, ImportRecord};
 use super::source::SourceView;
 use super::target::ImportTarget;
 use super::{parallel, writers};
-use crate::human::human_bytes;
 
 /// A later write may leave a ctime that is younger than this as it is: clocks are coarse, those of two machines
 /// differ, and GlusterFS takes the time before a write reaches the bricks.

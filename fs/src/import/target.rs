@@ -4,6 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeList as ListRequest, VolumeRequest};
+use bramble_volumes::{VolumeList, VolumeStatus};
 use raftstore::meta::{HIDDEN_MODE, VOLUMES_DIRECTORY};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -12,7 +13,6 @@ use serde::de::DeserializeOwned;
 use super::error::{ImportError, ImportResult};
 use super::listing::{OpenTree, TreeListing};
 use crate::command::{admin, tree};
-use crate::volumes::{VolumeList, VolumeStatus};
 
 /// Names in the root of the filesystem that Bramble itself uses.
 const RESERVED: [&str; 2] = [tree::DIR, ".snapshots"];

@@ -8,6 +8,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_data_dir::config::Config;
+use bramble_data_dir::layout::Layout;
+use bramble_data_dir::memory_dir::{RUN_DIR, create_run_dir};
+use bramble_swarm::{is_service_stopped, pid_file};
 use clap::Args;
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::disk::RealDisk;
@@ -21,10 +25,6 @@ use tokio::time::Instant;
 use super::paths::keepalived_path;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin, text, tree};
-use crate::data_dir::config::Config;
-use crate::data_dir::layout::Layout;
-use crate::data_dir::memory_dir::{RUN_DIR, create_run_dir};
-use crate::swarm::{is_service_stopped, pid_file};
 
 /// Limit for the daemon and Docker, which are asked at the same time.
 const ASK_LIMIT: Duration = Duration::from_secs(3);

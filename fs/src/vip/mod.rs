@@ -10,6 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use bramble_data_dir::address::{NodeAddress, SystemResolver};
+use bramble_data_dir::config::Config;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{self, Identity, Layout};
 use clap::Args;
 use raftstore::disk::{Disk, RealDisk};
 use raftstore::meta::NodeId;
@@ -20,10 +24,6 @@ use self::check::DockerArgs;
 use self::paths::keepalived_path;
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, text};
-use crate::data_dir::address::{NodeAddress, SystemResolver};
-use crate::data_dir::config::Config;
-use crate::data_dir::files;
-use crate::data_dir::layout::{self, Identity, Layout};
 
 /// First words of a configuration that this command has written. It overwrites no other file.
 const MARK: &str = "# Written by `bramble vip`";
@@ -427,7 +427,7 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandR
 /// Parses an address with its prefix length.
 pub(crate) fn address(text: &str) -> Result<VirtualAddress, String> {
     let wrong = || "give an IP address with its prefix length, such as 192.168.1.100/24".to_owned();
-    let (ip, prefix) = crate::human::parse::trim(text)
+    let (ip, prefix) = bramble_base::human::parse::trim(text)
         .split_once('/')
         .ok_or_else(wrong)?;
     let (ip, prefix): (IpAddr, u8) = (
@@ -444,7 +444,7 @@ pub(crate) fn address(text: &str) -> Result<VirtualAddress, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::config::{OnQuorumLoss, ResourceLimits};
+    use bramble_data_dir::config::{OnQuorumLoss, ResourceLimits};
 
     fn config(listen: &str) -> Config {
         Config {

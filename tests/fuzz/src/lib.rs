@@ -78,7 +78,7 @@ pub fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sy
     );
     if time.is_some() {
         // The test harness hides the output of `eprintln!`.
-        writeln!(std::io::stderr(), "{name}: {inputs} inputs, {accepted} accepted").unwrap();
+        let _ = writeln!(std::io::stderr(), "{name}: {inputs} inputs, {accepted} accepted");
     }
 }
 

@@ -8,6 +8,14 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::mount::mount_point;
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::config::Config;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_data_dir::tls::Credentials;
+use bramble_data_dir::token::JoinToken;
+use bramble_docker::PluginSocket;
 use bramble_proto::SilentNodesResponse;
 use raftstore::disk::RealDisk;
 
@@ -26,14 +34,6 @@ use crate::bootstrap::{
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
 use crate::command::{CommandResult, text};
-use crate::data_dir::address::NodeAddress;
-use crate::data_dir::config::Config;
-use crate::data_dir::files;
-use crate::data_dir::layout::Layout;
-use crate::data_dir::tls::Credentials;
-use crate::data_dir::token::JoinToken;
-use crate::docker::PluginSocket;
-use crate::mount::mount_point;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -4,17 +4,17 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use bramble_base::human::human_time;
+use bramble_cluster::client::joiner;
+use bramble_cluster::client::wire::WireError;
+use bramble_data_dir::address::{NodeAddress, SystemResolver};
+use bramble_data_dir::tls::{self, TlsError};
+use bramble_data_dir::token::JoinToken;
 use bramble_proto::{SilentNode, SilentNodesResponse};
 
 use super::SETTINGS_FILE;
-use crate::cluster::client::joiner;
-use crate::cluster::client::wire::WireError;
 use crate::command::runtime::Runtime;
 use crate::command::text;
-use crate::data_dir::address::{NodeAddress, SystemResolver};
-use crate::data_dir::tls::{self, TlsError};
-use crate::data_dir::token::JoinToken;
-use crate::human::human_time;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -12,12 +12,12 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use bramble_data_dir::files;
+use bramble_data_dir::token::{JoinToken, token_id};
 use raftstore::disk::RealDisk;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{CommandResult, text, token};
-use crate::data_dir::files;
-use crate::data_dir::token::{JoinToken, token_id};
 use crate::vip::SharedVip;
 
 // Paths below the card's root directory. scripts/card/ uses them too.

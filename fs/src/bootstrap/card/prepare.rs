@@ -3,7 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_base::human::{human_time, parse};
+use bramble_base::mount::mount_point;
+use bramble_data_dir::files;
+use bramble_data_dir::token::{JoinToken, token_id};
+use bramble_docker::PluginSocket;
 use bramble_proto::CreateTokenRequest;
+use bramble_swarm::{Docker as _, DockerError, SwarmState};
 use clap::Args;
 use raftstore::disk::RealDisk;
 
@@ -17,12 +23,6 @@ use crate::bootstrap::{config, say};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, admin, text, token};
-use crate::data_dir::files;
-use crate::data_dir::token::{JoinToken, token_id};
-use crate::docker::PluginSocket;
-use crate::human::{human_time, parse};
-use crate::mount::mount_point;
-use crate::swarm::{Docker as _, DockerError, SwarmState};
 use crate::vip::SharedVip;
 
 const COPY_SOFTWARE: &str = "/usr/lib/bramble/card/copy-software";

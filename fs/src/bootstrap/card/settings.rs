@@ -3,11 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use bramble_base::human::parse;
+use bramble_cluster::server::spare_cards::SILENCE_MIN;
+use bramble_data_dir::address::NodeAddress;
+
 use super::SETTINGS_FILE;
-use crate::cluster::server::spare_cards::SILENCE_MIN;
 use crate::command::text;
-use crate::data_dir::address::NodeAddress;
-use crate::human::parse;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CardSettings {

@@ -336,7 +336,7 @@ fn reaping_is_done_in_bounded_steps() {
     assert!(left > 0 && left < 6_000, "{left} left");
     bench.check();
     bench.submit(Op::Reap { inodes: vec![file] }).unwrap();
-    assert_eq!(bench.reader().orphans(0, 9).unwrap(), []);
+    assert_eq!(bench.reader().orphans(0, 9).unwrap(), [0_u64; 0]);
     assert_eq!(
         bench.reader().usage().unwrap(),
         Usage {

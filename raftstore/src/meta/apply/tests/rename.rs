@@ -59,7 +59,7 @@ fn replacing_one_of_two_names_leaves_the_other() {
         (bench.inode(new).nlink, bench.lookup(ROOT_INO, "kept")),
         (1, Some(new))
     );
-    assert_eq!(bench.reader().orphans(0, 9).unwrap(), []);
+    assert_eq!(bench.reader().orphans(0, 9).unwrap(), [0_u64; 0]);
 }
 
 #[test]

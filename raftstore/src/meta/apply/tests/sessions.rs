@@ -86,7 +86,7 @@ fn refuses_numbers_that_make_no_sense() {
     assert!(malformed(&propose(ANSWERS_MAX + 1, 1)));
     assert!(malformed(&propose(u64::MAX, u64::MAX - ANSWERS_MAX)));
     assert_eq!(bench.names(ROOT_INO), Vec::<String>::new());
-    assert_eq!(bench.kept_answers(session), []);
+    assert_eq!(bench.kept_answers(session), [0_u64; 0]);
     assert!(propose(ANSWERS_MAX, 1).is_ok());
     // A large jump of the floor takes little time.
     assert_eq!(propose(u64::MAX, u64::MAX), refused(Refusal::Exists));
@@ -106,7 +106,7 @@ fn an_expired_session_is_refused() {
     let answer = bench.local.propose(proposal(old, 99, 99, "b")).unwrap().1;
     assert_eq!(answer, Err(MetaError::SessionExpired(old)));
     assert_eq!(bench.reader().session(old).unwrap(), None);
-    assert_eq!(bench.kept_answers(old), []);
+    assert_eq!(bench.kept_answers(old), [0_u64; 0]);
     let sessions = bench.reader().sessions().unwrap();
     assert_eq!(
         sessions.iter().map(|session| session.id).collect::<Vec<_>>(),
@@ -220,7 +220,7 @@ fn a_node_that_comes_back_has_a_new_id() {
         .collect();
     assert_eq!(ids, [1, new]);
     assert_eq!(bench.reader().placement(3).unwrap(), [1]);
-    assert_eq!(bench.reader().placement(4).unwrap(), []);
+    assert_eq!(bench.reader().placement(4).unwrap(), [0_u64; 0]);
     assert_eq!(system(Op::OpenSession { node: old }), refused(Refusal::NotFound));
     system(Op::RemoveNode { node: new }).unwrap();
     assert_eq!(system(Op::RemoveNode { node: new }), Ok(Reply::Done));

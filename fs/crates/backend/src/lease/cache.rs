@@ -1,0 +1,649 @@
+//! The leases that this node holds, those that the leader has recalled, and the requests that wait for an
+//! answer.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftstore::meta::Ino;
+use tokio::sync::oneshot;
+
+use super::kernel_answers::KernelAnswers;
+use super::range_requests::RangeRequests;
+use super::{Lease, LeaseMode, ToLeader, is_range, range_of};
+use crate::mount_log::MountLog;
+use crate::{CachedAnswer, KernelEntry, ReadSet};
+
+/// How many entries of ended leases may stay in `order` before they are removed.
+const ORDER_SLACK: usize = 1024;
+/// The kernel may cache an entry for one eighth of the time since another node last wanted its lease. So a
+/// conflicting change waits once, for at most an eighth of the quiet time before it.
+const CACHE_SHARE: u32 = 8;
+/// A shorter time is not worth the effort.
+const CACHE_TTL_MIN: Duration = Duration::from_millis(5);
+/// The period of a container's CPU quota.
+const CPU_QUOTA_PERIOD: Duration = Duration::from_millis(100);
+/// How late the kernel may store an answer. It does so when the calling thread continues. This thread may first
+/// wait for the next period of its container's CPU quota, and then for a core.
+const ANSWER_DELAY_MAX: Duration = CPU_QUOTA_PERIOD.saturating_add(Duration::from_millis(20));
+/// Leases that one search for unused ones checks at most.
+const EVICTION_CHECKS_MAX: usize = 8_192;
+
+#[derive(Debug)]
+struct HeldLease {
+    mode: LeaseMode,
+    /// The lease can be used once this node has applied the log up to this index.
+    since: u64,
+    /// Number of calls that use the lease now.
+    pins: u32,
+    /// Number of the last change of the inode. For a range, of the last change to any of its inodes.
+    last_change: u64,
+    /// Set while the leader wants the lease back.
+    recall: Option<Recall>,
+    /// Value of [`LeaseCache::grants`] when the lease arrived.
+    grant: u64,
+    /// No other node has wanted the lease since then, on the monotonic clock.
+    uncontended_since: Duration,
+    kernel: KernelUse,
+    /// This node has created the inode.
+    is_created_here: bool,
+}
+
+/// Until when the kernel uses answers that rely on a lease, on the monotonic clock.
+#[derive(Debug, Clone, Copy, Default)]
+struct KernelUse {
+    /// Of answers that are in [`KernelAnswers`].
+    recorded_until: Duration,
+    /// Of all other answers. The kernel cannot be made to forget these.
+    unrecorded_until: Duration,
+    /// From then on, the kernel has stored all answers.
+    stored_at: Duration,
+    /// For a directory: of recorded answers that found a name in it.
+    names_until: Duration,
+}
+
+impl KernelUse {
+    fn until(&self) -> Duration {
+        self.recorded_until.max(self.unrecorded_until)
+    }
+}
+
+/// What must happen before the kernel has forgotten all answers that rely on a lease.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ForgetStep {
+    /// Nothing: it has.
+    Done,
+    /// This time must pass.
+    Wait(Duration),
+    /// The kernel must be told to forget these entries. If that fails, this time must pass.
+    Tell(Vec<KernelEntry>, Duration),
+}
+
+impl HeldLease {
+    /// Whether new calls must not use the lease.
+    fn is_closing(&self) -> bool {
+        self.recall.is_some_and(|recall| recall.closing)
+    }
+}
+
+/// A lease that the leader wants back.
+#[derive(Debug, Clone, Copy)]
+struct Recall {
+    /// The mode that this node keeps, if any. It is below the mode of the lease.
+    keep: Option<LeaseMode>,
+    /// New calls must not use the lease.
+    closing: bool,
+}
+
+/// A request that the leader has not answered.
+#[derive(Debug)]
+struct UnansweredRequest {
+    leases: Vec<Lease>,
+    /// Receives the leases, and the log index from which on they can be used.
+    waiter: oneshot::Sender<Granted>,
+}
+
+/// Leases that a call uses, until [`LeaseCache::unpin`].
+#[derive(Debug)]
+pub struct Pinned {
+    pub inodes: Vec<Ino>,
+    /// Value of [`LeaseCache::grants`] at that time. It tells these leases from later ones of the same
+    /// inodes, under another session.
+    grants: u64,
+}
+
+/// Leases that were granted together. They are pinned for the call that waits for them.
+#[derive(Debug)]
+pub struct Granted {
+    pub pinned: Pinned,
+    /// This node must apply the log up to this index before it uses the leases.
+    pub since: u64,
+}
+
+/// Whether a recalled lease can be released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Closing {
+    /// No: calls still use it.
+    InUse,
+    /// No: the kernel may answer from its cache. See [`LeaseCache::forget_step`].
+    Cached,
+    /// Yes, once all changes up to this number are committed.
+    Ready(u64),
+    /// This node does not hold the lease any more, or the leader does not want it any more.
+    Gone,
+}
+
+#[derive(Default)]
+pub struct LeaseCache {
+    log: Arc<MountLog>,
+    /// By inode or range.
+    held: HashMap<Ino, HeldLease>,
+    /// The inodes in the order in which their leases arrived, for eviction. Some of the leases may have
+    /// ended.
+    order: VecDeque<Ino>,
+    /// Inodes that this node has created and not yet reported to the leader.
+    unclaimed: HashSet<Ino>,
+    requests: HashMap<u64, UnansweredRequest>,
+    next_request: u64,
+    range_requests: RangeRequests,
+    kernel_answers: KernelAnswers,
+    /// How many leases have arrived so far.
+    grants: u64,
+    /// Value of `grants` when this node last gave up an exclusive lease. Other nodes may know the names of inodes
+    /// that it created before.
+    revealed_grants: u64,
+}
+
+impl LeaseCache {
+    pub fn new(log: Arc<MountLog>) -> Self {
+        Self {
+            log,
+            ..Self::default()
+        }
+    }
+
+    /// Takes over the leases of an earlier daemon. They can be used once this node has applied the log up to `since`.
+    /// The kernel may still use answers that it got from that daemon, until `cached_until`.
+    pub fn take_over(
+        &mut self,
+        leases: impl Iterator<Item = Lease>,
+        since: u64,
+        now: Duration,
+        cached_until: Duration,
+    ) {
+        for lease in leases {
+            self.insert(lease, since, now);
+            if let Some(held) = self.held.get_mut(&lease.ino) {
+                held.kernel.unrecorded_until = cached_until;
+            }
+        }
+    }
+
+    /// The log index that this node must have applied before it may use all of these `leases`. `None` if it
+    /// does not hold them all, or if one is being released and is not among `pinned`.
+    pub fn usable(&self, leases: impl IntoIterator<Item = Lease>, pinned: &[Ino]) -> Option<u64> {
+        let mut since = 0;
+        for lease in leases {
+            let held = self.held.get(&lease.ino)?;
+            if held.mode < lease.mode || (held.is_closing() && !pinned.contains(&lease.ino)) {
+                return None;
+            }
+            since = since.max(held.since);
+        }
+        Some(since)
+    }
+
+    /// The leases that a read needs. For attributes, the lease of a range can replace that of an inode.
+    pub fn covering<'a>(&'a self, read_set: ReadSet<'a>) -> impl Iterator<Item = Ino> + 'a {
+        let is_open = |lease| self.held.get(&lease).is_some_and(|held| !held.is_closing());
+        let covering = move |ino| match range_of(ino) {
+            range if !is_open(ino) && is_open(range) => range,
+            _ => ino,
+        };
+        let whole = read_set.whole.iter().copied();
+        whole.chain(read_set.attributes.iter().copied().map(covering))
+    }
+
+    /// Notes that no lease covers the attributes of these inodes. Returns a request for their range if that
+    /// is worth it.
+    pub fn note_misses(&mut self, inodes: &[Ino]) -> Option<ToLeader> {
+        let range = self.range_requests.note_misses(inodes)?;
+        self.next_request += 1;
+        Some(self.range_requests.request(self.next_request, range))
+    }
+
+    pub fn pin(&mut self, inodes: Vec<Ino>) -> Pinned {
+        for ino in &inodes {
+            if let Some(held) = self.held.get_mut(ino) {
+                held.pins += 1;
+            }
+        }
+        let grants = self.grants;
+        Pinned { inodes, grants }
+    }
+
+    /// Whether this node still holds all these leases.
+    pub fn are_pinned(&self, pinned: &Pinned) -> bool {
+        let mut held = pinned.inodes.iter().map(|ino| self.held.get(ino));
+        held.all(|held| held.is_some_and(|held| held.grant <= pinned.grants))
+    }
+
+    /// A call has ended its use of these leases. Returns whether the release of one of them may be waiting for
+    /// this.
+    pub fn unpin(&mut self, pinned: &Pinned) -> bool {
+        let mut last = false;
+        for ino in &pinned.inodes {
+            let held = self.held.get_mut(ino);
+            if let Some(held) = held.filter(|held| held.grant <= pinned.grants) {
+                held.pins = held.pins.saturating_sub(1);
+                last |= held.pins == 0 && held.recall.is_some();
+            }
+        }
+        last
+    }
+
+    /// Notes that the change with this number was made to these inodes. It also counts for their ranges.
+    pub fn note_change(&mut self, inodes: impl Iterator<Item = Ino>, number: u64) {
+        for ino in inodes.flat_map(|ino| [ino, range_of(ino)]) {
+            if let Some(held) = self.held.get_mut(&ino) {
+                held.last_change = number;
+            }
+        }
+    }
+
+    pub fn grants(&self) -> u64 {
+        self.grants
+    }
+
+    /// How long the kernel may cache entries that rely on these leases. Also pins them, until
+    /// [`LeaseCache::note_cached`].
+    ///
+    /// `None` if the kernel may cache nothing, for example because a lease is recalled, arrived after the
+    /// first `grants` ones, or covers an inode that was changed after change `number`.
+    pub fn cache_ttl(
+        &mut self,
+        inodes: Vec<Ino>,
+        (grants, number): (u64, u64),
+        now: Duration,
+        longest: Duration,
+    ) -> Option<(Duration, Pinned)> {
+        let mut time = longest;
+        for ino in &inodes {
+            let held = self.held.get(ino)?;
+            if held.recall.is_some() || held.grant > grants || held.last_change > number {
+                return None;
+            }
+            time = time.min(now.saturating_sub(held.uncontended_since) / CACHE_SHARE);
+        }
+        (time >= CACHE_TTL_MIN).then(|| (time, self.pin(inodes)))
+    }
+
+    /// Whether the kernel can be made to forget another answer before its time is over.
+    pub fn can_record_answer(&mut self, now: Duration) -> bool {
+        self.kernel_answers.has_room(now)
+    }
+
+    /// The kernel has received an answer, and may cache it for `time`. `recorded` is the answer if the kernel
+    /// can be made to forget it. Unpins the leases. Returns whether the release of one of them may be waiting
+    /// for this.
+    pub fn note_cached(
+        &mut self,
+        pinned: &Pinned,
+        recorded: Option<CachedAnswer>,
+        now: Duration,
+        time: Duration,
+    ) -> bool {
+        let stored_at = now + ANSWER_DELAY_MAX;
+        let until = stored_at + time;
+        for ino in &pinned.inodes {
+            // This includes a lease that has replaced the pinned one: the kernel's answer is valid all the
+            // same.
+            if let Some(held) = self.held.get_mut(ino) {
+                let kernel = &mut held.kernel;
+                kernel.stored_at = kernel.stored_at.max(stored_at);
+                let latest = match recorded {
+                    Some(_) => &mut kernel.recorded_until,
+                    None => &mut kernel.unrecorded_until,
+                };
+                *latest = until.max(*latest);
+            }
+        }
+        if let Some(answer) = recorded {
+            self.kernel_answers.record(&pinned.inodes, answer, until);
+        }
+        self.unpin(pinned)
+    }
+
+    /// The kernel may soon know an inode by this name of `directory`, for up to `time`.
+    pub fn note_name(&mut self, directory: Ino, now: Duration, time: Duration) {
+        if let Some(held) = self.held.get_mut(&directory) {
+            // The answer is on its way, and the kernel may store it late.
+            let until = now + 2 * ANSWER_DELAY_MAX + time;
+            held.kernel.names_until = held.kernel.names_until.max(until);
+        }
+    }
+
+    /// A program renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
+    /// the old name for the new one, for as long as before.
+    pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Duration) {
+        let Some(known) = self.held.get(&from).map(|held| held.kernel) else {
+            return;
+        };
+        let has_room = self.kernel_answers.has_room(now);
+        let Some(held) = self.held.get_mut(&directory) else {
+            return;
+        };
+        let kernel = &mut held.kernel;
+        kernel.unrecorded_until = kernel.unrecorded_until.max(known.unrecorded_until);
+        if known.names_until <= now {
+            return;
+        }
+        kernel.names_until = kernel.names_until.max(known.names_until);
+        if has_room {
+            kernel.recorded_until = kernel.recorded_until.max(known.names_until);
+            let entry = KernelEntry::Name(directory, name.clone());
+            self.kernel_answers.add(directory, entry, known.names_until);
+        } else {
+            kernel.unrecorded_until = kernel.unrecorded_until.max(known.names_until);
+        }
+    }
+
+    /// Until when the kernel may answer from its cache for any of `inodes`.
+    pub fn kernel_cached_until(&self, inodes: &[Ino]) -> Duration {
+        let held = inodes.iter().filter_map(|ino| self.held.get(ino));
+        held.map(|held| held.kernel.until()).max().unwrap_or_default()
+    }
+
+    /// The next step to make the kernel forget all answers that rely on the lease of `ino`. The caller must
+    /// complete the step before it asks for the next one.
+    pub fn forget_step(&mut self, ino: Ino, now: Duration) -> ForgetStep {
+        let Some(held) = self.held.get_mut(&ino) else {
+            return ForgetStep::Done;
+        };
+        let kernel = &mut held.kernel;
+        // An answer that the kernel stores later would undo the notification.
+        let wait_until = kernel
+            .unrecorded_until
+            .max(kernel.stored_at.min(kernel.recorded_until));
+        if wait_until > now {
+            return ForgetStep::Wait(wait_until - now);
+        }
+        if kernel.recorded_until <= now {
+            return ForgetStep::Done;
+        }
+        let left = std::mem::take(&mut kernel.recorded_until) - now;
+        ForgetStep::Tell(self.kernel_answers.take(ino, now), left)
+    }
+
+    /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.
+    pub fn add_created(&mut self, ino: Ino, now: Duration) {
+        self.insert(
+            Lease {
+                ino,
+                mode: LeaseMode::Exclusive,
+            },
+            0,
+            now,
+        );
+        self.unclaimed.insert(ino);
+        if let Some(held) = self.held.get_mut(&ino) {
+            held.is_created_here = true;
+        }
+    }
+
+    /// Whether this node has created the inode and no other node can have found it. Then no other node has it
+    /// open, or is about to open it.
+    pub fn is_created_here(&self, ino: Ino) -> bool {
+        self.held
+            .get(&ino)
+            .is_some_and(|held| held.is_created_here && held.grant > self.revealed_grants)
+    }
+
+    /// The message that reports new inodes to the leader. It must be sent before another node can find them.
+    pub fn claim(&mut self) -> Option<ToLeader> {
+        if self.unclaimed.is_empty() {
+            return None;
+        }
+        let inodes = std::mem::take(&mut self.unclaimed).into_iter().collect();
+        Some(ToLeader::Claim { inodes })
+    }
+
+    fn insert(&mut self, lease: Lease, since: u64, now: Duration) {
+        self.grants += 1;
+        let known = self.held.get(&lease.ino).map(|held| held.mode);
+        if known.is_none_or(|mode| mode < lease.mode) {
+            self.log.lease(lease.ino, lease.mode == LeaseMode::Exclusive);
+        }
+        match self.held.get_mut(&lease.ino) {
+            Some(held) => {
+                held.mode = held.mode.max(lease.mode);
+                held.since = held.since.max(since);
+                held.uncontended_since = now;
+            }
+            None => {
+                if self.order.len() > 2 * self.held.len() + ORDER_SLACK {
+                    let held = &self.held;
+                    let mut seen = HashSet::new();
+                    self.order
+                        .retain(|ino| held.contains_key(ino) && seen.insert(*ino));
+                }
+                self.order.push_back(lease.ino);
+                let held = HeldLease {
+                    mode: lease.mode,
+                    since,
+                    pins: 0,
+                    last_change: 0,
+                    recall: None,
+                    grant: self.grants,
+                    uncontended_since: now,
+                    kernel: KernelUse::default(),
+                    is_created_here: false,
+                };
+                self.held.insert(lease.ino, held);
+            }
+        }
+    }
+
+    /// Adds a request for leases. Returns the message to the leader, and the receiver of the answer. The
+    /// request stays if its caller goes away, because the leader will count the leases as held.
+    pub fn request(&mut self, leases: Vec<Lease>) -> (ToLeader, oneshot::Receiver<Granted>) {
+        let (waiter, answer) = oneshot::channel();
+        self.next_request += 1;
+        let id = self.next_request;
+        self.requests.insert(
+            id,
+            UnansweredRequest {
+                leases: leases.clone(),
+                waiter,
+            },
+        );
+        (ToLeader::Acquire { id, leases }, answer)
+    }
+
+    /// The leader has granted a request. The waiting call gets the leases pinned. If no call waits any more,
+    /// this node holds them all the same.
+    pub fn granted(&mut self, id: u64, since: u64, now: Duration) {
+        if let Some(ino) = self.range_requests.granted(id) {
+            let mode = LeaseMode::Shared;
+            return self.insert(Lease { ino, mode }, since, now);
+        }
+        let Some(request) = self.requests.remove(&id) else {
+            return;
+        };
+        for lease in &request.leases {
+            self.insert(*lease, since, now);
+        }
+        let inodes: Vec<Ino> = request.leases.iter().map(|lease| lease.ino).collect();
+        let pinned = self.pin(inodes);
+        if let Err(granted) = request.waiter.send(Granted { pinned, since }) {
+            self.unpin(&granted.pinned);
+        }
+    }
+
+    pub fn count(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Number of shared and of exclusive leases.
+    pub fn counts(&self) -> (usize, usize) {
+        let modes = self.held.values().map(|held| held.mode);
+        let exclusive = modes.filter(|mode| *mode == LeaseMode::Exclusive).count();
+        (self.held.len() - exclusive, exclusive)
+    }
+
+    pub fn holds(&self, ino: Ino) -> bool {
+        self.held.contains_key(&ino)
+    }
+
+    /// Whether the leader wants this lease back.
+    pub fn is_recalled(&self, ino: Ino) -> bool {
+        self.held.get(&ino).is_some_and(|held| held.recall.is_some())
+    }
+
+    /// The leader wants a lease back, and this node may keep the mode `keep`. Returns whether the caller must
+    /// start to release it.
+    ///
+    /// A range is closed at once: another node may just have created an inode in it.
+    pub fn recalled(&mut self, ino: Ino, keep: Option<LeaseMode>) -> bool {
+        let Some(held) = self.held.get_mut(&ino) else {
+            return false;
+        };
+        // The leader repeats a recall if it has ignored the first release. Then this node has reduced the lease
+        // already, and now ends it. So the kernel must forget what relies on it.
+        let keep = keep.filter(|keep| *keep < held.mode);
+        match &mut held.recall {
+            Some(recall) => {
+                recall.keep = recall.keep.min(keep);
+                false
+            }
+            None => {
+                let closing = is_range(ino);
+                held.recall = Some(Recall { keep, closing });
+                true
+            }
+        }
+    }
+
+    /// Lets no new call use a recalled lease, and returns whether it can be released. If this node keeps a
+    /// shared lease, the kernel may keep what it has cached.
+    pub fn close(&mut self, ino: Ino, now: Duration) -> Closing {
+        let Some(held) = self.held.get_mut(&ino) else {
+            return Closing::Gone;
+        };
+        let Some(recall) = &mut held.recall else {
+            return Closing::Gone;
+        };
+        if recall.keep.is_none() && held.kernel.until() > now {
+            return Closing::Cached;
+        }
+        recall.closing = true;
+        if held.pins > 0 {
+            return Closing::InUse;
+        }
+        Closing::Ready(if is_range(ino) { 0 } else { held.last_change })
+    }
+
+    /// Lets new calls use a recalled lease until it is closed again.
+    pub fn reopen(&mut self, ino: Ino) {
+        if let Some(recall) = self.held.get_mut(&ino).and_then(|held| held.recall.as_mut()) {
+            recall.closing = false;
+        }
+    }
+
+    fn remove(&mut self, ino: Ino) {
+        self.log.lease_gone(ino);
+        if self
+            .held
+            .remove(&ino)
+            .is_some_and(|held| held.mode == LeaseMode::Exclusive)
+        {
+            self.revealed_grants = self.grants;
+        }
+        self.kernel_answers.take(ino, Duration::MAX);
+    }
+
+    /// Ends or reduces a recalled lease. Returns the message to the leader.
+    pub fn release(&mut self, ino: Ino, now: Duration) -> Option<ToLeader> {
+        let held = self.held.get_mut(&ino)?;
+        let keep = held.recall.take()?.keep;
+        held.uncontended_since = now;
+        match keep {
+            Some(mode) => {
+                held.mode = mode;
+                self.revealed_grants = self.grants;
+                self.log.lease(ino, mode == LeaseMode::Exclusive);
+            }
+            None => self.remove(ino),
+        }
+        Some(ToLeader::Release {
+            leases: vec![(ino, keep)],
+        })
+    }
+
+    /// Releases unused leases until at most `leases_max` are left, the oldest first. `is_needed` gets an
+    /// inode and the number of its last change, and returns whether its lease must stay.
+    pub fn evict(
+        &mut self,
+        leases_max: usize,
+        now: Duration,
+        is_needed: impl Fn(Ino, u64) -> bool,
+    ) -> Option<ToLeader> {
+        let mut leases = Vec::new();
+        let mut unchecked = self.order.len().min(EVICTION_CHECKS_MAX);
+        while self.held.len() > leases_max && unchecked > 0 {
+            unchecked -= 1;
+            let Some(ino) = self.order.pop_front() else {
+                break;
+            };
+            let Some(held) = self.held.get(&ino) else {
+                continue;
+            };
+            let in_use = held.pins > 0 || held.kernel.until() > now;
+            let needed = !is_range(ino) && is_needed(ino, held.last_change);
+            if in_use || held.recall.is_some() || needed {
+                self.order.push_back(ino);
+                continue;
+            }
+            self.remove(ino);
+            if !self.unclaimed.remove(&ino) {
+                leases.push((ino, None));
+            }
+        }
+        (!leases.is_empty()).then_some(ToLeader::Release { leases })
+    }
+
+    /// For a new link to a leader: returns all leases that this node holds, and its unanswered requests.
+    pub fn reconnected(&mut self) -> (Vec<Lease>, Vec<ToLeader>) {
+        self.unclaimed.clear();
+        let lease = |(ino, held): (&Ino, &HeldLease)| Lease {
+            ino: *ino,
+            mode: held.mode,
+        };
+        let requests = self.requests.iter().map(|(id, request)| ToLeader::Acquire {
+            id: *id,
+            leases: request.leases.clone(),
+        });
+        (self.held.iter().map(lease).collect(), requests.collect())
+    }
+
+    /// Drops leases that this node does not have, according to the leader.
+    pub fn drop_held(&mut self, inodes: &[Ino]) {
+        for ino in inodes {
+            self.remove(*ino);
+        }
+    }
+
+    /// Drops all leases and requests, because the session has ended.
+    pub fn clear(&mut self) {
+        self.held.clear();
+        self.order.clear();
+        self.unclaimed.clear();
+        self.requests.clear();
+        self.range_requests.clear();
+        self.kernel_answers.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests;

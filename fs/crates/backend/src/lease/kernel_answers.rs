@@ -1,0 +1,108 @@
+//! The answers that the kernel may repeat from its own cache, by the lease on which they rely.
+//!
+//! With this list, a node can make the kernel forget them when another node wants the lease.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+
+use raftstore::meta::Ino;
+
+use crate::{CachedAnswer, KernelEntry};
+
+/// Entries that are recorded at most. They take about 2 MB.
+const ENTRIES_MAX: usize = 16_384;
+/// Interval between searches for outdated entries while the list is full.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The entries of one lease, and until when the kernel may use each.
+type LeaseEntries = HashMap<KernelEntry, Duration>;
+
+#[derive(Debug, Default)]
+pub(crate) struct KernelAnswers {
+    by_lease: HashMap<Ino, LeaseEntries>,
+    len: usize,
+    next_sweep: Duration,
+}
+
+impl KernelAnswers {
+    /// Whether another answer can be recorded.
+    pub(crate) fn has_room(&mut self, now: Duration) -> bool {
+        if self.len >= ENTRIES_MAX && now >= self.next_sweep {
+            self.next_sweep = now + SWEEP_INTERVAL;
+            self.by_lease.retain(|_, entries| {
+                entries.retain(|_, until| *until > now);
+                !entries.is_empty()
+            });
+            self.len = self.by_lease.values().map(HashMap::len).sum();
+        }
+        self.len < ENTRIES_MAX
+    }
+
+    /// Records an answer that relies on `leases`: that of the directory, if there is a name, and that of the
+    /// attributes.
+    pub(crate) fn record(&mut self, leases: &[Ino], answer: CachedAnswer, until: Duration) {
+        for (lease, entry) in leases.iter().zip(answer.into_entries()) {
+            self.add(*lease, entry, until);
+        }
+    }
+
+    /// The kernel may use `entry`, which relies on `lease`, until this time.
+    pub(crate) fn add(&mut self, lease: Ino, entry: KernelEntry, until: Duration) {
+        match self.by_lease.entry(lease).or_default().entry(entry) {
+            // A rename may have given the name a later end.
+            Entry::Occupied(mut known) => *known.get_mut() = until.max(*known.get()),
+            Entry::Vacant(new) => {
+                new.insert(until);
+                self.len += 1;
+            }
+        }
+    }
+
+    /// Removes the entries of a lease, and returns those that the kernel may still use.
+    pub(crate) fn take(&mut self, lease: Ino, now: Duration) -> Vec<KernelEntry> {
+        let entries = self.by_lease.remove(&lease).unwrap_or_default();
+        self.len -= entries.len();
+        let current = entries.into_iter().filter(|(_, until)| *until > now);
+        current.map(|(entry, _)| entry).collect()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn each_lease_has_the_answers_that_rely_on_it() {
+        let mut answers = KernelAnswers::default();
+        let name = Bytes::from_static(b"file");
+        answers.record(&[1, 5], CachedAnswer::name(1, name.clone(), 5), ms(100));
+        answers.record(&[1], CachedAnswer::missing(1, Bytes::from_static(b"old")), ms(10));
+        assert_eq!(answers.take(1, ms(50)), [KernelEntry::Name(1, name)]);
+        assert_eq!(answers.take(1, ms(50)), []);
+        assert_eq!(answers.take(5, ms(50)), [KernelEntry::Attributes(5)]);
+        assert_eq!(answers.len, 0);
+    }
+
+    #[test]
+    fn the_list_is_bounded_and_forgets_what_is_outdated() {
+        let mut answers = KernelAnswers::default();
+        for ino in 0..ENTRIES_MAX as u64 {
+            assert!(answers.has_room(ms(0)));
+            answers.record(&[ino], CachedAnswer::attributes(ino), ms(100 + ino % 2));
+        }
+        assert!(!answers.has_room(ms(99)));
+        assert!(!answers.has_room(ms(100)), "it was searched a moment ago");
+        assert!(answers.has_room(ms(99) + SWEEP_INTERVAL));
+        assert_eq!(answers.len, 0);
+    }
+}

@@ -1,0 +1,154 @@
+//! Leases: permissions to read and change inodes without asking the cluster.
+//!
+//! A lease covers one inode: its attributes, its contents, and the names in it. Many sessions can hold it as
+//! [`LeaseMode::Shared`] and answer reads from their own state. Only one can hold it as
+//! [`LeaseMode::Exclusive`]. This one can make changes and commit them later.
+//!
+//! The leader grants and recalls leases, and keeps them only in memory. A new leader grants nothing until
+//! every session has reported which leases it holds.
+//!
+//! A node that reads the attributes of many neighbouring inodes can get one lease for their whole
+//! [range](range_of), unless another node changes one of them. It returns the range as soon as another node
+//! wants to.
+//!
+//! All leases of a session end with it, and the leader ends a session that has been silent for a while. So a
+//! node may use its leases only until [`LeaseHolder::valid_until`].
+
+pub mod cache;
+mod kernel_answers;
+mod link;
+mod project;
+mod range;
+pub(crate) mod range_requests;
+pub mod table;
+
+use std::time::Duration;
+
+use raftstore::meta::{Ino, SessionId};
+
+pub use link::{GrantCount, LINK_MESSAGES_MAX, LeaseLink, LinkReceiver};
+pub use project::{leased_project, project_lease};
+pub use range::{inodes_of, is_range, range_of};
+
+/// Leases that one session may hold. The leader recalls the oldest ones beyond that.
+pub const SESSION_LEASES_MAX: usize = 65_536;
+/// Leases in one [`ToLeader::Acquire`].
+pub const REQUEST_LEASES_MAX: usize = 1024;
+/// Requests of one session that may wait at a time.
+pub const SESSION_REQUESTS_MAX: usize = 4096;
+/// The kernel may store an answer this late, and so keep it this much longer than its TTL.
+pub const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum LeaseMode {
+    /// The node may read from its own state.
+    Shared,
+    /// The node may also make changes, and commit them later.
+    Exclusive,
+}
+
+impl LeaseMode {
+    /// Whether two sessions may hold these modes on the same inode.
+    #[must_use]
+    pub const fn is_compatible(self, other: Self) -> bool {
+        matches!((self, other), (Self::Shared, Self::Shared))
+    }
+}
+
+/// A permission to use an inode. An exclusive lease includes a shared one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Lease {
+    pub ino: Ino,
+    pub mode: LeaseMode,
+}
+
+impl Lease {
+    /// A lease as the mount's log has it.
+    #[must_use]
+    pub fn logged((ino, is_exclusive): (&Ino, &bool)) -> Self {
+        let mode = if *is_exclusive {
+            LeaseMode::Exclusive
+        } else {
+            LeaseMode::Shared
+        };
+        Self { ino: *ino, mode }
+    }
+}
+
+/// An inode, and the mode that its holder may keep. `None` ends the lease. Nothing changes if the holder has
+/// this mode or less.
+pub type KeptLease = (Ino, Option<LeaseMode>);
+
+/// Messages from a lease holder to the leader. Their order matters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ToLeader {
+    /// Requests all of these leases at once, at most [`REQUEST_LEASES_MAX`]. The leader may answer late, but
+    /// never refuses while the session lives. [`LeaseHolder::granted`] gets the answer.
+    Acquire {
+        /// Chosen by the holder. A session never uses an id twice.
+        id: u64,
+        /// The leases that the holder needs. It keeps those that it has.
+        leases: Vec<Lease>,
+    },
+    /// Requests a shared lease of a range. The leader grants it at once if no other session holds or wants an
+    /// exclusive lease in the range. Otherwise it does not answer.
+    TryRange {
+        /// Chosen by the holder, from the same sequence as for `Acquire`.
+        id: u64,
+        /// The [range](range_of).
+        range: Ino,
+    },
+    /// Releases leases, or reduces them to `Shared`. The changes that were made under them are committed, and
+    /// this node has applied them.
+    ///
+    /// A lease ends when this message is sent. A grant that arrives later is a new lease.
+    Release { leases: Vec<KeptLease> },
+    /// Reports inodes that this node has created. No other node can know them yet, so this node has exclusive
+    /// leases of them.
+    Claim { inodes: Vec<Ino> },
+}
+
+/// The leases of a node, and its uncommitted changes. For `bramble status`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct HolderStatus {
+    /// Number of shared leases.
+    pub shared: usize,
+    /// Number of exclusive leases.
+    pub exclusive: usize,
+    /// Written bytes that are not committed.
+    pub pending_bytes: usize,
+    /// Changes of names and attributes that are not committed.
+    pub pending_changes: usize,
+    /// Age of the oldest uncommitted change.
+    pub oldest: Option<Duration>,
+    /// From this number of pending bytes on, they are committed although nobody waits.
+    pub batch_bytes: usize,
+    /// If a batch has more bytes than this, they are stored as chunks.
+    pub inline_bytes_max: usize,
+}
+
+/// Receives the leader's messages, in the order in which the leader sent them. The methods must not block.
+pub trait LeaseHolder: Send + Sync + 'static {
+    /// A link to a leader is up for `session`. Returns all leases that this node holds, including those of
+    /// inodes that it has created. The holder must repeat unanswered requests through `link`. Earlier links
+    /// are dead.
+    fn connected(&self, session: SessionId, link: LeaseLink) -> Vec<Lease>;
+    /// The leader has found that another session holds conflicting leases of these inodes. This cannot happen
+    /// while sessions work. The holder must drop its leases.
+    fn refused(&self, inodes: Vec<Ino>);
+    /// The leader has granted a request. The leases can be used once this node has applied `log_index`: then
+    /// its state contains all changes of earlier holders.
+    fn granted(&self, id: u64, log_index: u64);
+    /// Another session needs these leases. The holder must return or reduce them with [`ToLeader::Release`],
+    /// even if it does not hold them any more, and without waiting for its own requests. It must stop new
+    /// uses of a range at once, because another node may just have created an inode in it.
+    fn recalled(&self, leases: Vec<KeptLease>);
+    /// The leases of `session` may be used until `at` on the monotonic clock, unless this is extended.
+    fn valid_until(&self, session: SessionId, at: Duration);
+    /// The session has ended. All its leases and uncommitted changes are lost.
+    fn session_over(&self, session: SessionId);
+    /// For `bramble status`. May be called at any time and from any task.
+    fn status(&self) -> HolderStatus {
+        HolderStatus::default()
+    }
+}

@@ -1,0 +1,329 @@
+//! The traits between the POSIX layer and the layers below it. They give access to replicated metadata and to
+//! chunks.
+//!
+//! Two types implement them. The backend in `cluster` commits every change before it answers.
+//! [`bramble_write_behind::LeasedBackend`] lies on top of it: it works under leases and commits in batches.
+
+mod kernel_cache;
+pub mod lease;
+mod losses;
+pub mod mount_log;
+mod unflushed;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use raftstore::kv::KvError;
+use raftstore::meta::{ChunkId, Ino, MetaError, Op, ProjectId, Reader, Reply, SessionId, Usage};
+
+pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
+pub use self::losses::{LossMark, Losses};
+pub use self::unflushed::Unflushed;
+pub use self::unflushed::{LayerView, index};
+
+/// Why the cluster could not do something.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum BackendError {
+    /// The state machine refused the change.
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+    /// No file refers to this chunk any more. The caller must read the extents again.
+    #[error("chunk {0} is gone")]
+    ChunkGone(ChunkId),
+    /// No node within reach has good bytes of this chunk.
+    #[error("no good copy of chunk {0} can be reached")]
+    ChunkLost(ChunkId),
+    /// There is no quorum, and the administrator has chosen errors instead of waiting.
+    #[error("no quorum: {0}")]
+    NoQuorum(String),
+    #[error("no space left: too few nodes have room for the chunk")]
+    NoSpace,
+    #[error("the file has lost bytes, so it cannot get this name: write it again")]
+    Incomplete,
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    /// The node is shutting down, or its journal has failed.
+    #[error("this node has stopped: {0}")]
+    Stopped(#[source] Arc<dyn std::error::Error + Send + Sync>),
+}
+
+impl BackendError {
+    /// This node has stopped, because of this error or message.
+    pub fn stopped(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Stopped(Arc::from(cause.into()))
+    }
+
+    /// Whether this daemon cannot go on. The next daemon can repeat the call.
+    #[must_use]
+    pub const fn is_end_of_daemon(&self) -> bool {
+        match self {
+            Self::Stopped(_) => true,
+            Self::Kv(error) => error.is_final(),
+            _ => false,
+        }
+    }
+}
+
+/// How long a program's call waits for a quorum. `None` waits without a limit.
+///
+/// Only the outermost call may use it. A proposal can still commit after its caller has given up, and the
+/// code below must learn the outcome.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct QuorumTimeout(pub Option<Duration>);
+
+impl QuorumTimeout {
+    /// Runs `work`. Returns [`BackendError::NoQuorum`] if it takes too long.
+    pub async fn wait_for<T>(
+        self,
+        work: impl Future<Output = Result<T, BackendError>> + Send,
+    ) -> Result<T, BackendError> {
+        let Some(time) = self.0 else {
+            return work.await;
+        };
+        let no_quorum = "too few nodes can be reached; `bramble status` says which";
+        tokio::time::timeout(time, work)
+            .await
+            .unwrap_or_else(|_| Err(BackendError::NoQuorum(no_quorum.into())))
+    }
+}
+
+/// What an fsync covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SyncWhat {
+    /// This inode's data, and all names and attributes that were changed on this node.
+    Inode(Ino),
+    /// All changes that were made on this node.
+    Everything,
+}
+
+#[async_trait]
+pub trait Propose: Send + Sync + 'static {
+    /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
+    /// it after its next `refresh`. The change is on the devices of a majority only after [`Backend::sync`].
+    ///
+    /// Without a quorum, this waits. A proposal can still commit after the caller has dropped the future.
+    ///
+    /// # Errors
+    /// [`BackendError::Meta`] if the state machine refused `op`. Then nothing has changed.
+    async fn submit(&self, op: Op, payload: Bytes) -> Result<Reply, BackendError>;
+}
+
+/// Access to the cluster for the POSIX layer.
+#[async_trait]
+pub trait Backend: Propose {
+    /// Waits until [`Backend::reader`] shows every change to the `read_set` that any node acknowledged before
+    /// this call. Without a quorum, this waits.
+    async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError>;
+
+    /// Whether [`Backend::refresh`] would return at once. Costs less than calling it.
+    fn is_fresh(&self, _read_set: ReadSet<'_>) -> bool {
+        false
+    }
+
+    /// This node's own copy of the metadata.
+    fn reader(&self) -> Reader;
+
+    /// The session under which this node proposes changes. If it expires, a new one replaces it.
+    fn session(&self) -> SessionId;
+
+    /// Like [`Propose::submit`], but only under this session, if one is given. A change that relies on the
+    /// session's locks must not happen under another session.
+    ///
+    /// # Errors
+    /// [`MetaError::SessionExpired`] if the cluster has ended this session or a newer one is open. If the
+    /// caller then repeats the call with the same session, it waits for a newer one.
+    async fn submit_within(
+        &self,
+        session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError>;
+
+    /// Submits pages of a mapping that the kernel writes back, under `session` if one is given. The kernel
+    /// must write them back before this node can release its lease of the file. So this call does not wait
+    /// for a lease that other nodes wait for.
+    async fn write_back(
+        &self,
+        session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError> {
+        self.submit_within(session, op, payload).await
+    }
+
+    /// Stores up to `CHUNK_BYTES_MAX` bytes as a new chunk. Returns once the chunk is on the devices of a
+    /// majority of its nodes. The caller must submit an op that refers to the chunk before it drops the
+    /// [`ChunkGuard`]; otherwise the chunk is deleted.
+    async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError>;
+
+    /// Reads verified bytes of a chunk or log payload from the nearest good copy.
+    async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError>;
+
+    /// Space for file data in the cluster, for statfs.
+    async fn space(&self) -> Result<ClusterSpace, BackendError>;
+
+    /// Returns once the changes that `what` covers are on the devices of a majority.
+    ///
+    /// # Errors
+    /// If that is not possible any more. [`Backend::losses`] has the changes that were lost before this call.
+    async fn sync(&self, what: SyncWhat) -> Result<(), BackendError>;
+
+    /// Bytes of a file that were written on this node and that the extents do not show yet. The caller must
+    /// read the inode before this call, and the extents after it.
+    fn unflushed(&self, _ino: Ino, _start: u64, _end: u64) -> Unflushed {
+        Unflushed::default()
+    }
+
+    /// Drops uncommitted bytes of a file if nobody can read them any more. Called when a file was closed on
+    /// this node or has lost its last name.
+    ///
+    /// `is_open` returns whether the file is open on this node, or may soon be opened through a name that it
+    /// had. It must not call the backend.
+    fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
+
+    /// How much this node's uncommitted changes can add to a project's usage, at most.
+    fn pending(&self, _project: ProjectId) -> Usage {
+        Usage::default()
+    }
+
+    /// Changes that this node acknowledged and then lost. `None` if this backend commits each change before
+    /// it answers.
+    fn losses(&self) -> Option<&Losses> {
+        None
+    }
+
+    /// Marks the present state for [`Backend::cache_permit`]. Must be called before the caller reads what the
+    /// kernel is to cache.
+    fn stamp(&self) -> CacheStamp {
+        CacheStamp::default()
+    }
+
+    /// Returns how long the kernel may cache an answer that was read since `stamp`.
+    fn cache_permit(&self, _answer: CachedAnswer, _stamp: CacheStamp) -> CachePermit {
+        CachePermit::none()
+    }
+}
+
+/// The inodes that a call reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadSet<'a> {
+    /// Inodes whose contents, names and attributes are read.
+    pub whole: &'a [Ino],
+    /// Inodes of which only the attributes are read.
+    pub attributes: &'a [Ino],
+}
+
+impl<'a> ReadSet<'a> {
+    /// The contents, names and attributes of these inodes.
+    #[must_use]
+    pub const fn whole(inodes: &'a [Ino]) -> Self {
+        Self {
+            whole: inodes,
+            attributes: &[],
+        }
+    }
+
+    /// Only the attributes of these inodes.
+    #[must_use]
+    pub const fn attributes(inodes: &'a [Ino]) -> Self {
+        Self {
+            whole: &[],
+            attributes: inodes,
+        }
+    }
+
+    /// Names in `directories`, and the attributes of the inodes that have these names.
+    #[must_use]
+    pub const fn named(directories: &'a [Ino], attributes: &'a [Ino]) -> Self {
+        Self {
+            whole: directories,
+            attributes,
+        }
+    }
+
+    pub fn inodes(self) -> impl Iterator<Item = Ino> + 'a {
+        self.whole.iter().chain(self.attributes).copied()
+    }
+}
+
+/// How many leases and changes a node had at a moment. See [`Backend::stamp`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CacheStamp {
+    /// Number of leases that the node had received.
+    pub grants: u64,
+    /// Number of the node's last change.
+    pub number: u64,
+}
+
+/// Permission for the kernel to cache an answer. It pins the leases that the answer relies on. Drop it after
+/// the kernel has received the answer, because the kernel's cache time starts then.
+pub struct CachePermit {
+    /// How long the kernel may cache the answer.
+    pub time: Duration,
+    on_drop: Option<Box<dyn FnOnce() + Send + Sync>>,
+}
+
+impl CachePermit {
+    /// `on_drop` runs when the permit is dropped.
+    #[must_use]
+    pub fn new(time: Duration, on_drop: Box<dyn FnOnce() + Send + Sync>) -> Self {
+        Self {
+            time,
+            on_drop: Some(on_drop),
+        }
+    }
+
+    /// The kernel may cache nothing.
+    #[must_use]
+    pub fn none() -> Self {
+        Self {
+            time: Duration::ZERO,
+            on_drop: None,
+        }
+    }
+}
+
+impl Drop for CachePermit {
+    fn drop(&mut self) {
+        if let Some(on_drop) = self.on_drop.take() {
+            on_drop();
+        }
+    }
+}
+
+/// A new chunk that no submitted op refers to yet. While the guard exists, the session's `chunk_floor` is not
+/// above the chunk's number. This protects the chunk from being deleted.
+pub struct ChunkGuard {
+    pub id: ChunkId,
+    release: Option<Box<dyn FnOnce() + Send + Sync>>,
+}
+
+impl ChunkGuard {
+    /// `release` runs when the guard is dropped.
+    #[must_use]
+    pub fn new(id: ChunkId, release: Box<dyn FnOnce() + Send + Sync>) -> Self {
+        Self {
+            id,
+            release: Some(release),
+        }
+    }
+}
+
+impl Drop for ChunkGuard {
+    fn drop(&mut self) {
+        if let Some(release) = self.release.take() {
+            release();
+        }
+    }
+}
+
+/// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ClusterSpace {
+    /// Bytes of file data that fit in total.
+    pub capacity_bytes: u64,
+    /// Bytes of file data that still fit.
+    pub available_bytes: u64,
+}

@@ -1,0 +1,87 @@
+//! Bytes of a file that were written on this node and that its extents do not show yet.
+
+use bytes::Bytes;
+
+/// Converts a distance within a range that is in memory, so it fits into `usize`.
+pub fn index(distance: u64) -> usize {
+    usize::try_from(distance).unwrap_or(usize::MAX)
+}
+
+/// The part of one layer of written bytes that is visible in a range.
+#[derive(Debug, Clone, Default)]
+pub struct LayerView {
+    /// The file was truncated here: nothing of the layers below is visible from this offset on.
+    cut: Option<u64>,
+    /// Written bytes by offset.
+    pieces: Vec<(u64, Bytes)>,
+}
+
+impl LayerView {
+    pub fn new(cut: Option<u64>, pieces: Vec<(u64, Bytes)>) -> Self {
+        Self { cut, pieces }
+    }
+}
+
+/// Written bytes that a read must put over the committed ones.
+#[derive(Debug, Clone, Default)]
+pub struct Unflushed {
+    layers: Vec<LayerView>,
+}
+
+impl Unflushed {
+    /// `layers` are ordered, oldest first.
+    pub fn new(layers: Vec<LayerView>) -> Self {
+        Self { layers }
+    }
+
+    /// Whether the committed bytes are complete.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.layers.is_empty()
+    }
+
+    /// The offset at which the committed bytes end, because the file was truncated there. At most `end`.
+    #[must_use]
+    pub fn committed_end(&self, end: u64) -> u64 {
+        let cuts = self.layers.iter().filter_map(|layer| layer.cut);
+        cuts.fold(end, u64::min)
+    }
+
+    /// Whether written bytes cover all of `start..end`, so that no committed bytes are needed.
+    #[must_use]
+    pub fn covers(&self, start: u64, end: u64) -> bool {
+        let Some(newest) = self.layers.last() else {
+            return start >= end;
+        };
+        let mut at = start;
+        for (offset, data) in &newest.pieces {
+            if *offset > at {
+                break;
+            }
+            at = at.max(offset + data.len() as u64);
+        }
+        at >= end
+    }
+
+    /// Offset and length of each written piece.
+    pub fn written(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let pieces = self.layers.iter().flat_map(|layer| &layer.pieces);
+        pieces.map(|(offset, data)| (*offset, data.len() as u64))
+    }
+
+    /// Puts the written bytes over `data`, whose first byte is at offset `start` of the file.
+    pub fn put_over(&self, start: u64, data: &mut [u8]) {
+        for layer in &self.layers {
+            if let Some(cut) = layer.cut {
+                let from = index(cut.saturating_sub(start)).min(data.len());
+                data[from..].fill(0);
+            }
+            for (offset, piece) in &layer.pieces {
+                let skipped = index(start.saturating_sub(*offset)).min(piece.len());
+                let at = index(offset.saturating_sub(start)).min(data.len());
+                let len = (piece.len() - skipped).min(data.len() - at);
+                data[at..at + len].copy_from_slice(&piece[skipped..skipped + len]);
+            }
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Which backups a repository has.
+//!
+//! A backup is two snapshots of restic: the files, and then their description. restic also keeps a snapshot of which it
+//! could not read all files, so only the description says that a backup is complete.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use raftstore::clock::Timestamp;
+use raftstore::meta::is_volume_name;
+use serde::{Deserialize, Serialize};
+
+use crate::calls::VolumeDefinition;
+use crate::retention::{BackupRetention, RetentionCandidate};
+use crate::settings::BackupPolicy;
+
+/// The names of the tags that Bramble writes as `NAME:VALUE`.
+const OWN_TAGS: [&str; 6] = ["volume", "describes", "files", "bytes", "sequence", "run"];
+/// The clocks of two healthy nodes differ by less.
+const CLOCK_SKEW_S_MAX: i64 = 60;
+
+/// One entry of `restic snapshots --json`.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(super) struct ResticSnapshot {
+    pub(super) id: String,
+    /// The id before `restic copy`, `tag` or `rewrite` gave the snapshot a new one.
+    pub(super) original: Option<String>,
+    #[serde(default)]
+    pub(super) hostname: String,
+    pub(super) time: String,
+    #[serde(default)]
+    pub(super) tags: Option<Vec<String>>,
+}
+
+impl ResticSnapshot {
+    fn tag(&self, name: &str) -> Option<&str> {
+        let mut tags = self.tags.iter().flatten();
+        tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    fn has_foreign_tag(&self) -> bool {
+        let is_own = |tag: &String| {
+            tag.split_once(':')
+                .is_some_and(|(name, _)| OWN_TAGS.contains(&name))
+        };
+        !self.tags.iter().flatten().all(is_own)
+    }
+}
+
+/// What a new cluster needs besides the files. Fields may be added but never changed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct BackupDescription {
+    pub(super) volume: VolumeDefinition,
+    /// The names of all volumes that the cluster had.
+    pub(super) cluster_volumes: Vec<String>,
+    /// The shared record of the snapshot schedules.
+    pub(super) schedules_base64: String,
+    /// `None` if an older version has made the backup.
+    pub(super) policy: Option<BackupPolicy>,
+}
+
+/// A complete backup of one volume.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoredBackup {
+    pub volume: String,
+    /// restic's snapshot of the files.
+    pub id: String,
+    pub(super) description_id: String,
+    pub time: Timestamp,
+    pub files: u64,
+    pub bytes: u64,
+    /// Grows with each run, whatever the clocks say. It is at least the time in milliseconds, so that the backups of
+    /// older versions, which have only a time, fit into the same order.
+    sequence: u64,
+    is_manual: bool,
+    /// The administrator has given the backup a tag. It never expires.
+    is_pinned: bool,
+}
+
+impl StoredBackup {
+    fn of(volume: &str, time: Timestamp, files: &ResticSnapshot, description: &ResticSnapshot) -> Self {
+        let number = |name| {
+            description
+                .tag(name)
+                .and_then(|value| value.parse().ok())
+                .unwrap_or(0)
+        };
+        let time_ms = u64::try_from(time.sec).unwrap_or(0) * 1000 + u64::from(time.nsec / 1_000_000);
+        Self {
+            volume: volume.to_owned(),
+            id: files.id.clone(),
+            description_id: description.id.clone(),
+            time,
+            files: number("files"),
+            bytes: number("bytes"),
+            sequence: time_ms.max(number("sequence")),
+            is_manual: description.tag("run") == Some("manual"),
+            is_pinned: files.has_foreign_tag() || description.has_foreign_tag(),
+        }
+    }
+
+    /// A backup that was saved later has a greater value.
+    fn position(&self) -> (u64, Timestamp) {
+        (self.sequence, self.time)
+    }
+
+    /// As restic shows it.
+    #[must_use]
+    pub fn short_id(&self) -> &str {
+        short(&self.id)
+    }
+}
+
+fn short(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
+}
+
+#[derive(Debug, Default)]
+pub struct BackupCatalog {
+    /// By volume, the last one saved first. No list is empty.
+    pub volumes: BTreeMap<String, Vec<StoredBackup>>,
+    /// Snapshots of files without a description: volume, id and time.
+    incomplete: Vec<(String, String, Timestamp)>,
+    /// The ids of the snapshots that restic cannot read.
+    pub(super) unreadable: Vec<String>,
+    /// Whether restic has given a snapshot a new id.
+    pub(super) has_changed_ids: bool,
+}
+
+impl BackupCatalog {
+    pub(super) fn of(snapshots: &[ResticSnapshot]) -> Self {
+        let descriptions: BTreeMap<_, _> = snapshots
+            .iter()
+            .filter_map(|snapshot| Some((short(snapshot.tag("describes")?), snapshot)))
+            .collect();
+        let mut catalog = Self::default();
+        for snapshot in snapshots {
+            let volume = snapshot.tag("volume").filter(|name| is_volume_name(name));
+            let (Some(volume), Some(time)) = (volume, parse_rfc3339(&snapshot.time)) else {
+                continue;
+            };
+            catalog.has_changed_ids |= snapshot.original.is_some();
+            let mut ids = std::iter::once(&snapshot.id).chain(&snapshot.original);
+            if let Some(description) = ids.find_map(|id| descriptions.get(short(id))) {
+                let backups = catalog.volumes.entry(volume.to_owned()).or_default();
+                backups.push(StoredBackup::of(volume, time, snapshot, description));
+            } else {
+                catalog
+                    .incomplete
+                    .push((volume.to_owned(), snapshot.id.clone(), time));
+            }
+        }
+        for backups in catalog.volumes.values_mut() {
+            backups.sort_by_key(|backup| std::cmp::Reverse(backup.position()));
+        }
+        catalog
+    }
+
+    /// The backup of a volume that was saved last, or the one with the last date that is not after `until_s`.
+    #[must_use]
+    pub fn newest(&self, volume: &str, until_s: Option<i64>) -> Option<&StoredBackup> {
+        let backups = self.volumes.get(volume)?;
+        let Some(until_s) = until_s else {
+            return backups.first();
+        };
+        backups
+            .iter()
+            .filter(|backup| backup.time.sec <= until_s)
+            .max_by_key(|backup| backup.time)
+    }
+
+    /// As [`BackupCatalog::newest`], among all volumes.
+    #[must_use]
+    pub fn newest_of_all(&self, until_s: Option<i64>) -> Option<&StoredBackup> {
+        let newest = self.volumes.keys().filter_map(|name| self.newest(name, until_s));
+        newest.max_by_key(|backup| backup.position())
+    }
+
+    /// The tags that place a new backup after all present ones.
+    pub(super) fn next_tags(&self, is_manual: bool) -> String {
+        let last = self.newest_of_all(None).map_or(0, |backup| backup.sequence);
+        let run = if is_manual { "manual" } else { "nightly" };
+        format!("sequence:{},run:{run}", last.saturating_add(1))
+    }
+
+    /// The ids of the snapshots of a volume's backups that can go.
+    pub(super) fn expired(&self, volume: &str, retention: &BackupRetention) -> BTreeSet<&str> {
+        let backups = self.volumes.get(volume).into_iter().flatten();
+        let (mut kept, counted): (Vec<_>, Vec<_>) = backups.partition(|backup| backup.is_pinned);
+        let candidates = counted.iter().map(|backup| RetentionCandidate {
+            time_s: backup.time.sec,
+            is_manual: backup.is_manual,
+        });
+        let mut expired = BTreeSet::new();
+        for (&backup, stays) in counted
+            .iter()
+            .zip(retention.select(&candidates.collect::<Vec<_>>()))
+        {
+            if stays {
+                kept.push(backup);
+            } else {
+                expired.extend([backup.id.as_str(), backup.description_id.as_str()]);
+            }
+        }
+        // After `restic rewrite`, two backups can share one description.
+        for backup in kept {
+            expired.remove(backup.description_id.as_str());
+        }
+        expired
+    }
+
+    /// The ids of a volume's snapshots that the saves in `failed` have left. Any other snapshot without a description can
+    /// be a whole backup whose description is lost.
+    pub(super) fn left_by(&self, volume: &str, failed: &[String]) -> Vec<&str> {
+        let has_failed = |id: &str| failed.iter().any(|failed| short(failed) == short(id));
+        let left = self
+            .incomplete
+            .iter()
+            .filter(|(of, id, _)| of == volume && has_failed(id));
+        left.map(|(_, id, _)| id.as_str()).collect()
+    }
+
+    /// Why the list of backups or their dates may be wrong, in whole sentences.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let unreadable = self.unreadable.first().map(|id| {
+            format!(
+                "restic cannot read {} snapshot(s), so backups may be missing, and Bramble deletes none. If that lasts, \
+                 move the file snapshots/{id} out of the repository.",
+                self.unreadable.len()
+            )
+        });
+        let misdated = self.volumes.values().find_map(|backups| match backups.as_slice() {
+            [last, earlier, ..] if last.time.sec + CLOCK_SKEW_S_MAX < earlier.time.sec => Some(format!(
+                "The last backup of {} is dated {}, and the one before it {}. Check the clocks of the nodes.",
+                last.volume,
+                shown_time(last.time.sec),
+                shown_time(earlier.time.sec)
+            )),
+            _ => None,
+        });
+        unreadable.into_iter().chain(misdated).collect()
+    }
+
+    /// One sentence for each volume with snapshots that lack a description.
+    #[must_use]
+    pub fn incomplete_notes(&self) -> BTreeMap<&str, String> {
+        let mut incomplete: Vec<_> = self.incomplete.iter().collect();
+        incomplete.sort_by_key(|(volume, _, time)| (volume, *time));
+        let notes = incomplete.chunk_by(|one, next| one.0 == next.0).filter_map(|all| {
+            let (volume, id, time) = all.last()?;
+            let note = format!(
+                "{} snapshot(s) of {volume} have no description, and may lack files. The newest is {} of {}. Only restic \
+                 itself restores them.",
+                all.len(),
+                short(id),
+                shown_time(time.sec)
+            );
+            Some((volume.as_str(), note))
+        });
+        notes.collect()
+    }
+}

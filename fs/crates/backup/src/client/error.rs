@@ -1,0 +1,57 @@
+//! Why a backup, a trial or a restore has failed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bramble_base::human::{human_bytes, human_time};
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("restic is not installed: run `apt install restic` on each node")]
+    NoRestic,
+    #[error("cannot run restic: {0}")]
+    Process(io::Error),
+    /// restic's own words.
+    #[error("restic: {0}")]
+    Restic(String),
+    #[error("restic has moved no data for {}{words}", human_time(*timeout_s))]
+    Stalled { timeout_s: u64, words: String },
+    #[error("restic needs more than {} of memory: raise the limit with `bramble backup to --memory`", human_bytes(*.0))]
+    Memory(u64),
+    #[error("the run was stopped")]
+    Stopped,
+    #[error("cannot understand the output of restic: {0}")]
+    Output(String),
+    #[error("the repository exists, and has another key: give that key with --key-file")]
+    WrongKey,
+    #[error("the backup differs from the snapshot: {0}")]
+    Differs(String),
+    #[error("{0}: {1}")]
+    File(PathBuf, io::Error),
+    /// The text says what the administrator can do.
+    #[error("{0}")]
+    Refused(String),
+    /// The daemon's own words.
+    #[error("{0}")]
+    Daemon(String),
+}
+
+impl BackupError {
+    pub(super) fn at<E: Into<io::Error>>(path: &Path) -> impl Fn(E) -> Self {
+        |error| Self::File(path.to_owned(), error.into())
+    }
+
+    pub(super) fn output(error: impl std::fmt::Display) -> Self {
+        Self::Output(error.to_string())
+    }
+
+    pub(super) fn restic_says(&self, words: &str) -> bool {
+        matches!(self, Self::Restic(text) if text.contains(words))
+    }
+}
+
+impl From<BackupError> for String {
+    fn from(error: BackupError) -> Self {
+        error.to_string()
+    }
+}

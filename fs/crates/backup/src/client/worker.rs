@@ -1,0 +1,231 @@
+//! Does one run: saves the volumes, proves some of them, and deletes expired backups.
+
+use std::io;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
+
+use super::catalog::{BackupCatalog, BackupDescription};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
+use super::error::BackupError;
+use super::repository::{ResticRepository, SNAPSHOT_NAME};
+use super::restic::END_TIMEOUT;
+use crate::calls::{BackupCall, BackupOverview, VolumeDefinition};
+use crate::results::{BackupRun, BackupTask, RunClaim, RunEvent};
+use crate::retention::BackupRetention;
+
+struct BackupWorker<'a> {
+    daemon: &'a dyn BackupDaemon,
+    repository: ResticRepository,
+    run: &'a BackupRun,
+}
+
+/// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
+pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<(), BackupError> {
+    let overview = daemon.call(&BackupCall::Read)?;
+    let run = overview.results.run.as_ref().filter(|run| run.claim == claim);
+    let worker = BackupWorker {
+        daemon,
+        repository: ResticRepository::new(overview.settings.clone(), store),
+        run: run.ok_or(BackupError::Stopped)?,
+    };
+    yield_resources(worker.run.task.is_scheduled());
+    end_with_daemon(Arc::clone(&worker.repository.0.stop));
+
+    let catalog = worker.repository.catalog()?;
+    // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
+    let _ = worker.repository.run(&["unlock"]);
+    // The snapshots may belong to another node by now, so the report checks the claim first.
+    worker.step("preparing")?;
+    remove_snapshots(daemon)?;
+    for volume in &overview.volumes {
+        if overview.results.awaits(&volume.name) {
+            worker.save_and_prove(&volume.name, &catalog)?;
+        }
+    }
+    let outcome = worker.review_and_expire();
+    let is_trial = matches!(worker.run.task, BackupTask::Trial(_));
+    if worker.run.is_weekly || is_trial || overview.results.check_error.is_some() {
+        worker.step("checking the repository")?;
+        match worker.repository.run(&["check", "--quiet", "--with-cache"]) {
+            Err(error) if is_locked(&error) => {}
+            checked => drop(worker.report(RunEvent::Checked(checked.map_err(String::from)))?),
+        }
+    }
+    let outcome = outcome.map_err(|error| format!("cannot delete expired backups: {error}"));
+    worker.report(RunEvent::Finished(outcome)).map(drop)
+}
+
+impl BackupWorker<'_> {
+    /// Fails if this worker has lost its claim.
+    fn report(&self, event: RunEvent) -> Result<BackupOverview, BackupError> {
+        // An error that the stop has caused is no result.
+        if self.repository.0.stop.load(Ordering::Relaxed) {
+            return Err(BackupError::Stopped);
+        }
+        self.daemon.call(&BackupCall::Report(self.run.claim, event))
+    }
+
+    fn step(&self, step: &str) -> Result<BackupOverview, BackupError> {
+        self.report(RunEvent::Step(step.to_owned()))
+    }
+
+    fn save_and_prove(&self, name: &str, catalog: &BackupCatalog) -> Result<(), BackupError> {
+        let overview = self.step(&format!("saving {name}"))?;
+        let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else {
+            return Ok(());
+        };
+        let directory = overview.mount.join(".snapshots").join(name);
+        let mut written_id = None;
+        let saved = self.save(volume, &directory, &overview, catalog, &mut written_id);
+        let mut trial = None;
+        if let Ok(id) = &saved
+            && self.run.trials.iter().any(|trial| trial == name)
+        {
+            self.step(&format!("restoring {name} on trial"))?;
+            trial = Some(self.repository.prove(id, &directory).map_err(String::from));
+        }
+        self.report(RunEvent::Volume {
+            name: name.to_owned(),
+            failed_snapshot: written_id.filter(|_| saved.is_err()),
+            saved: saved.map(|_| overview.now_s).map_err(String::from),
+            trial,
+        })?;
+        remove_snapshots(self.daemon)
+    }
+
+    /// Returns the id of restic's snapshot.
+    fn save(
+        &self,
+        volume: &VolumeDefinition,
+        directory: &Path,
+        overview: &BackupOverview,
+        catalog: &BackupCatalog,
+        written_id: &mut Option<String>,
+    ) -> Result<String, BackupError> {
+        let name = &volume.name;
+        take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
+        // After a failed trial, the last backup is no base for the next one.
+        let is_doubted = overview
+            .results
+            .volumes
+            .get(name)
+            .is_some_and(|result| result.trial_error.is_some());
+        let parent = catalog.newest(name, None).filter(|_| !is_doubted);
+        let files = self.repository.save_files(name, directory, parent, written_id)?;
+        // If another node has taken the run over, it may have replaced the snapshot while restic read it.
+        self.step(&format!("saving {name}"))?;
+        let description = BackupDescription {
+            volume: volume.clone(),
+            cluster_volumes: overview
+                .volumes
+                .iter()
+                .map(|volume| volume.name.clone())
+                .collect(),
+            schedules_base64: BASE64_STANDARD.encode(&overview.schedules),
+            policy: Some(overview.settings.policy()),
+        };
+        let tags = catalog.next_tags(!self.run.task.is_scheduled());
+        self.repository.save_description(&files, &description, &tags)?;
+        Ok(files.snapshot_id)
+    }
+
+    /// Reports the warnings about the list of backups, and deletes the expired ones.
+    fn review_and_expire(&self) -> Result<(), BackupError> {
+        let catalog = match self.step("listing the backups")?.settings.retention {
+            // Such a repository can have thousands of snapshots.
+            BackupRetention::ALL => self.repository.catalog()?,
+            _ => self.repository.uncached_catalog()?,
+        };
+        // The administrator may have changed the rules during the run.
+        let BackupOverview {
+            settings, results, ..
+        } = self.report(RunEvent::Listed(catalog.warnings()))?;
+        // If the repository is damaged, an old backup may be the only good one.
+        let is_damaged = results.check_error.is_some() || !catalog.unreadable.is_empty();
+        if is_damaged
+            || settings.retention == BackupRetention::ALL
+            || matches!(self.run.task, BackupTask::Trial(_))
+        {
+            return Ok(());
+        }
+        self.step("deleting expired backups")?;
+        let mut expired = Vec::new();
+        for (name, result) in results
+            .volumes
+            .iter()
+            .filter(|(_, result)| result.trial_error.is_none())
+        {
+            expired.extend(catalog.expired(name, &settings.retention));
+            // Until a complete backup follows, an incomplete one has the newest copy of some files.
+            if result.save_error.is_none() {
+                expired.extend(catalog.left_by(name, &results.failed_snapshots));
+            }
+        }
+        let deleted = self.repository.forget(&expired).and_then(|()| {
+            // Pruning rewrites packs, so the nightly runs do it only once a week.
+            if self.run.is_weekly || (self.run.task == BackupTask::Save && !expired.is_empty()) {
+                self.repository.run(&["prune", "--quiet"])?;
+            }
+            Ok(())
+        });
+        deleted.or_else(|error| if is_locked(&error) { Ok(()) } else { Err(error) })
+    }
+}
+
+/// Whether another restic uses the repository, or has died within the last half hour. A later run then does the step.
+fn is_locked(error: &BackupError) -> bool {
+    error.restic_says("already locked")
+}
+
+/// Removes the snapshots that runs have made.
+pub fn remove_snapshots(daemon: &dyn BackupDaemon) -> Result<(), BackupError> {
+    let list = list_volumes(daemon)?;
+    let snapshots = list
+        .volumes
+        .into_iter()
+        .flat_map(|volume| volume.snapshots)
+        .chain(list.left_over);
+    for snapshot in snapshots.filter(|snapshot| snapshot.name == SNAPSHOT_NAME) {
+        remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)?;
+    }
+    Ok(())
+}
+
+/// restic inherits these settings. A backup is worth more than its priority, so failures are ignored.
+fn yield_resources(is_idle: bool) {
+    // The daemon is the last process that the kernel kills for memory. restic must be the first.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a setting of the kernel, not data of a node"
+    )]
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    if is_idle {
+        for (program, arguments) in [
+            ("chrt", ["--idle", "--pid", "0"]),
+            ("ionice", ["--class", "3", "--pid"]),
+        ] {
+            let mut command = Command::new(program);
+            command.args(arguments).arg(std::process::id().to_string());
+            let _ = command.stdin(Stdio::null()).stderr(Stdio::null()).status();
+        }
+    }
+}
+
+/// Stops the run when the daemon closes this process's standard input.
+fn end_with_daemon(stop: Arc<AtomicBool>) {
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        stop.store(true, Ordering::Relaxed);
+        // The main thread may wait for the mount or for the daemon.
+        std::thread::sleep(2 * END_TIMEOUT);
+        if getpgrp() == getpid() {
+            let _ = kill_current_process_group(Signal::KILL);
+        }
+    });
+}

@@ -1,0 +1,304 @@
+//! The run that is under way, and what earlier runs have achieved. All nodes share this record.
+
+use std::collections::BTreeMap;
+
+use bramble_base::human::DAY_S;
+use serde::{Deserialize, Serialize};
+
+use super::settings::BackupSettings;
+
+const RETRY_PAUSE_S: i64 = 3600;
+const RETRIES_MAX: u32 = 3;
+/// Less than seven days, because the run of a night ends after its start.
+const WEEK_S: u64 = 6 * DAY_S + DAY_S / 2;
+/// A run that has needed this many starts may itself be what ends the daemons.
+const STARTS_MAX: u32 = 8;
+/// The size of a shared record is limited.
+const ERROR_CHARS_MAX: usize = 500;
+const DETAILED_ERRORS_MAX: usize = 32;
+const FAILED_SNAPSHOTS_MAX: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupTask {
+    Nightly,
+    /// Saves what the nightly run has missed.
+    Retry,
+    /// `bramble backup now`.
+    Save,
+    /// `bramble backup test`, for this volume or for the next one in turn.
+    Trial(Option<String>),
+}
+
+impl BackupTask {
+    pub(super) fn is_scheduled(&self) -> bool {
+        matches!(self, Self::Nightly | Self::Retry)
+    }
+}
+
+/// Entitles one worker to report. Each new start of a run makes the earlier claims invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunClaim {
+    pub run: u64,
+    pub start: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct BackupRun {
+    pub claim: RunClaim,
+    pub task: BackupTask,
+    /// The volumes that get a trial restore.
+    pub trials: Vec<String>,
+    /// Whether this run frees space in the repository and checks it.
+    pub is_weekly: bool,
+    /// The node that works.
+    pub node: Option<String>,
+    /// What that node does, such as `saving web`.
+    pub step: String,
+    /// The nodes that could not do the run, each with its error.
+    pub failures: Vec<(String, String)>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeResult {
+    /// The last run that has finished with this volume.
+    pub run: u64,
+    /// When the snapshot of the last complete backup was made.
+    pub saved_at_s: Option<i64>,
+    pub proven_at_s: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub save_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trial_error: Option<String>,
+}
+
+/// What a worker tells the cluster.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunEvent {
+    Step(String),
+    Volume {
+        name: String,
+        /// The time of the snapshot.
+        saved: Result<i64, String>,
+        trial: Option<Result<(), String>>,
+        /// The snapshot of restic that a failed save has left.
+        failed_snapshot: Option<String>,
+    },
+    /// The warnings about the list of backups.
+    Listed(Vec<String>),
+    /// The result of `restic check`.
+    Checked(Result<(), String>),
+    Finished(Result<(), String>),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupResults {
+    pub run: Option<BackupRun>,
+    /// The number of the newest run.
+    pub runs: u64,
+    /// When backups to this repository were switched on.
+    pub since_s: i64,
+    /// When the last nightly run began.
+    pub nightly_at_s: i64,
+    pub weekly_at_s: i64,
+    pub retry_at_s: Option<i64>,
+    pub retries: u32,
+    /// The last node that has reached the repository. It has restic's cache.
+    pub last_node: String,
+    /// Why the last run has failed as a whole.
+    pub error: Option<String>,
+    pub check_error: Option<String>,
+    pub warnings: Vec<String>,
+    /// The ids of the last snapshots that failed saves have left. An older node drops this list, and the snapshots stay.
+    pub failed_snapshots: Vec<String>,
+    pub volumes: BTreeMap<String, VolumeResult>,
+}
+
+impl BackupResults {
+    pub(super) fn due(&self, settings: &BackupSettings, now_s: i64) -> Option<BackupTask> {
+        // A clock that was far ahead must not stop the backups until that day comes.
+        let was_ahead = self.nightly_at_s > now_s + DAY_S.cast_signed();
+        if self.run.is_some() {
+            None
+        } else if settings.night_at_s(now_s) > self.nightly_at_s || was_ahead {
+            Some(BackupTask::Nightly)
+        } else {
+            self.retry_at_s
+                .filter(|at_s| *at_s <= now_s)
+                .map(|_| BackupTask::Retry)
+        }
+    }
+
+    /// Begins a run that no node has claimed yet. `volumes` are the names of all volumes.
+    pub(super) fn open(&mut self, task: BackupTask, volumes: &[String], now_s: i64) {
+        let mut known = std::mem::take(&mut self.volumes);
+        for name in volumes {
+            self.volumes
+                .insert(name.clone(), known.remove(name).unwrap_or_default());
+        }
+        match task {
+            BackupTask::Nightly => (self.nightly_at_s, self.retries, self.retry_at_s) = (now_s, 0, None),
+            BackupTask::Retry => (self.retries, self.retry_at_s) = (self.retries + 1, None),
+            BackupTask::Save | BackupTask::Trial(_) => {}
+        }
+        let is_weekly = task == BackupTask::Nightly && now_s.abs_diff(self.weekly_at_s) >= WEEK_S;
+        self.runs += 1;
+        self.run = Some(BackupRun {
+            claim: RunClaim {
+                run: self.runs,
+                start: 0,
+            },
+            trials: self.trials(&task, is_weekly),
+            task,
+            is_weekly,
+            node: None,
+            step: String::new(),
+            failures: Vec::new(),
+        });
+    }
+
+    fn trials(&self, task: &BackupTask, is_weekly: bool) -> Vec<String> {
+        let next = |has_failed: bool| {
+            let volumes = self.volumes.iter().filter(move |(_, result)| {
+                (result.trial_error.is_some() || result.save_error.is_some()) == has_failed
+            });
+            volumes.min_by_key(|(_, result)| result.proven_at_s)
+        };
+        let failed = self
+            .volumes
+            .iter()
+            .find(|(_, result)| result.trial_error.is_some());
+        let chosen = match task {
+            BackupTask::Trial(Some(name)) => return vec![name.clone()],
+            BackupTask::Trial(None) => [failed.or(next(false)).or(next(true)), None],
+            // A volume that keeps failing must not take the turns of the others. A new one does not wait for weeks.
+            BackupTask::Nightly => [
+                failed,
+                next(false).filter(|(_, result)| is_weekly || result.proven_at_s.is_none()),
+            ],
+            BackupTask::Retry | BackupTask::Save => [None, None],
+        };
+        chosen
+            .into_iter()
+            .flatten()
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Whether the run that is under way has yet to save this volume.
+    pub(super) fn awaits(&self, volume: &str) -> bool {
+        let (Some(run), Some(result)) = (&self.run, self.volumes.get(volume)) else {
+            return false;
+        };
+        result.run != run.claim.run
+            && match run.task {
+                BackupTask::Nightly | BackupTask::Save => true,
+                BackupTask::Retry => {
+                    result.save_error.is_some() || result.saved_at_s < Some(self.nightly_at_s)
+                }
+                BackupTask::Trial(_) => run.trials.iter().any(|name| name == volume),
+            }
+    }
+
+    /// The run, if `claim` is its newest claim.
+    pub(super) fn run_of(&mut self, claim: RunClaim) -> Option<&mut BackupRun> {
+        self.run.as_mut().filter(|run| run.claim == claim)
+    }
+
+    /// Gives the run to `node`, unless the run has changed hands since the caller saw the claim `seen`.
+    pub(super) fn take(&mut self, seen: RunClaim, node: &str, now_s: i64) -> Option<RunClaim> {
+        let run = self.run_of(seen)?;
+        if seen.start >= STARTS_MAX + u32::try_from(run.failures.len()).unwrap_or(0) {
+            self.close(Some(format!("the run was interrupted {STARTS_MAX} times")), now_s);
+            return None;
+        }
+        run.claim.start += 1;
+        (run.node, run.step) = (Some(node.to_owned()), "opening the repository".into());
+        Some(run.claim)
+    }
+
+    /// Leaves the run to the other nodes.
+    pub(super) fn give_up(&mut self, claim: RunClaim, error: &str) {
+        if let Some(run) = self.run_of(claim)
+            && let Some(node) = run.node.take()
+        {
+            run.failures.push((node, shortened(error)));
+        }
+    }
+
+    /// Ends a run that no node could do.
+    pub(super) fn abandon(&mut self, seen: RunClaim, now_s: i64) {
+        let Some(failures) = self.run_of(seen).map(|run| std::mem::take(&mut run.failures)) else {
+            return;
+        };
+        // The other nodes may never have had the disk or the SSH key, so their errors can mislead.
+        let usual = failures.iter().find(|(node, _)| *node == self.last_node);
+        let error = match (usual, failures.first()) {
+            (Some((node, error)), _) => format!("on {node}: {error}"),
+            (None, Some((node, error))) => {
+                format!("{} did not take part, and on {node}: {error}", self.last_node)
+            }
+            (None, None) => "no node took part".into(),
+        };
+        self.close(Some(error), now_s);
+    }
+
+    /// Returns `false` if the claim is no longer valid.
+    pub(super) fn record(&mut self, claim: RunClaim, event: RunEvent, now_s: i64) -> bool {
+        let Some(run) = self.run.as_mut().filter(|run| run.claim == claim) else {
+            return false;
+        };
+        let error_of = |outcome: Result<(), String>| outcome.err().as_deref().map(shortened);
+        match event {
+            RunEvent::Step(step) => run.step = step,
+            RunEvent::Listed(warnings) => self.warnings = warnings,
+            RunEvent::Volume {
+                name,
+                saved,
+                trial,
+                failed_snapshot,
+            } => {
+                self.failed_snapshots.splice(..0, failed_snapshot);
+                self.failed_snapshots.truncate(FAILED_SNAPSHOTS_MAX);
+                let failed = self.volumes.values().filter(|result| result.save_error.is_some());
+                let has_room = failed.count() < DETAILED_ERRORS_MAX;
+                let result = self.volumes.entry(name).or_default();
+                result.run = claim.run;
+                result.saved_at_s = saved.as_ref().ok().copied().or(result.saved_at_s);
+                result.save_error = error_of(saved.map(drop))
+                    .map(|error| if has_room { error } else { "restic failed".into() });
+                if let Some(trial) = trial {
+                    result.proven_at_s = trial.is_ok().then_some(now_s).or(result.proven_at_s);
+                    result.trial_error = error_of(trial);
+                }
+            }
+            RunEvent::Checked(outcome) => {
+                self.check_error = error_of(outcome);
+                if run.is_weekly {
+                    self.weekly_at_s = self.nightly_at_s;
+                }
+            }
+            RunEvent::Finished(outcome) => {
+                self.last_node = run.node.clone().unwrap_or_default();
+                self.close(error_of(outcome), now_s);
+            }
+        }
+        true
+    }
+
+    fn close(&mut self, error: Option<String>, now_s: i64) {
+        let has_failed = error.is_some() || self.volumes.values().any(|result| result.save_error.is_some());
+        let was_scheduled = self.run.take().is_some_and(|run| run.task.is_scheduled());
+        if was_scheduled && has_failed && self.retries < RETRIES_MAX {
+            self.retry_at_s = Some(now_s + RETRY_PAUSE_S);
+        }
+        self.error = error;
+    }
+}
+
+fn shortened(error: &str) -> String {
+    error.chars().take(ERROR_CHARS_MAX).collect()
+}

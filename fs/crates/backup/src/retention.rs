@@ -1,0 +1,152 @@
+//! Decides which backups of a volume stay.
+
+use std::cmp::Reverse;
+use std::fmt;
+use std::str::FromStr;
+
+use bramble_base::human::{DAY_S, calendar, parse};
+use serde::{Deserialize, Serialize};
+
+/// After a longer gap, the date of the newest backup can come from a clock that is ahead.
+const TRUSTED_GAP_S_MAX: u64 = 2 * DAY_S;
+
+/// What the rules know of a backup.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RetentionCandidate {
+    pub(super) time_s: i64,
+    pub(super) is_manual: bool,
+}
+
+/// Each number counts only periods that have a backup. So nothing expires while no new backup arrives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRetention {
+    last: usize,
+    daily: usize,
+    weekly: usize,
+    monthly: usize,
+}
+
+impl Default for BackupRetention {
+    fn default() -> Self {
+        Self {
+            last: 3,
+            daily: 7,
+            weekly: 4,
+            monthly: 6,
+        }
+    }
+}
+
+impl BackupRetention {
+    /// Bramble deletes nothing in the repository.
+    pub const ALL: Self = Self {
+        last: 0,
+        daily: 0,
+        weekly: 0,
+        monthly: 0,
+    };
+
+    /// Takes the backups of a volume, the last one saved first. Returns for each backup whether it stays.
+    pub(super) fn select(&self, backups: &[RetentionCandidate]) -> Vec<bool> {
+        let Some(newest) = backups.first().filter(|_| *self != Self::ALL) else {
+            return vec![true; backups.len()];
+        };
+        // If a date is after that of the newest backup, one of the two is wrong. Such a backup stays, and does not count.
+        let mut stays: Vec<_> = backups
+            .iter()
+            .map(|backup| backup.time_s > newest.time_s)
+            .collect();
+        let counted: Vec<_> = (0..backups.len()).filter(|index| !stays[*index]).collect();
+        // A backup with a doubtful date or a manual one must not displace another. So the rules also apply without them.
+        for all in [with_plausible_dates(backups, &counted), counted] {
+            let nightly = all
+                .iter()
+                .copied()
+                .filter(|index| !backups[*index].is_manual)
+                .collect();
+            for index in [nightly, all]
+                .into_iter()
+                .flat_map(|some| self.kept_of(backups, some))
+            {
+                stays[index] = true;
+            }
+        }
+        stays
+    }
+
+    /// Applies the rules to the backups at these indexes.
+    fn kept_of(&self, backups: &[RetentionCandidate], mut indexes: Vec<usize>) -> Vec<usize> {
+        // `daily` also counts backups, which needs no clock.
+        let recent = self.last.max(self.daily).max(1);
+        let mut kept: Vec<_> = indexes.iter().copied().take(recent).collect();
+        indexes.sort_by_key(|index| Reverse(backups[*index].time_s));
+        for (count, period_of) in [
+            (self.daily, calendar::day_number as fn(i64) -> i64),
+            (self.weekly, calendar::week_number),
+            (self.monthly, calendar::month_number),
+        ] {
+            let mut last_of_period = indexes.clone();
+            last_of_period.dedup_by_key(|index| period_of(backups[*index].time_s));
+            kept.extend(last_of_period.into_iter().take(count));
+        }
+        kept
+    }
+}
+
+/// Leaves out the backups that are dated before an earlier one, and the newest one if it follows a long gap.
+fn with_plausible_dates(backups: &[RetentionCandidate], indexes: &[usize]) -> Vec<usize> {
+    let (mut plausible, mut latest_s) = (Vec::new(), i64::MIN);
+    for &index in indexes.iter().rev() {
+        let time_s = backups[index].time_s;
+        if time_s >= latest_s && (index > 0 || time_s.abs_diff(latest_s) <= TRUSTED_GAP_S_MAX) {
+            latest_s = time_s;
+            plausible.push(index);
+        }
+    }
+    plausible.reverse();
+    plausible
+}
+
+impl FromStr for BackupRetention {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut retention = Self::ALL;
+        if parse::trim(text).eq_ignore_ascii_case("all") {
+            return Ok(retention);
+        }
+        let usage = || format!("give numbers above 0 as in {}, or all", Self::default());
+        for rule in text.split(',') {
+            let (name, count) = rule.split_once(':').ok_or_else(usage)?;
+            let field = match parse::trim(name) {
+                "last" => &mut retention.last,
+                "daily" => &mut retention.daily,
+                "weekly" => &mut retention.weekly,
+                "monthly" => &mut retention.monthly,
+                _ => return Err(usage()),
+            };
+            *field = parse::count(count)
+                .ok()
+                .filter(|count| *count > 0)
+                .ok_or_else(usage)?;
+        }
+        Ok(retention)
+    }
+}
+
+impl fmt::Display for BackupRetention {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::ALL {
+            return formatter.write_str("all");
+        }
+        let rules = [
+            ("last", self.last),
+            ("daily", self.daily),
+            ("weekly", self.weekly),
+            ("monthly", self.monthly),
+        ];
+        let given = rules.iter().filter(|(_, count)| *count > 0);
+        let given: Vec<_> = given.map(|(name, count)| format!("{name}:{count}")).collect();
+        formatter.write_str(&given.join(","))
+    }
+}

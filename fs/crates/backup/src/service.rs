@@ -1,0 +1,223 @@
+//! Keeps the shared records of backups, and answers calls about them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
+use raftstore::clock::Clock;
+use raftstore::meta::{MetaStore, SharedRecord, Volume};
+
+use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
+use super::outside;
+use super::results::{BackupResults, BackupTask};
+use super::settings::BackupSettings;
+use super::status::{BackupsStatus, VolumeBackupStatus};
+
+const SCHEDULES_RECORD: &str = "snapshot-schedules";
+/// A write fails if another node has written since the read.
+const WRITE_ATTEMPTS_MAX: u32 = 8;
+
+pub struct BackupService {
+    pub records: Arc<dyn SharedRecords>,
+    pub meta: Arc<MetaStore>,
+    pub clock: Arc<dyn Clock>,
+    /// This node's name.
+    pub node: String,
+    pub mount: PathBuf,
+}
+
+impl BackupService {
+    pub(super) fn settings(&self) -> Result<RecordCopy<BackupSettings>, WireError> {
+        RecordCopy::read(&*self.records, "backup-settings")
+    }
+
+    pub(super) fn results(&self) -> Result<RecordCopy<BackupResults>, WireError> {
+        RecordCopy::read(&*self.records, "backup-results")
+    }
+
+    /// The volumes that a run saves.
+    fn volumes(&self) -> Result<Vec<Volume>, WireError> {
+        let mut volumes = self.meta.reader().volumes()?;
+        volumes.retain(|volume| !volume.labels.contains_key(RESTORING_LABEL));
+        Ok(volumes)
+    }
+
+    pub(super) fn volume_names(&self) -> Result<Vec<String>, WireError> {
+        Ok(self.volumes()?.into_iter().map(|volume| volume.name).collect())
+    }
+
+    /// Commits a change of the newest results. `change` also gets the time.
+    pub(super) async fn update<T>(
+        &self,
+        change: impl Fn(&mut BackupResults, i64) -> T,
+    ) -> Result<T, WireError> {
+        let mut attempts = 1;
+        loop {
+            self.records.refresh().await?;
+            let mut results = self.results()?;
+            let answer = change(&mut results.value, self.clock.wall().sec);
+            match results.commit(&*self.records).await {
+                Err(_) if attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
+                committed => return committed.map(|()| answer),
+            }
+        }
+    }
+
+    pub async fn answer(&self, call: BackupCall) -> Result<BackupOverview, WireError> {
+        self.records.refresh().await?;
+        if !self.records.are_supported() {
+            return refuse(
+                "backups need this version of Bramble on all nodes: install it everywhere, and run `bramble upgrade`",
+            );
+        }
+        match call {
+            BackupCall::Read => return self.overview(),
+            BackupCall::Configure(settings) => self.configure(settings).await?,
+            BackupCall::Request(task) => self.request(task).await?,
+            BackupCall::Report(claim, event) => {
+                let recorded = self.update(|results, now_s| results.record(claim, event.clone(), now_s));
+                if !recorded.await? {
+                    return refuse("the run has ended, or another node has taken it over");
+                }
+            }
+            BackupCall::AdoptSchedules(value) => {
+                let old = self.records.read(SCHEDULES_RECORD)?;
+                if !old.value.is_empty() {
+                    return refuse("this cluster has snapshot schedules already");
+                }
+                let (version, value) = (old.version + 1, value.into());
+                self.records
+                    .write(SCHEDULES_RECORD, SharedRecord { version, value })
+                    .await?;
+            }
+        }
+        self.records.refresh().await?;
+        self.overview()
+    }
+
+    async fn configure(&self, new: BackupSettings) -> Result<(), WireError> {
+        let mut settings = self.settings()?;
+        let (was_on, is_other) = (settings.value.is_on, !settings.value.has_repository_of(&new));
+        if is_other || was_on != new.is_on {
+            // This write comes first: the results of the old repository must never count for the new one.
+            let reset = self.update(|results, now_s| {
+                *results = BackupResults {
+                    runs: results.runs,
+                    since_s: now_s,
+                    nightly_at_s: now_s,
+                    last_node: self.node.clone(),
+                    check_error: results.check_error.take().filter(|_| !is_other),
+                    volumes: Some(std::mem::take(&mut results.volumes))
+                        .filter(|_| !is_other)
+                        .unwrap_or_default(),
+                    ..BackupResults::default()
+                };
+            });
+            reset.await?;
+        }
+        settings.value = new;
+        settings.commit(&*self.records).await
+    }
+
+    async fn request(&self, task: BackupTask) -> Result<(), WireError> {
+        if !self.settings()?.value.is_on {
+            return refuse("backups are off: `bramble backup to REPOSITORY` switches them on");
+        }
+        let volumes = self.volume_names()?;
+        match &task {
+            BackupTask::Trial(Some(name)) if !volumes.contains(name) => {
+                return refuse(&format!(
+                    "there is no volume {name}: `bramble volume ls` lists them"
+                ));
+            }
+            _ if volumes.is_empty() => {
+                return refuse(
+                    "there are no volumes, and a backup has only volumes: `bramble volume create NAME --path DIR` \
+                     makes one of a directory",
+                );
+            }
+            _ => {}
+        }
+        let opened = self.update(|results, now_s| {
+            let is_idle = results.run.is_none();
+            if is_idle {
+                results.open(task.clone(), &volumes, now_s);
+            }
+            is_idle
+        });
+        if !opened.await? {
+            return refuse("another run has just begun: try again");
+        }
+        Ok(())
+    }
+
+    fn outside(&self, settings: &BackupSettings) -> Result<Vec<String>, WireError> {
+        let reader = self.meta.reader();
+        let paths = outside::find(&reader, &reader.volumes()?, &settings.ignored)?;
+        Ok(paths
+            .iter()
+            .map(|path| self.mount.join(path).display().to_string())
+            .collect())
+    }
+
+    fn overview(&self) -> Result<BackupOverview, WireError> {
+        let settings = self.settings()?.value;
+        Ok(BackupOverview {
+            outside: self.outside(&settings)?,
+            settings,
+            results: self.results()?.value,
+            volumes: self.volumes()?.into_iter().map(VolumeDefinition::of).collect(),
+            schedules: self.records.read(SCHEDULES_RECORD)?.value.into(),
+            node: self.node.clone(),
+            mount: self.mount.clone(),
+            now_s: self.clock.wall().sec,
+            feature_level: self.meta.reader().feature_level()?,
+        })
+    }
+
+    /// Reads this node's copy of the records, which needs no quorum.
+    #[must_use]
+    pub fn status(&self) -> BackupsStatus {
+        self.read_status().unwrap_or_else(|error| BackupsStatus {
+            error: Some(format!("the records of the backups cannot be read: {error}")),
+            ..BackupsStatus::default()
+        })
+    }
+
+    fn read_status(&self) -> Result<BackupsStatus, WireError> {
+        let settings = self.settings()?.value;
+        if !settings.is_on {
+            return Ok(BackupsStatus::default());
+        }
+        let mut results = self.results()?.value;
+        let volumes = self.volumes()?.into_iter().map(|volume| {
+            let result = results.volumes.remove(&volume.name).unwrap_or_default();
+            VolumeBackupStatus {
+                name: volume.name,
+                created_at_s: volume.created.sec,
+                saved_at_s: result.saved_at_s,
+                proven_at_s: result.proven_at_s,
+                save_error: result.save_error,
+                trial_error: result.trial_error,
+            }
+        });
+        let volumes = volumes.collect();
+        let (running_on, step) = results.run.and_then(|run| Some((run.node?, run.step))).unzip();
+        Ok(BackupsStatus {
+            repository: Some(settings.shown_repository()),
+            since_s: results.since_s,
+            running_on,
+            step,
+            error: results.error,
+            check_error: results.check_error,
+            warnings: results.warnings,
+            volumes,
+            outside: self.outside(&settings)?,
+        })
+    }
+}
+
+fn refuse<T>(why: &str) -> Result<T, WireError> {
+    Err(WireError::Refused(why.into()))
+}

@@ -1,0 +1,157 @@
+//! The administrator's settings for backups.
+
+use std::collections::BTreeMap;
+
+use bramble_base::human::{DAY_S, parse};
+use serde::{Deserialize, Serialize};
+
+use super::retention::BackupRetention;
+
+/// This type has no `Debug`, so that the key cannot reach a log.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupSettings {
+    /// The other fields stay while backups are off, so that a restore still works.
+    pub is_on: bool,
+    /// As restic takes it. Empty until the administrator has set one.
+    pub repository: String,
+    pub key: String,
+    /// Variables for restic, such as the credentials of S3.
+    pub environment: BTreeMap<String, String>,
+    /// When the nightly run starts: seconds after midnight in UTC.
+    pub start_s: u64,
+    pub retention: BackupRetention,
+    pub memory_bytes_max: u64,
+    /// restic is ended when it has moved no data for this time.
+    pub timeout_s: u64,
+    /// Paths outside of volumes that need no backup, relative to the mount point.
+    pub ignored: Vec<String>,
+}
+
+impl Default for BackupSettings {
+    fn default() -> Self {
+        Self {
+            is_on: false,
+            repository: String::new(),
+            key: String::new(),
+            environment: BTreeMap::new(),
+            start_s: 3 * 3600,
+            retention: BackupRetention::default(),
+            memory_bytes_max: 350 << 20,
+            timeout_s: 1800,
+            ignored: Vec::new(),
+        }
+    }
+}
+
+/// The settings that each backup records for a new cluster. They contain no secret. Fields may be added but never changed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct BackupPolicy {
+    start_s: u64,
+    pub(super) retention: BackupRetention,
+    memory_bytes_max: u64,
+    timeout_s: u64,
+    ignored: Vec<String>,
+}
+
+impl BackupSettings {
+    pub(super) fn policy(&self) -> BackupPolicy {
+        BackupPolicy {
+            start_s: self.start_s,
+            retention: self.retention,
+            memory_bytes_max: self.memory_bytes_max,
+            timeout_s: self.timeout_s,
+            ignored: self.ignored.clone(),
+        }
+    }
+
+    pub(super) fn adopt(&mut self, policy: BackupPolicy) {
+        BackupPolicy {
+            start_s: self.start_s,
+            retention: self.retention,
+            memory_bytes_max: self.memory_bytes_max,
+            timeout_s: self.timeout_s,
+            ignored: self.ignored,
+        } = policy;
+    }
+
+    /// A slash at the end of the address makes no difference.
+    #[must_use]
+    pub fn has_repository_of(&self, other: &Self) -> bool {
+        self.repository.trim_end_matches('/') == other.repository.trim_end_matches('/')
+    }
+
+    /// The directory of a repository that is on a node's own disk.
+    #[must_use]
+    pub fn local_path(&self) -> Option<&str> {
+        let path = self.repository.strip_prefix("local:");
+        path.or_else(|| {
+            (self.repository.starts_with('/') || !self.repository.contains(':')).then_some(&*self.repository)
+        })
+    }
+
+    /// The password in an address such as `rest:https://USER:PASSWORD@HOST`.
+    fn address_password(&self) -> Option<&str> {
+        let (_, rest) = self.repository.split_once("://")?;
+        let (login, _) = rest.rsplit_once('@')?;
+        Some(login.split_once(':')?.1).filter(|password| !password.is_empty())
+    }
+
+    /// Removes the password of the repository's address from a text.
+    #[must_use]
+    pub fn redact(&self, text: &str) -> String {
+        match self.address_password() {
+            Some(password) => text.replace(&format!(":{password}@"), ":***@"),
+            None => text.to_owned(),
+        }
+    }
+
+    #[must_use]
+    pub fn shown_repository(&self) -> String {
+        self.redact(&self.repository)
+    }
+
+    /// The last start of a night that is not after `now_s`.
+    pub(super) fn night_at_s(&self, now_s: i64) -> i64 {
+        now_s - (now_s - self.start_s.cast_signed()).rem_euclid(DAY_S.cast_signed())
+    }
+}
+
+/// Parses `HH:MM` or `HH:MM:SS`. Returns the seconds after midnight.
+pub fn parse_time_of_day(text: &str) -> Result<u64, String> {
+    let parts: Option<Vec<u64>> = parse::trim(text)
+        .split(':')
+        .map(|part| part.parse().ok())
+        .collect();
+    match parts.as_deref() {
+        Some(&[hour @ 0..24, minute @ 0..60]) => Ok(hour * 3600 + minute * 60),
+        Some(&[hour @ 0..24, minute @ 0..60, second @ 0..60]) => Ok(hour * 3600 + minute * 60 + second),
+        _ => Err("give a time of day such as 03:00 or 23:30".into()),
+    }
+}
+
+/// Parses lines of the form `NAME=VALUE`. An error never quotes a line, because the line can be a secret.
+pub fn parse_environment(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let mut environment = BTreeMap::new();
+    for (number, line) in (1..).zip(text.lines().map(parse::trim)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let is_name =
+            |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+        let pair = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let Some((name, value)) = pair.filter(|(name, value)| is_name(name) && !value.contains('\0')) else {
+            return Err(format!("line {number} does not have the form NAME=VALUE"));
+        };
+        if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
+            return Err(format!(
+                "remove {name} from line {number}: give the repository as an argument, and its key with --key-file"
+            ));
+        }
+        let unquoted = ['"', '\'']
+            .into_iter()
+            .find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        environment.insert(name.to_owned(), unquoted.unwrap_or(value).to_owned());
+    }
+    Ok(environment)
+}

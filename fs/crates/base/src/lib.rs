@@ -1,0 +1,7 @@
+//! Small tools for all layers: texts for people, tasks, the device and mounts.
+
+pub mod device;
+pub mod human;
+pub mod manual_clock;
+pub mod mount;
+pub mod task;

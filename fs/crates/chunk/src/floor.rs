@@ -1,0 +1,36 @@
+//! Raises the chunk floor of a session that proposes nothing.
+//!
+//! Each proposal carries the floor, and no node drops a chunk above it. So the last chunks of an idle node would stay
+//! after another node has removed their file.
+
+use std::sync::Arc;
+
+use bramble_backend::BackendError;
+use bytes::Bytes;
+use raftstore::meta::Op;
+
+use super::merger::{Merger, blocking};
+
+impl Merger {
+    /// Raises this node's floor whenever reclaiming waits for a floor. Runs until it is dropped.
+    pub async fn run_floor(&self) {
+        loop {
+            self.replicator.floor_needed.notified().await;
+            if let Err(error) = self.raise_floor().await {
+                tracing::debug!(%error, "cannot raise the chunk floor");
+            }
+        }
+    }
+
+    async fn raise_floor(&self) -> Result<(), BackendError> {
+        let (namer, view) = ((self.namer)(), Arc::clone(&self.replicator.view));
+        let session = namer.session();
+        let committed = blocking(move || view.chunk_floor(session)).await?;
+        if committed.is_some_and(|committed| committed < namer.floor()) {
+            // Nodes of all versions know this op, and it changes no file.
+            let op = Op::ReserveInodes { count: 1 };
+            self.propose.submit(op, Bytes::new()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,277 @@
+//! Background work on a node's chunks: repair, reclaiming, scrubbing and compaction.
+//!
+//! All of it runs at a limited rate, and waits while programs read and write.
+
+mod reclaim;
+mod repair;
+mod scrub;
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftstore::meta::ChunkId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use self::repair::RepairProgress;
+pub use self::scrub::{ScrubPass, ScrubProgress};
+
+use super::rate_limit::Budget;
+use super::replicator::{ChunkReplicator, permits_for};
+use super::watcher::ChunkWatcher;
+use bramble_base::device::DeviceSpeed;
+use bramble_base::task::SpawnBoxed as _;
+
+/// Limits and intervals of [`ChunkMaintenance`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MaintenanceOptions {
+    /// Bytes that repair fetches per second.
+    pub repair_bytes_per_s_max: u64,
+    /// Bytes that scrubbing reads per second.
+    pub scrub_bytes_per_s_max: u64,
+    /// Bytes that compaction copies per second.
+    pub compact_bytes_per_s_max: u64,
+    /// How long after its first reference a chunk may be missing here, since its copy may still be on its
+    /// way.
+    pub missing_grace: Duration,
+    /// How long a dead chunk is kept, for readers that have just read its name.
+    pub dead_grace: Duration,
+    /// Time until a failed repair is tried again.
+    pub retry_after: Duration,
+    /// Time between two walks over all chunks. They find missing chunks and garbage that no event reported.
+    pub walk_every: Duration,
+    /// Time between two passes that read all chunks. Only time in which the daemon runs counts.
+    pub scrub_every: Duration,
+    /// Time between two searches for packs to compact.
+    pub compact_every: Duration,
+}
+
+impl Default for MaintenanceOptions {
+    fn default() -> Self {
+        Self {
+            repair_bytes_per_s_max: 8 << 20,
+            scrub_bytes_per_s_max: 1 << 20,
+            compact_bytes_per_s_max: 2 << 20,
+            missing_grace: Duration::from_secs(10),
+            dead_grace: Duration::from_secs(30),
+            retry_after: Duration::from_secs(30),
+            walk_every: Duration::from_secs(3600),
+            scrub_every: Duration::from_secs(3 * 24 * 3600),
+            compact_every: Duration::from_secs(30),
+        }
+    }
+}
+
+/// Bounds of the repair rate. The lower one lets repair finish on any device. The upper one leaves the
+/// processor to other work.
+const REPAIR_BYTES_PER_S: RangeInclusive<u64> = 1 << 20..=32 << 20;
+/// Bounds of the compaction rate. They are lower, since compaction only frees space.
+const COMPACT_BYTES_PER_S: RangeInclusive<u64> = 256 << 10..=8 << 20;
+
+impl MaintenanceOptions {
+    /// Repairs at half of the device's write rate, so that programs have the other half. Compacts at an
+    /// eighth, since compaction is not urgent.
+    #[must_use]
+    pub fn for_device(device: &DeviceSpeed) -> Self {
+        Self {
+            repair_bytes_per_s_max: device.share(2, REPAIR_BYTES_PER_S),
+            compact_bytes_per_s_max: device.share(8, COMPACT_BYTES_PER_S),
+            ..Self::default()
+        }
+    }
+}
+
+/// Does the background work. All loops share it.
+pub(super) struct Maintainer {
+    pub(super) replicator: Arc<ChunkReplicator>,
+    pub(super) watcher: Arc<ChunkWatcher>,
+    pub(super) options: MaintenanceOptions,
+    repair_budget: Budget,
+    scrub_budget: Budget,
+    compact_budget: Budget,
+    /// Limits the bytes that are fetched at a time.
+    fetching: Semaphore,
+    progress: Mutex<RepairProgress>,
+    scrub: Mutex<ScrubProgress>,
+    /// Notified when an administrator starts a scrub.
+    scrub_wanted: Notify,
+    /// New chunks whose copies have not arrived here yet.
+    awaited: Mutex<DelayedChunks>,
+}
+
+impl Maintainer {
+    pub(super) fn new(
+        replicator: Arc<ChunkReplicator>,
+        watcher: Arc<ChunkWatcher>,
+        options: MaintenanceOptions,
+    ) -> Self {
+        Self {
+            repair_budget: Budget::new(options.repair_bytes_per_s_max),
+            scrub_budget: Budget::new(options.scrub_bytes_per_s_max),
+            compact_budget: Budget::new(options.compact_bytes_per_s_max),
+            fetching: Semaphore::new(permits_for(repair::FETCHING_BYTES_MAX) as usize),
+            progress: Mutex::default(),
+            scrub: Mutex::default(),
+            scrub_wanted: Notify::new(),
+            awaited: Mutex::default(),
+            replicator,
+            watcher,
+            options,
+        }
+    }
+}
+
+/// What a node knows about its copies at this moment. The figures of its keep-alives are seconds old.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopiesReport {
+    /// The report covers the chunks of all log entries up to this one.
+    pub applied_index: u64,
+    /// The last of these entries that has added a chunk; 0 if there was none since the daemon started.
+    pub last_chunk_index: u64,
+    /// Copies of new chunks are still on their way to the node.
+    pub awaits_chunks: bool,
+    /// Older chunks are missing or damaged on the node, or it has not checked that yet.
+    pub lacks_chunks: bool,
+    /// No node that it can reach has some of the missing chunks.
+    pub lacks_source: bool,
+    /// Its device takes no new data.
+    pub lacks_room: bool,
+}
+
+/// Repairs, reclaims, scrubs and compacts until it is dropped.
+pub struct ChunkMaintenance {
+    maintainer: Arc<Maintainer>,
+    _loops: JoinSet<()>,
+}
+
+impl ChunkMaintenance {
+    /// Starts the background work. Must be called within a tokio runtime. `watcher` must be registered with
+    /// the metadata store.
+    #[must_use]
+    pub fn start(
+        replicator: Arc<ChunkReplicator>,
+        watcher: Arc<ChunkWatcher>,
+        options: MaintenanceOptions,
+    ) -> Self {
+        let repair_requests = replicator.take_repair_requests();
+        let maintainer = Arc::new(Maintainer::new(replicator, watcher, options));
+        let mut loops = JoinSet::new();
+        loops.spawn_boxed(Arc::clone(&maintainer).repair_loop(repair_requests));
+        loops.spawn_boxed(Arc::clone(&maintainer).reclaim_loop());
+        loops.spawn_boxed(Arc::clone(&maintainer).scrub_loop());
+        loops.spawn_boxed(Arc::clone(&maintainer).compact_loop());
+        Self {
+            maintainer,
+            _loops: loops,
+        }
+    }
+
+    #[must_use]
+    pub fn repair_progress(&self) -> RepairProgress {
+        let mut progress = self.maintainer.progress();
+        progress.late = self.maintainer.late();
+        progress
+    }
+
+    #[must_use]
+    pub fn scrub_progress(&self) -> ScrubProgress {
+        self.maintainer.scrub_progress()
+    }
+
+    /// Starts the next scrub now. Returns false if one is running already.
+    #[must_use]
+    pub fn scrub_now(&self) -> bool {
+        self.maintainer.scrub_now()
+    }
+
+    /// Whether this node has all chunks that it should store, and none is known to be damaged.
+    #[must_use]
+    pub fn is_clean(&self) -> bool {
+        // Check `is_outdated` first. A walk that has just begun resets it, and then shows in the progress.
+        !self.maintainer.watcher.is_outdated()
+            && self.repair_progress().is_clean()
+            && !self.maintainer.has_damage()
+    }
+
+    #[must_use]
+    pub fn copies_report(&self) -> CopiesReport {
+        let maintainer = &self.maintainer;
+        // The order matters: a chunk is first applied, then awaited, and then counted as missing.
+        CopiesReport {
+            applied_index: maintainer.replicator.view.applied(),
+            last_chunk_index: maintainer.watcher.added_at(),
+            awaits_chunks: maintainer.awaits_chunks(),
+            lacks_chunks: !self.is_clean(),
+            lacks_source: maintainer.progress().has_lost(),
+            lacks_room: maintainer.replicator.store.is_full(),
+        }
+    }
+
+    /// Chunks that this node keeps until all their homes have them.
+    #[must_use]
+    pub fn foreign_chunks(&self) -> u64 {
+        self.maintainer.replicator.foreign.count()
+    }
+
+    /// Index of the last log entry that changed the placement. A node that has not applied it does not know
+    /// yet which chunks it should store.
+    #[must_use]
+    pub fn placed_at(&self) -> u64 {
+        self.maintainer.watcher.placed_at()
+    }
+}
+
+/// Chunks that are checked after a delay.
+#[derive(Debug, Default)]
+struct DelayedChunks {
+    queue: VecDeque<(Instant, ChunkId)>,
+}
+
+/// Most chunks that [`DelayedChunks`] holds.
+const DELAYED_CHUNKS_MAX: usize = 65_536;
+
+impl DelayedChunks {
+    /// Adds chunks that are due after `wait`. All calls must use the same `wait`, since the queue is not
+    /// sorted. Returns false if there was no room.
+    fn add(&mut self, chunks: impl IntoIterator<Item = ChunkId>, wait: Duration) -> bool {
+        let due = Instant::now() + wait;
+        for id in chunks {
+            if self.queue.len() >= DELAYED_CHUNKS_MAX {
+                return false;
+            }
+            self.queue.push_back((due, id));
+        }
+        true
+    }
+
+    /// When the next chunk is due.
+    fn next_due(&self) -> Option<Instant> {
+        self.queue.front().map(|(due, _)| *due)
+    }
+
+    /// Removes and returns up to `max` chunks that are due.
+    fn take_due(&mut self, max: usize) -> Vec<ChunkId> {
+        let now = Instant::now();
+        let due = self
+            .queue
+            .iter()
+            .take(max)
+            .take_while(|(due, _)| *due <= now)
+            .count();
+        self.queue.drain(..due).map(|(_, id)| id).collect()
+    }
+}
+
+/// Sleeps until `due`, or forever if it is `None`.
+async fn sleep_until(due: Option<Instant>) {
+    match due {
+        Some(due) => tokio::time::sleep_until(due).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,252 @@
+//! Reclaiming: drops copies of chunks that no file will ever refer to, and copies that only other nodes
+//! should store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftstore::kv::KvError;
+use raftstore::meta::{ChunkId, NodeId};
+use tokio::time::Instant;
+
+use super::{DelayedChunks, Maintainer, sleep_until};
+use crate::view::Fate;
+
+/// Chunks that a walk checks together.
+const PAGE_CHUNKS: usize = 512;
+/// A walk that must be repeated pauses for this many times its own duration. A home can be away for days.
+const WALK_PAUSE_FACTOR: u32 = 10;
+
+/// Copies that this node can drop.
+#[derive(Debug, Default)]
+pub(crate) struct Garbage {
+    /// No file will ever refer to these.
+    pub(crate) dead: Vec<ChunkId>,
+    /// This node should not store these, and all nodes that should have them.
+    pub(crate) surplus: Vec<ChunkId>,
+    /// Live chunks that this node should not store, the surplus ones included.
+    foreign: u64,
+    /// This node stands in for a chunk that no file refers to yet.
+    has_undecided_foreign: bool,
+}
+
+impl Maintainer {
+    pub(super) async fn reclaim_loop(self: Arc<Self>) {
+        let mut dead = DelayedChunks::default();
+        let mut walk_at = Instant::now() + self.options.dead_grace;
+        let mut pause = self.options.dead_grace;
+        loop {
+            tokio::select! {
+                () = self.replicator.foreign.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
+                changed = self.watcher.dead() => {
+                    let fits = dead.add(changed.chunks, self.options.dead_grace);
+                    if changed.walk || !fits {
+                        walk_at = walk_at.min(Instant::now() + self.options.dead_grace);
+                    }
+                }
+                () = sleep_until(dead.next_due()) => {
+                    let due = dead.take_due(PAGE_CHUNKS);
+                    let undecided = self.drop_dead(due).await;
+                    // They are not below their session's floor yet, so an op may still refer to them.
+                    dead.add(undecided, self.options.dead_grace);
+                }
+                () = tokio::time::sleep_until(walk_at) => {
+                    let begun = Instant::now();
+                    let complete = self.reclaim_walk(&mut dead).await;
+                    pause = (begun.elapsed() * WALK_PAUSE_FACTOR).min(self.options.walk_every).max(self.options.dead_grace);
+                    let wait = if complete { self.options.walk_every } else { pause };
+                    walk_at = Instant::now() + wait;
+                }
+            }
+        }
+    }
+
+    /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
+    /// `dead_grace`. Returns false if foreign chunks remain, `dead` is full, or the metadata could not be read.
+    async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
+        let (mut after, mut kept, mut has_undecided) = (None, 0, false);
+        self.replicator.foreign.walk_begins();
+        loop {
+            let (garbage, next) = match self.garbage(after).await {
+                Ok(found) => found,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot look for chunks to drop");
+                    return false;
+                }
+            };
+            kept += garbage.foreign;
+            for id in garbage.surplus {
+                kept -= u64::from(self.replicator.drop_surplus(id));
+            }
+            has_undecided |= garbage.has_undecided_foreign;
+            if !dead.add(garbage.dead, self.options.dead_grace) {
+                return false;
+            }
+            after = next;
+            if after.is_none() {
+                self.replicator.foreign.walk_ends(kept);
+                return kept == 0 && !has_undecided;
+            }
+        }
+    }
+
+    /// Returns the garbage of one page, and where the next page starts.
+    pub(crate) async fn garbage(
+        self: &Arc<Self>,
+        after: Option<ChunkId>,
+    ) -> Result<(Garbage, Option<ChunkId>), KvError> {
+        let (mut garbage, foreign, last) = self
+            .blocking(move |maintainer| maintainer.unwanted(after))
+            .await?;
+        for (homes, chunks) in foreign {
+            garbage.foreign += chunks.len() as u64;
+            // While a cluster grows, a group can have fewer homes than fsync promises copies.
+            if homes.len() < self.replicator.durable_copies(homes.len())? {
+                continue;
+            }
+            let asked = Instant::now();
+            let surplus = self.on_all(&homes, chunks).await;
+            if asked.elapsed() < self.replicator.promises.reliable_for() {
+                garbage.surplus.extend(surplus);
+            }
+        }
+        Ok((garbage, last))
+    }
+
+    /// Checks one page of this node's chunks. Returns the dead ones, the live ones that only other nodes
+    /// should store (grouped by those nodes), and where the next page starts.
+    #[expect(clippy::type_complexity, reason = "used once, next to its only caller")]
+    fn unwanted(
+        &self,
+        after: Option<ChunkId>,
+    ) -> Result<(Garbage, BTreeMap<Vec<NodeId>, Vec<ChunkId>>, Option<ChunkId>), KvError> {
+        let page = self.replicator.store.chunks(after, PAGE_CHUNKS);
+        let last = page.last().map(|(id, _)| *id);
+        let mut garbage = Garbage::default();
+        let mut foreign: BTreeMap<Vec<NodeId>, Vec<ChunkId>> = BTreeMap::new();
+        let live = self.live_after(after, last)?;
+        let mut homes = self.replicator.group_homes();
+        for (id, _) in page {
+            let fate = match live.binary_search(&id) {
+                Ok(_) => Fate::Live,
+                Err(_) => self.replicator.view.fate(id)?,
+            };
+            match fate {
+                Fate::Dead => garbage.dead.push(id),
+                Fate::Live if !homes.is_here(id)? => {
+                    foreign.entry(homes.of(id)?.to_vec()).or_default().push(id);
+                }
+                Fate::Undecided => garbage.has_undecided_foreign |= !homes.is_here(id)?,
+                Fate::Live => {}
+            }
+        }
+        Ok((garbage, foreign, last))
+    }
+
+    /// Live chunks after `after`, in order. Most chunks of a node are live, and one list is much cheaper than
+    /// a look-up for each. The list may end before `last`, so a chunk that is not in it can still be live.
+    fn live_after(&self, after: Option<ChunkId>, last: Option<ChunkId>) -> Result<Vec<ChunkId>, KvError> {
+        match last {
+            Some(last) if last.payload_index().is_none() => {
+                self.replicator.view.chunks(after, 2 * PAGE_CHUNKS)
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns those of `chunks` that all `homes` have.
+    async fn on_all(&self, homes: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+        let transport = &self.replicator.transport;
+        // Each question to a dead node would wait for its timeout.
+        if transport.nearest(homes).len() < homes.len() {
+            return Vec::new();
+        }
+        for home in homes {
+            match transport.has(*home, chunks.clone()).await {
+                Ok(present) => {
+                    let present = BTreeSet::from_iter(present);
+                    chunks.retain(|id| present.contains(id));
+                }
+                Err(error) => {
+                    tracing::debug!(node = home, %error, "cannot ask a node for its copies");
+                    return Vec::new();
+                }
+            }
+        }
+        chunks
+    }
+
+    /// Drops the chunks that are dead. Returns those that an op may still refer to.
+    pub(crate) async fn drop_dead(self: &Arc<Self>, chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+        let fates = self.blocking(move |maintainer| {
+            let mut fates = Vec::with_capacity(chunks.len());
+            for id in chunks {
+                fates.push((id, maintainer.replicator.view.fate(id)?));
+            }
+            Ok(fates)
+        });
+        let fates = match fates.await {
+            Ok(fates) => fates,
+            Err(error) => {
+                tracing::warn!(%error, "cannot check whether chunks are still in use");
+                return Vec::new();
+            }
+        };
+        let mut undecided = Vec::new();
+        for (id, fate) in fates {
+            match fate {
+                Fate::Dead => {
+                    self.replicator.store.remove(id);
+                }
+                Fate::Undecided => {
+                    // The chunk's session can be this node's, even if only other nodes store the chunk.
+                    self.replicator.floor_needed.notify_one();
+                    if self.replicator.store.contains(id) {
+                        undecided.push(id);
+                    }
+                }
+                Fate::Live => {}
+            }
+        }
+        undecided
+    }
+
+    pub(super) async fn compact_loop(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.options.compact_every).await;
+            let store = Arc::clone(&self.replicator.store);
+            let _ = tokio::task::spawn_blocking(move || store.save_damage()).await;
+            loop {
+                self.yield_to_programs().await;
+                match self.replicator.store.compact_step(COMPACT_STEP_BYTES).await {
+                    Ok(step) => {
+                        for id in &step.damaged {
+                            self.replicator.request_repair(*id);
+                        }
+                        if step.copied_bytes == 0 {
+                            break;
+                        }
+                        // On a full device programs cannot write before this is done, so it may use the
+                        // higher rate of repair.
+                        let budget = if self.replicator.store.is_full() {
+                            &self.repair_budget
+                        } else {
+                            &self.compact_budget
+                        };
+                        budget.take(step.copied_bytes).await;
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot compact the chunk store");
+                        tokio::time::sleep(COMPACT_RETRY).await;
+                        break;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Bytes that compaction copies before it waits for its rate limit.
+const COMPACT_STEP_BYTES: u64 = 1 << 20;
+/// Pause of compaction after a failure.
+const COMPACT_RETRY: Duration = Duration::from_secs(60);

@@ -1,0 +1,175 @@
+//! Serves other nodes' requests for chunks.
+
+use std::sync::Arc;
+
+use bramble_base::task::SpawnBoxed as _;
+use bytes::Bytes;
+use raftstore::kv::KvError;
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId};
+use tokio::task::JoinSet;
+
+use super::replicator::ChunkReplicator;
+use super::store::{ChunkStoreError, ReadError};
+use super::transport::{ChunkTransport, TransportError};
+
+/// Nodes that stored the chunk: this one, or those of the chain.
+type StoredNodes = Result<Vec<NodeId>, TransportError>;
+
+impl ChunkReplicator {
+    /// Stores a chunk here, and at the same time passes it on along `chain`. A node that fails is skipped.
+    /// Returns the nodes that have the chunk on their device, as soon as there are `enough` (0: all), or all
+    /// have been tried. If a node is late, the answer names fewer, so that the writer can ask a stand-in.
+    ///
+    /// # Errors
+    /// If no node could store the chunk.
+    pub async fn serve_put(
+        &self,
+        id: ChunkId,
+        data: Bytes,
+        chain: Vec<NodeId>,
+        enough: u32,
+    ) -> Result<Vec<NodeId>, TransportError> {
+        if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
+            let error = ChunkStoreError::BadLength(data.len());
+            return Err(TransportError::Failed(self.node, error.to_string()));
+        }
+        let failed = |error: KvError| TransportError::Failed(self.node, error.to_string());
+        let is_home = self.is_home(id).map_err(failed)?;
+        // The writer may not know yet that this node leaves.
+        if !is_home && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
+            let why = "a temporary or leaving node does not stand in";
+            return Err(TransportError::Failed(self.node, why.into()));
+        }
+        let allows_stand_ins = self.allows_stand_ins().map_err(failed)?;
+        let len = data.len();
+        let enough = if enough == 0 {
+            chain.len() + 1
+        } else {
+            enough as usize
+        };
+        let mut copies: JoinSet<StoredNodes> = JoinSet::new();
+        if !chain.is_empty() {
+            let transport = Arc::clone(&self.transport);
+            let rest = enough.saturating_sub(1).max(1) as u32;
+            copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest));
+        }
+        let (node, stored) = (self.node, self.store_new(id, data, is_home));
+        copies.spawn_boxed(async move {
+            match stored.await {
+                Ok(()) => Ok(vec![node]),
+                Err(ChunkStoreError::NoSpace) => Err(TransportError::NoSpace(node)),
+                Err(error) => Err(TransportError::Failed(node, error.to_string())),
+            }
+        });
+        let mut durable = Vec::new();
+        let mut failure = TransportError::Failed(node, "shutting down".into());
+        while durable.len() < enough {
+            // Each missing copy adds to the time, so that a node further down the chain gives up first.
+            let patience = self.options.stand_in_after * (enough - durable.len()) as u32;
+            let copy = tokio::select! {
+                copy = copies.join_next() => copy,
+                () = tokio::time::sleep(patience), if allows_stand_ins && !durable.is_empty() => None,
+            };
+            match copy {
+                Some(Ok(Ok(nodes))) => durable.extend(nodes),
+                Some(Ok(Err(error))) => failure = error,
+                Some(Err(_)) => {}
+                None => break,
+            }
+        }
+        self.finish_in_background(copies, len);
+        if durable.is_empty() {
+            Err(failure)
+        } else {
+            Ok(durable)
+        }
+    }
+
+    /// Verified bytes of a chunk or payload from this node's own devices; `len` 0 means to the end.
+    ///
+    /// # Errors
+    /// [`TransportError::NotThere`] if there is no good copy here. A damaged copy is queued for repair.
+    pub async fn serve_get(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, TransportError> {
+        if self.local_reads.is_hanging(self.options.read_hedge_after) {
+            // After an error the caller asks the next node at once.
+            let why = "its device is not responding".to_owned();
+            return Err(TransportError::Failed(self.node, why));
+        }
+        if let Some(log_index) = id.payload_index() {
+            // An entry that this node has not applied may differ from the committed one. Whether a file still
+            // refers to the payload is not checked: the caller may have applied less of the log, and still
+            // need it.
+            if log_index > self.view.applied() {
+                return Err(TransportError::NotThere(self.node, id));
+            }
+            if let Some(bytes) = self.read_journal(log_index, offset, len).await {
+                return Ok(bytes);
+            }
+        }
+        match self.read_local(id, offset, len).await {
+            Ok(bytes) => Ok(bytes),
+            Err(ReadError::Range { .. }) => Err(TransportError::Failed(
+                self.node,
+                format!("no such range in chunk {id}"),
+            )),
+            Err(ReadError::Missing(_)) => Err(TransportError::NotThere(self.node, id)),
+            Err(ReadError::Bad(_)) => {
+                self.request_repair(id);
+                Err(TransportError::NotThere(self.node, id))
+            }
+        }
+    }
+
+    /// Returns those of `ids` that this node has, as far as it knows without reading them. It keeps the
+    /// copies in its chunk store for `promise_time`.
+    pub async fn serve_has(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError> {
+        let (node, replicator) = (self.node, Arc::clone(self));
+        let present = move || {
+            let mut present = Vec::new();
+            for id in ids {
+                let here = replicator.promises.make(id, || replicator.store.is_good(id))
+                    || match id.payload_index() {
+                        Some(index) => {
+                            replicator.view.is_live(id)?
+                                && replicator.payloads.has_payload(index).unwrap_or(false)
+                        }
+                        None => false,
+                    };
+                if here {
+                    present.push(id);
+                }
+            }
+            Ok::<_, KvError>(present)
+        };
+        match tokio::task::spawn_blocking(present).await {
+            Ok(Ok(present)) => Ok(present),
+            Ok(Err(error)) => Err(TransportError::Failed(node, error.to_string())),
+            Err(_) => Err(TransportError::Failed(node, "shutting down".into())),
+        }
+    }
+}
+
+/// Sends a chunk to the first node of the chain that accepts it. That node passes it on to the rest.
+async fn pass_on(
+    transport: Arc<dyn ChunkTransport>,
+    id: ChunkId,
+    data: Bytes,
+    chain: Vec<NodeId>,
+    enough: u32,
+) -> StoredNodes {
+    let mut chain = chain.into_iter();
+    let mut failure = None;
+    while let Some(next) = chain.next() {
+        match transport
+            .put(next, id, data.clone(), chain.as_slice().to_vec(), enough)
+            .await
+        {
+            Ok(durable) => return Ok(durable),
+            Err(error) => {
+                tracing::debug!(chunk = %id, node = next, %error, "skipping a node of the chain");
+                failure = Some(error);
+            }
+        }
+    }
+    failure.map_or(Ok(Vec::new()), Err)
+}

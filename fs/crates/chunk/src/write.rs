@@ -1,0 +1,130 @@
+//! Names a new chunk, and makes it durable before any file refers to it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bramble_backend::{BackendError, ChunkGuard};
+use bramble_base::task;
+use bytes::Bytes;
+use raftstore::meta::{CHUNK_BYTES_MAX, NodeId, SessionId};
+use tokio::task::JoinSet;
+
+use super::ids::ChunkNamer;
+use super::replication::Replication;
+use super::replicator::{ChunkReplicator, permits_for};
+use super::store::ChunkStoreError;
+
+/// Names to try until the chunk's nodes can be reached. The name decides which nodes store a chunk, so with
+/// four nodes or more another name often means other nodes.
+const NAMES_TRIED_MAX: usize = 32;
+
+impl ChunkReplicator {
+    /// Stores `data` (1 to [`CHUNK_BYTES_MAX`] bytes) as a new chunk named by `namer`. When this returns
+    /// `Ok`, [`ChunkReplicator::durable_copies`] devices have it. Keep the guard until the op that refers to
+    /// the chunk has been answered. Waits while too few nodes can be reached; drop the future to give up.
+    ///
+    /// # Errors
+    /// [`BackendError::NoSpace`] if too few nodes have room. [`BackendError::Stopped`] if the chunk needs this
+    /// node, whose own store has failed.
+    pub async fn write(&self, namer: &Arc<ChunkNamer>, data: Bytes) -> Result<ChunkGuard, BackendError> {
+        if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
+            return Err(BackendError::stopped(ChunkStoreError::BadLength(data.len())));
+        }
+        if namer.session() == SessionId::SYSTEM {
+            // Session 0 is reserved for the names of log payloads.
+            return Err(BackendError::stopped("this node has no session yet"));
+        }
+        let _foreground = self.foreground();
+        let permits = permits_for(data.len());
+        let _room = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
+        self.replicate(namer, data).await
+    }
+
+    async fn replicate(&self, namer: &Arc<ChunkNamer>, data: Bytes) -> Result<ChunkGuard, BackendError> {
+        let mut guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
+        let mut replication = Replication::new(self, guard.id, data.clone());
+        let mut backoff = self.options.backoff_min;
+        loop {
+            let targets = self.copy_targets(guard.id)?;
+            if replication.attempt(&targets).await? {
+                return Ok(guard);
+            }
+            // With stand-ins, each name leads to the same nodes.
+            let may_rename = replication.has_asked_directly() && !targets.has_stand_ins();
+            if may_rename && let Some(other) = self.other_name(&targets.homes, namer)? {
+                tracing::debug!(
+                    chunk = %guard.id,
+                    as_chunk = %other.id,
+                    "no majority answers; writing to other nodes"
+                );
+                replication = Replication::new(self, other.id, data.clone());
+                guard = other;
+            } else if replication.is_idle() {
+                tokio::time::sleep(backoff).await;
+                backoff = next_backoff(backoff, self.options.backoff_max);
+            }
+        }
+    }
+
+    /// A name that puts the chunk on other nodes; `None` if a majority of `nodes` answers.
+    fn other_name(
+        &self,
+        nodes: &[NodeId],
+        namer: &Arc<ChunkNamer>,
+    ) -> Result<Option<ChunkGuard>, BackendError> {
+        if is_reachable(nodes, &self.silent.list()) {
+            return Ok(None);
+        }
+        self.reachable_name(namer)
+    }
+
+    /// A name for which, as far as is known, a majority of the chunk's nodes answers; `None` if none was
+    /// found.
+    fn reachable_name(&self, namer: &Arc<ChunkNamer>) -> Result<Option<ChunkGuard>, BackendError> {
+        let silent = self.silent.list();
+        for _ in 0..NAMES_TRIED_MAX {
+            let guard = namer.name();
+            if silent.is_empty() || is_reachable(&self.homes(guard.id)?, &silent) {
+                return Ok(Some(guard));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lets the remaining copies finish in the background, within `laggard_bytes_max`. Beyond that they are
+    /// cancelled, and the slow nodes repair them later.
+    pub(super) fn finish_in_background<T: Send + 'static>(&self, mut copies: JoinSet<T>, len: usize) {
+        if copies.is_empty() {
+            return;
+        }
+        match Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(len)) {
+            Ok(room) => {
+                task::spawn(async move {
+                    while copies.join_next().await.is_some() {}
+                    drop(room);
+                });
+            }
+            Err(_) => {
+                self.counters
+                    .skipped_copies
+                    .fetch_add(copies.len() as u64, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// Whether a majority of `nodes` is not in `silent`.
+fn is_reachable(nodes: &[NodeId], silent: &[NodeId]) -> bool {
+    let answering = nodes.iter().filter(|node| !silent.contains(node)).count();
+    answering > nodes.len() / 2
+}
+
+fn closed() -> BackendError {
+    BackendError::stopped("the node is shutting down")
+}
+
+/// Doubles a wait, up to `max`.
+pub(super) fn next_backoff(wait: Duration, max: Duration) -> Duration {
+    (wait * 2).min(max)
+}

@@ -1,0 +1,311 @@
+//! Compares the replicas of the metadata.
+//!
+//! After the log was cut, the leader proposes a checkpoint. Every node computes a checksum of its state at
+//! that log entry, and reports it with its keep-alives. The leader sends all reports to all nodes. So a node
+//! can detect that its state differs from the state that more than half of the nodes have. It then replaces
+//! its state by theirs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_proto::NodeReport;
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::meta::{MetaStore, NodeId, Op};
+use raftstore::state_machine::{Checkpoints, StateSum};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::leader::leadership::Leadership;
+use super::session::SessionKeeper;
+
+/// From this feature level on, every node supports checkpoints.
+const CHECKPOINT_LEVEL: u32 = 1;
+/// Time between two checkpoints of one leader.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
+/// A leader proposes a checkpoint after this time even if the log was not cut. Only a checkpoint finds damage
+/// in metadata that nobody uses.
+const IDLE_INTERVAL: Duration = Duration::from_secs(12 * 3600);
+/// How often the metadata is read from the device itself instead of the kernel's memory. This slows down
+/// programs, because they have to wait for the device, too.
+const DEVICE_READ_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Levels of directories below that of the metadata.
+const DEPTH_MAX: u32 = 8;
+/// Pause after each 256 KiB of metadata. So the checksum takes a few percent of a small machine's processor,
+/// and little of its device's time.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Checksums to keep, because other nodes may be slower.
+const SUMS_MAX: usize = 4;
+
+/// This node's checksums, and how they compare with those of the other nodes.
+#[derive(Default)]
+pub struct MetaChecksums {
+    state: Mutex<ChecksumState>,
+    log_cut: Notify,
+}
+
+#[derive(Default)]
+struct ChecksumState {
+    /// Checksums of this node, the newest last.
+    sums: VecDeque<StateSum>,
+    difference: Option<Difference>,
+    /// When all metadata was last read.
+    read_at: Option<Instant>,
+}
+
+/// Result of a comparison that found different states.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Difference {
+    log_index: u64,
+    /// Nodes whose state differs from this node's.
+    others: Vec<NodeId>,
+    /// More than half of the nodes agree with each other, but not with this one.
+    is_outvoted: bool,
+}
+
+/// What a node needs to take part in comparisons.
+pub struct ChecksumParts {
+    pub node: NodeId,
+    pub meta: Arc<MetaStore>,
+    pub layout: Layout,
+    /// States that the state machine provides for checksums.
+    pub checkpoints: Checkpoints,
+    /// Provides the checksums of the other nodes.
+    pub session: Arc<SessionKeeper>,
+    /// Proposes checkpoints while this node leads.
+    pub leadership: Arc<Leadership>,
+    /// Whether this node may replace its state by that of the others.
+    pub may_rebuild: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl MetaChecksums {
+    fn state(&self) -> MutexGuard<'_, ChecksumState> {
+        self.state.lock()
+    }
+
+    /// This node's newest checksum.
+    #[must_use]
+    pub fn newest(&self) -> Option<StateSum> {
+        self.state().sums.back().copied()
+    }
+
+    /// How long ago all metadata of this node was read.
+    #[must_use]
+    pub fn read_ago(&self) -> Option<Duration> {
+        self.state().read_at.map(|at| at.elapsed())
+    }
+
+    /// Describes the difference for `status`, if the replicas differ.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        self.state().difference.as_ref().map(ToString::to_string)
+    }
+
+    /// Called when the log is cut: triggers a comparison.
+    pub fn log_is_cut(&self) {
+        self.log_cut.notify_one();
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>, parts: ChecksumParts) {
+        tokio::join!(self.propose(&parts), self.sum(&parts), self.compare(&parts));
+    }
+
+    /// Proposes a checkpoint after a cut of the log, but neither too often nor too rarely.
+    async fn propose(&self, parts: &ChecksumParts) {
+        loop {
+            let _ = tokio::time::timeout(IDLE_INTERVAL, self.log_cut.notified()).await;
+            let level = parts.meta.reader().feature_level().unwrap_or(0);
+            if !parts.leadership.leads() || level < CHECKPOINT_LEVEL {
+                continue;
+            }
+            match parts.leadership.propose_system(Op::Checkpoint).await {
+                Ok(_) => tokio::time::sleep(CHECKPOINT_INTERVAL).await,
+                Err(error) => tracing::debug!(%error, "cannot make a checkpoint"),
+            }
+        }
+    }
+
+    async fn sum(&self, parts: &ChecksumParts) {
+        let mut from_device: Option<Instant> = None;
+        loop {
+            let checkpoint = parts.checkpoints.next().await;
+            let began = Instant::now();
+            if from_device.is_none_or(|at| at.elapsed() >= DEVICE_READ_INTERVAL) {
+                from_device = Some(began);
+                let layout = parts.layout.clone();
+                let drop_cached = move || {
+                    let disk = &**layout.disk();
+                    files::visit(disk, &layout.meta(), DEPTH_MAX, &mut |file| {
+                        file.drop_cached(0, 0)
+                    });
+                };
+                let _ = tokio::task::spawn_blocking(drop_cached).await;
+            }
+            match checkpoint.sum(PAUSE).await {
+                Ok(sum) => {
+                    tracing::info!(
+                        ?sum,
+                        seconds = began.elapsed().as_secs(),
+                        "computed the checksum of the metadata"
+                    );
+                    let mut state = self.state();
+                    state.read_at = Some(Instant::now());
+                    state.sums.push_back(sum);
+                    if state.sums.len() > SUMS_MAX {
+                        state.sums.pop_front();
+                    }
+                }
+                // Damaged metadata is detected and repaired elsewhere.
+                Err(error) => tracing::warn!(%error, "cannot compute the checksum of the metadata"),
+            }
+        }
+    }
+
+    /// Compares the checksums each time the leader sends new ones.
+    async fn compare(&self, parts: &ChecksumParts) {
+        let mut view = parts.session.view();
+        while view.changed().await.is_ok() {
+            let nodes = view.borrow_and_update().nodes.clone();
+            let found = {
+                let mut state = self.state();
+                let Some(found) = compare(parts.node, &state.sums, &nodes) else {
+                    continue;
+                };
+                if found == state.difference {
+                    continue;
+                }
+                state.difference = found;
+                state.difference.clone()
+            };
+            let Some(difference) = found else {
+                tracing::info!("all nodes have the same metadata again");
+                continue;
+            };
+            tracing::error!("{difference}");
+            if difference.is_outvoted && (parts.may_rebuild)() {
+                parts.meta.condemn(difference.to_string());
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            log_index, others, ..
+        } = self;
+        if self.is_outvoted {
+            return write!(
+                f,
+                "at log entry {log_index} the metadata of this node differed from that of most nodes"
+            );
+        }
+        write!(
+            f,
+            "at log entry {log_index} the metadata of this node differed from that of the nodes {others:?}"
+        )
+    }
+}
+
+/// Compares this node with others of its version, at the newest log entry for which this node and another one
+/// have a checksum. Returns `None` if there is no such entry.
+fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[NodeReport]) -> Option<Option<Difference>> {
+    let others = reports.iter().filter(|report| report.node_id != node);
+    let reported: Vec<(NodeId, StateSum)> = others
+        .filter(|report| report.version == env!("CARGO_PKG_VERSION"))
+        .filter_map(|report| {
+            let stats = report.stats.as_ref()?;
+            let sum = StateSum {
+                log_index: stats.state_log_index,
+                sum: stats.state_sum,
+            };
+            Some((report.node_id, sum))
+        })
+        .collect();
+    let is_reported = |own: &&StateSum| reported.iter().any(|(_, sum)| sum.log_index == own.log_index);
+    let own = sums.iter().rev().find(is_reported)?;
+    let mut others = Vec::new();
+    let mut agreeing = BTreeMap::<u64, usize>::new();
+    for (node, sum) in &reported {
+        if sum.log_index == own.log_index && sum.sum != own.sum {
+            others.push(*node);
+            *agreeing.entry(sum.sum).or_default() += 1;
+        }
+    }
+    let most = agreeing.values().max().copied().unwrap_or(0);
+    let difference = Difference {
+        log_index: own.log_index,
+        others,
+        is_outvoted: most * 2 > reports.len(),
+    };
+    Some((!difference.others.is_empty()).then_some(difference))
+}
+
+#[cfg(test)]
+mod tests {
+    use bramble_proto::NodeStats;
+
+    use super::*;
+
+    fn report(node_id: NodeId, state_log_index: u64, state_sum: u64) -> NodeReport {
+        NodeReport {
+            node_id,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            stats: Some(NodeStats {
+                state_log_index,
+                state_sum,
+                ..NodeStats::default()
+            }),
+            ..NodeReport::default()
+        }
+    }
+
+    fn look(own: &[(u64, u64)], others: &[(u64, u64)]) -> Option<Option<(Vec<NodeId>, bool)>> {
+        let sums = own.iter().map(|(log_index, sum)| StateSum {
+            log_index: *log_index,
+            sum: *sum,
+        });
+        let mut reports = vec![report(1, 0, 0)];
+        reports.extend(
+            (2..)
+                .zip(others)
+                .map(|(node, (index, sum))| report(node, *index, *sum)),
+        );
+        let found = compare(1, &sums.collect(), &reports)?;
+        Some(found.map(|difference| (difference.others, difference.is_outvoted)))
+    }
+
+    #[test]
+    fn the_odd_one_of_three_knows_it() {
+        assert_eq!(look(&[(5, 1), (9, 2)], &[(9, 2), (9, 2)]), Some(None));
+        assert_eq!(
+            look(&[(5, 1), (9, 2)], &[(9, 3), (9, 3)]),
+            Some(Some((vec![2, 3], true)))
+        );
+        assert_eq!(
+            look(&[(5, 1), (9, 2)], &[(9, 3), (9, 2)]),
+            Some(Some((vec![2], false)))
+        );
+        // With two nodes, nobody can tell which one is wrong. Nor can three that all differ.
+        assert_eq!(look(&[(9, 2)], &[(9, 3)]), Some(Some((vec![2], false))));
+        assert_eq!(
+            look(&[(9, 2)], &[(9, 3), (9, 4)]),
+            Some(Some((vec![2, 3], false)))
+        );
+    }
+
+    #[test]
+    fn only_what_was_summed_at_the_same_entry_is_compared() {
+        assert_eq!(look(&[], &[(9, 3), (9, 3)]), None);
+        assert_eq!(look(&[(5, 1), (9, 2)], &[(0, 0), (12, 7)]), None);
+        // The others are slower, or have been away.
+        assert_eq!(look(&[(5, 1), (9, 2)], &[(5, 1), (0, 0)]), Some(None));
+        assert_eq!(
+            look(&[(5, 1), (9, 2)], &[(5, 1), (9, 3)]),
+            Some(Some((vec![3], false)))
+        );
+    }
+}

@@ -1,0 +1,134 @@
+//! Knows the members and their addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bramble_data_dir::address_overrides::{self, SetAddress};
+use parking_lot::RwLock;
+use raftstore::meta::{NodeId, Reader};
+use raftstore::raft::Member;
+
+/// The members that this node knows: first those that the last run saved, then those in the replicated state.
+#[derive(Debug, Default)]
+pub struct Directory {
+    known: RwLock<DirectoryState>,
+}
+
+#[derive(Debug, Default)]
+struct DirectoryState {
+    /// With the addresses that an administrator has set.
+    members: Arc<BTreeMap<NodeId, Member>>,
+    /// As the replicated state has them.
+    replicated: BTreeMap<NodeId, Member>,
+    /// Addresses that an administrator has set.
+    set: Vec<SetAddress>,
+    /// All ids below this one were assigned. 0 until the replicated state was read.
+    assigned_below: NodeId,
+    /// Nodes with ids below the first value count as removed, except the second one, whatever the replicated
+    /// state says.
+    refused: Option<(NodeId, NodeId)>,
+    /// Members of Raft, as far as this node knows.
+    in_raft: BTreeSet<NodeId>,
+    rivals: Vec<String>,
+}
+
+impl Directory {
+    /// Starts with members from an earlier run.
+    #[must_use]
+    pub fn new(hints: impl IntoIterator<Item = (NodeId, Member)>) -> Self {
+        let members = Arc::new(hints.into_iter().collect());
+        Self {
+            known: RwLock::new(DirectoryState {
+                members,
+                ..DirectoryState::default()
+            }),
+        }
+    }
+
+    /// Takes over the members in the replicated state. Returns true if that changed anything. A blank state
+    /// without nodes is ignored.
+    ///
+    /// # Errors
+    /// If the engine fails.
+    pub fn update(&self, reader: &Reader) -> Result<bool, raftstore::kv::KvError> {
+        let nodes = reader.nodes()?;
+        if nodes.is_empty() {
+            return Ok(false);
+        }
+        let assigned_below = reader.next_node_id()?;
+        let members: BTreeMap<_, _> = nodes
+            .into_iter()
+            .map(|node| {
+                (
+                    node.id,
+                    Member {
+                        name: node.name,
+                        listen: node.listen,
+                    },
+                )
+            })
+            .collect();
+        let mut known = self.known.write();
+        let effective = address_overrides::apply(&known.set, &members);
+        let changed = *known.members != effective || known.assigned_below != assigned_below;
+        known.members = Arc::new(effective);
+        known.replicated = members;
+        known.assigned_below = assigned_below;
+        Ok(changed)
+    }
+
+    /// Takes over the addresses that an administrator has set.
+    pub fn set_addresses(&self, set: Vec<SetAddress>) {
+        let mut known = self.known.write();
+        if !known.replicated.is_empty() {
+            known.members = Arc::new(address_overrides::apply(&set, &known.replicated));
+        }
+        known.set = set;
+    }
+
+    #[must_use]
+    pub fn members(&self) -> Arc<BTreeMap<NodeId, Member>> {
+        Arc::clone(&self.known.read().members)
+    }
+
+    /// The address on which a node listens.
+    #[must_use]
+    pub fn listen(&self, node: NodeId) -> Option<String> {
+        self.members().get(&node).map(|member| member.listen.clone())
+    }
+
+    /// Sets the members of Raft.
+    pub fn set_in_raft(&self, nodes: BTreeSet<NodeId>) {
+        self.known.write().in_raft = nodes;
+    }
+
+    /// Treats all nodes with ids below `below` as removed, except `this_node`.
+    pub fn refuse_below(&self, below: NodeId, this_node: NodeId) {
+        self.known.write().refused = Some((below, this_node));
+    }
+
+    /// Former members that run a second cluster, as "NAME (ADDRESS)".
+    #[must_use]
+    pub fn rivals(&self) -> Vec<String> {
+        self.known.read().rivals.clone()
+    }
+
+    pub fn set_rivals(&self, rivals: Vec<String>) {
+        self.known.write().rivals = rivals;
+    }
+
+    /// Whether `node` is known to have been removed. Ids are never reused, so an assigned id without a member
+    /// was removed. A higher id may belong to a node that has just joined. A node does not count as removed
+    /// while it is a member of Raft: of two voters, the removed one is needed to commit its own removal.
+    #[must_use]
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        let known = self.known.read();
+        if let Some((below, this_node)) = known.refused
+            && node < below
+            && node != this_node
+        {
+            return true;
+        }
+        node < known.assigned_below && !known.members.contains_key(&node) && !known.in_raft.contains(&node)
+    }
+}

@@ -1,0 +1,277 @@
+//! The messages of a lease connection, in both directions.
+
+use bramble_backend::lease::{KeptLease, Lease, LeaseMode, ToLeader};
+use bramble_proto::lease_request::Said as WireSaid;
+use bramble_proto::lease_response::Order as WireOrder;
+use bramble_proto::{
+    Lease as WireLease, LeaseAcquire, LeaseClaim, LeaseGranted, LeaseHello, LeaseMode as WireMode,
+    LeaseRecalled, LeaseRelease, LeaseRequest, LeaseResponse, LeaseTryRange, LeaseWelcome,
+};
+use raftstore::meta::{Ino, SessionId};
+
+use super::wire::WireError;
+
+/// The log index in the hello of a node that is starting. It only reports its leases, and takes no orders.
+pub const REPORT_ONLY: u64 = 0;
+
+/// A message from a lease holder to the leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FromHolder {
+    /// The log index that the holder's node has applied. It covers all changes made under leases that the
+    /// holder has released.
+    pub log_index: u64,
+    pub message: LeaseMessage,
+}
+
+/// What a lease holder sends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaseMessage {
+    /// The first message, possibly in several parts.
+    Hello {
+        session: SessionId,
+        /// Some of the leases that the session holds.
+        held: Vec<Lease>,
+        /// Whether this is the last part.
+        last: bool,
+    },
+    /// Any later message.
+    Message {
+        message: ToLeader,
+        /// How many grants the holder had received when it sent this. Only releases need it.
+        grants_seen: u64,
+    },
+}
+
+/// A message from the leader to a lease holder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ToHolder {
+    /// The leader has accepted the hello.
+    Welcome {
+        /// The term in which the leader leads.
+        term: u64,
+    },
+    /// The leader has granted a request.
+    Granted {
+        id: u64,
+        /// A log index that covers all changes of earlier holders.
+        log_index: u64,
+    },
+    /// Other nodes need these leases. Each comes with the mode that the holder may keep.
+    Recalled(Vec<KeptLease>),
+    /// Older leaders confirm claims. Nothing waits for this.
+    Claimed,
+    /// Other sessions hold leases for these inodes.
+    Refused(Vec<Ino>),
+}
+
+fn lease_out((ino, mode): (Ino, Option<LeaseMode>)) -> WireLease {
+    let mode = match mode {
+        None => WireMode::None,
+        Some(LeaseMode::Shared) => WireMode::Shared,
+        Some(LeaseMode::Exclusive) => WireMode::Exclusive,
+    };
+    WireLease {
+        ino,
+        mode: mode.into(),
+    }
+}
+
+fn kept_in(lease: &WireLease) -> Result<KeptLease, WireError> {
+    let mode = match WireMode::try_from(lease.mode) {
+        Ok(WireMode::None) => None,
+        Ok(WireMode::Shared) => Some(LeaseMode::Shared),
+        Ok(WireMode::Exclusive) => Some(LeaseMode::Exclusive),
+        Err(error) => return Err(WireError::Malformed(error.to_string())),
+    };
+    Ok((lease.ino, mode))
+}
+
+fn all_kept(leases: &[WireLease]) -> Result<Vec<KeptLease>, WireError> {
+    leases.iter().map(kept_in).collect()
+}
+
+fn all_leases(leases: &[WireLease]) -> Result<Vec<Lease>, WireError> {
+    let lease = |lease| match kept_in(lease)? {
+        (ino, Some(mode)) => Ok(Lease { ino, mode }),
+        (_, None) => Err(WireError::Malformed("a lease without a mode".into())),
+    };
+    leases.iter().map(lease).collect()
+}
+
+fn leases_out(leases: Vec<Lease>) -> Vec<WireLease> {
+    let pairs = leases.into_iter().map(|lease| (lease.ino, Some(lease.mode)));
+    pairs.map(lease_out).collect()
+}
+
+impl From<FromHolder> for LeaseRequest {
+    fn from(from: FromHolder) -> Self {
+        let said = match from.message {
+            LeaseMessage::Hello { session, held, last } => WireSaid::Hello(LeaseHello {
+                session: session.0,
+                held: leases_out(held),
+                last,
+            }),
+            LeaseMessage::Message { message, grants_seen } => match message {
+                ToLeader::Acquire { id, leases } => WireSaid::Acquire(LeaseAcquire {
+                    id,
+                    leases: leases_out(leases),
+                }),
+                ToLeader::TryRange { id, range } => WireSaid::TryRange(LeaseTryRange { id, range }),
+                ToLeader::Release { leases } => WireSaid::Release(LeaseRelease {
+                    kept: leases.into_iter().map(lease_out).collect(),
+                    grants_seen,
+                }),
+                ToLeader::Claim { inodes } => WireSaid::Claim(LeaseClaim { inodes }),
+            },
+        };
+        Self {
+            log_index: from.log_index,
+            said: Some(said),
+        }
+    }
+}
+
+impl TryFrom<LeaseRequest> for FromHolder {
+    type Error = WireError;
+
+    fn try_from(request: LeaseRequest) -> Result<Self, WireError> {
+        let said = request
+            .said
+            .ok_or_else(|| WireError::Malformed("an empty message about leases".into()))?;
+        let message = |message, grants_seen| LeaseMessage::Message { message, grants_seen };
+        let said = match said {
+            WireSaid::Hello(hello) => LeaseMessage::Hello {
+                session: SessionId(hello.session),
+                held: all_leases(&hello.held)?,
+                last: hello.last,
+            },
+            WireSaid::Acquire(LeaseAcquire { id, leases }) => {
+                let leases = all_leases(&leases)?;
+                message(ToLeader::Acquire { id, leases }, 0)
+            }
+            WireSaid::TryRange(LeaseTryRange { id, range }) => message(ToLeader::TryRange { id, range }, 0),
+            WireSaid::Release(LeaseRelease { kept, grants_seen }) => {
+                let leases = all_kept(&kept)?;
+                message(ToLeader::Release { leases }, grants_seen)
+            }
+            WireSaid::Claim(LeaseClaim { inodes }) => message(ToLeader::Claim { inodes }, 0),
+        };
+        Ok(Self {
+            log_index: request.log_index,
+            message: said,
+        })
+    }
+}
+
+impl From<ToHolder> for LeaseResponse {
+    fn from(order: ToHolder) -> Self {
+        let order = match order {
+            ToHolder::Welcome { term } => WireOrder::Welcome(LeaseWelcome { term }),
+            ToHolder::Granted { id, log_index } => WireOrder::Granted(LeaseGranted { id, log_index }),
+            ToHolder::Recalled(leases) => WireOrder::Recalled(LeaseRecalled {
+                kept: leases.into_iter().map(lease_out).collect(),
+            }),
+            ToHolder::Claimed => WireOrder::Claimed(LeaseClaim::default()),
+            ToHolder::Refused(inodes) => WireOrder::Refused(LeaseClaim { inodes }),
+        };
+        Self { order: Some(order) }
+    }
+}
+
+impl TryFrom<LeaseResponse> for ToHolder {
+    type Error = WireError;
+
+    fn try_from(response: LeaseResponse) -> Result<Self, WireError> {
+        let order = response
+            .order
+            .ok_or_else(|| WireError::Malformed("an empty order about leases".into()))?;
+        Ok(match order {
+            WireOrder::Welcome(LeaseWelcome { term }) => Self::Welcome { term },
+            WireOrder::Granted(LeaseGranted { id, log_index }) => Self::Granted { id, log_index },
+            WireOrder::Recalled(LeaseRecalled { kept }) => Self::Recalled(all_kept(&kept)?),
+            WireOrder::Claimed(_) => Self::Claimed,
+            WireOrder::Refused(LeaseClaim { inodes }) => Self::Refused(inodes),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bramble_backend::lease::range_of;
+    use prost::Message;
+    use rand::rngs::StdRng;
+    use rand::{Rng, RngCore, SeedableRng};
+
+    fn said(message: ToLeader, grants_seen: u64) -> FromHolder {
+        FromHolder {
+            log_index: 77,
+            message: LeaseMessage::Message { message, grants_seen },
+        }
+    }
+
+    #[test]
+    fn messages_survive_the_wire() {
+        let (shared, exclusive) = (LeaseMode::Shared, LeaseMode::Exclusive);
+        let leases = vec![
+            Lease { ino: 1, mode: shared },
+            Lease {
+                ino: 2,
+                mode: exclusive,
+            },
+        ];
+        let kept = vec![(1, None), (2, Some(shared)), (3, Some(exclusive))];
+        let hello = LeaseMessage::Hello {
+            session: SessionId(9),
+            held: leases.clone(),
+            last: true,
+        };
+        let requests = [
+            FromHolder {
+                log_index: 5,
+                message: hello,
+            },
+            said(ToLeader::Acquire { id: 4, leases }, 0),
+            said(
+                ToLeader::TryRange {
+                    id: 5,
+                    range: range_of(1),
+                },
+                0,
+            ),
+            said(ToLeader::Release { leases: kept.clone() }, 6),
+            said(ToLeader::Claim { inodes: vec![1, 2] }, 0),
+        ];
+        for request in requests {
+            let wire = LeaseRequest::from(request.clone()).encode_to_vec();
+            let back = LeaseRequest::decode(&wire[..]).unwrap();
+            assert_eq!(FromHolder::try_from(back).unwrap(), request);
+        }
+        let orders = [
+            ToHolder::Welcome { term: 8 },
+            ToHolder::Granted { id: 1, log_index: 2 },
+            ToHolder::Recalled(kept),
+            ToHolder::Claimed,
+            ToHolder::Refused(vec![4]),
+        ];
+        for order in orders {
+            let wire = LeaseResponse::from(order.clone()).encode_to_vec();
+            let back = LeaseResponse::decode(&wire[..]).unwrap();
+            assert_eq!(ToHolder::try_from(back).unwrap(), order);
+        }
+    }
+
+    #[test]
+    fn garbage_is_survived() {
+        let mut rng = StdRng::seed_from_u64(1);
+        for _ in 0..10_000 {
+            let mut bytes = vec![0; rng.random_range(0..40)];
+            rng.fill_bytes(&mut bytes);
+            let _ = LeaseRequest::decode(&bytes[..]).map(FromHolder::try_from);
+            let _ = LeaseResponse::decode(&bytes[..]).map(ToHolder::try_from);
+        }
+        let lease = WireLease { ino: 1, mode: 77 };
+        assert!(kept_in(&lease).is_err() && all_leases(&[WireLease::default()]).is_err());
+        assert!(FromHolder::try_from(LeaseRequest::default()).is_err());
+    }
+}

@@ -1,0 +1,223 @@
+//! Keeps connections to other nodes. A broken connection is opened again at the next call.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_data_dir::address::{Resolver, SystemResolver};
+use bramble_data_dir::tls;
+use futures::future::BoxFuture;
+use hyper::rt::Executor;
+use parking_lot::Mutex;
+use raftstore::meta::NodeId;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tower::BoxError;
+
+use super::names::HostNames;
+use super::wire::{WireError, innermost};
+use crate::frames::FrameProtocol;
+
+/// Largest message, bytes: an append request with as many entries as it may have, each with its payload.
+pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
+/// A peer that does not accept a connection within this time counts as unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same, including the lookup of a host name and the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A probe without an answer within this time proves nothing.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Each peer has one connection per lane, so that bulk data does not delay the messages that keep the leader
+/// alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Lane {
+    /// Heartbeats, votes, proposals, reads: small and urgent.
+    Urgent,
+    /// Snapshots, and log entries for older nodes.
+    Bulk,
+    /// Chunks of this node. The runtime for chunks serves both ends of the connection.
+    Chunks(NodeId),
+}
+
+/// Spawns the tasks of a connection on a runtime.
+struct RuntimeExecutor(Handle);
+
+impl Executor<BoxFuture<'static, ()>> for RuntimeExecutor {
+    fn execute(&self, task: BoxFuture<'static, ()>) {
+        self.0.spawn(task);
+    }
+}
+
+pub type FrameConnection = TlsStream<TcpStream>;
+
+/// All connections of this node.
+pub struct Peers {
+    tls: ClientTlsConfig,
+    /// Without it, all calls use gRPC.
+    frame_tls: Option<rustls::ClientConfig>,
+    names: Arc<HostNames>,
+    /// Runtime for [`Lane::Chunks`]. Without it, the caller's runtime is used.
+    chunk_runtime: Option<Handle>,
+    channels: Mutex<HashMap<(String, Lane), Channel>>,
+}
+
+impl Peers {
+    /// `tls` proves to other nodes who this node is.
+    #[must_use]
+    pub fn new(tls: ClientTlsConfig) -> Self {
+        Self::with_resolver(tls, Arc::new(SystemResolver))
+    }
+
+    /// Like [`Peers::new`], but `resolver` looks up the host names.
+    #[must_use]
+    pub fn with_resolver(tls: ClientTlsConfig, resolver: Arc<dyn Resolver>) -> Self {
+        Self {
+            tls,
+            names: Arc::new(HostNames::new(resolver)),
+            frame_tls: None,
+            chunk_runtime: None,
+            channels: Mutex::default(),
+        }
+    }
+
+    /// Makes `runtime` serve the connections for chunks.
+    #[must_use]
+    pub fn with_chunk_runtime(mut self, runtime: Handle) -> Self {
+        self.chunk_runtime = Some(runtime);
+        self
+    }
+
+    /// Allows connections with frames.
+    #[must_use]
+    pub fn with_frames(mut self, tls: rustls::ClientConfig) -> Self {
+        self.frame_tls = Some(tls);
+        self
+    }
+
+    /// Opens a connection for one caller. `None` if the node on `listen` is too old for `protocol`.
+    pub async fn open_frames(
+        &self,
+        listen: &str,
+        protocol: FrameProtocol,
+    ) -> Result<Option<FrameConnection>, WireError> {
+        let Some(mut config) = self.frame_tls.clone() else {
+            return Ok(None);
+        };
+        config.alpn_protocols.insert(0, protocol.name().to_vec());
+        let open = async {
+            let (uri, name) = (format!("https://{listen}").parse()?, tls::SERVER_NAME.try_into()?);
+            let socket = self.names.open(uri, CONNECT_TIMEOUT).await?.into_inner();
+            Ok::<_, BoxError>(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
+        };
+        let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, open)
+            .await
+            .map_err(|_| WireError::Unreachable("no answer in time".into()))?
+            .map_err(|error| WireError::Unreachable(innermost(&*error)))?;
+        let is_agreed = connection.get_ref().1.alpn_protocol() == Some(protocol.name());
+        Ok(is_agreed.then_some(connection))
+    }
+
+    /// Returns the connection to the node that listens on `listen` (IP:PORT or NAME:PORT).
+    ///
+    /// # Errors
+    /// If the address is malformed. An unreachable peer causes an error only at the first call.
+    pub fn channel(&self, listen: &str, lane: Lane) -> Result<Channel, WireError> {
+        let mut channels = self.channels.lock();
+        let key = (listen.to_owned(), lane);
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let endpoint = match lane {
+            Lane::Urgent | Lane::Bulk => endpoint(listen, self.tls.clone())?,
+            Lane::Chunks(node) => {
+                let endpoint = endpoint(listen, self.tls.clone().domain_name(tls::node_name(node)))?;
+                match &self.chunk_runtime {
+                    Some(runtime) => endpoint.executor(RuntimeExecutor(runtime.clone())),
+                    None => endpoint,
+                }
+            }
+        };
+        let channel = self.names.connect(&endpoint, CONNECT_TIMEOUT);
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    /// Makes the next call open a new connection. After a brief outage, an old connection may hang for much
+    /// longer, until TCP tries again.
+    pub fn renew(&self, listen: &str, lane: Lane) {
+        let key = (listen.to_owned(), lane);
+        self.channels.lock().remove(&key);
+    }
+
+    /// Calls the node on `listen`, and then the leader if that node names it.
+    ///
+    /// # Errors
+    /// The error of the last call.
+    pub async fn ask_leader<T, F>(&self, listen: &str, call: impl Fn(Channel) -> F) -> Result<T, WireError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let answer = match call(self.channel(listen, Lane::Urgent)?)
+            .await
+            .map_err(WireError::from)
+        {
+            Err(WireError::NotLeader(Some((_, leader)))) => {
+                call(self.channel(&leader, Lane::Urgent)?).await?
+            }
+            answer => answer?,
+        };
+        Ok(answer.into_inner())
+    }
+
+    /// Drops connections to addresses that no member uses any more.
+    pub fn retain(&self, listens: impl Fn(&str) -> bool) {
+        self.channels.lock().retain(|(listen, _), _| listens(listen));
+    }
+}
+
+/// True if the machine of `listen` (IP:PORT) is up, and reports that no process listens there. False if it
+/// does not answer in time.
+pub async fn is_refused(listen: &str) -> bool {
+    let connecting = tokio::net::TcpStream::connect(listen);
+    let connected = tokio::time::timeout(PROBE_TIMEOUT, connecting).await;
+    let refused = |error: &std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
+    matches!(connected, Ok(Err(error)) if refused(&error))
+}
+
+/// Describes a connection to the node that listens on `listen`.
+///
+/// # Errors
+/// If the address or the certificates are malformed.
+pub fn endpoint(listen: &str, tls: ClientTlsConfig) -> Result<Endpoint, WireError> {
+    let unusable = |error: tonic::transport::Error| WireError::Unreachable(format!("{listen}: {error}"));
+    let endpoint = Endpoint::from_shared(format!("https://{listen}")).map_err(unusable)?;
+    Ok(endpoint
+        .tls_config(tls)
+        .map_err(unusable)?
+        .connect_timeout(HANDSHAKE_TIMEOUT)
+        .tcp_nodelay(true)
+        .initial_stream_window_size(Some(2 << 20))
+        .initial_connection_window_size(Some(8 << 20)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_where_nobody_listens_is_told_from_one_that_is_busy() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listen = listener.local_addr().unwrap().to_string();
+        assert!(
+            !is_refused(&listen).await,
+            "nobody accepts, but a process is there"
+        );
+        drop(listener);
+        assert!(is_refused(&listen).await);
+        assert!(!is_refused("no address").await);
+    }
+}

@@ -1,0 +1,152 @@
+//! Encodes snapshots for the wire. If the leader sends a snapshot by itself, the first frame has the leader's
+//! vote (postcard). All other frames are those of [`raftstore::snapshot`], and each has its own checksum.
+
+use std::sync::Arc;
+
+use bramble_proto::SnapshotFrame;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, future, stream};
+use openraft::raft::SnapshotResponse;
+use parking_lot::Mutex;
+use raftstore::TypeConfig;
+use raftstore::kv::KvError;
+use raftstore::meta::{MetaStore, NodeId};
+use raftstore::raft::Vote;
+use raftstore::snapshot::{self, LiveSnapshot, SnapshotData, SnapshotError};
+use raftstore::state_machine::RaftSnapshot;
+use tonic::{Status, Streaming};
+
+use super::wire::{WireError, decode, encode};
+use crate::raft::Raft;
+
+/// The error that occurred while a snapshot was read. The stream that carries the snapshot just ends then.
+#[derive(Clone, Default)]
+pub struct SnapshotFailure(Arc<Mutex<Option<SnapshotError>>>);
+
+impl SnapshotFailure {
+    /// The error, if there was one.
+    #[must_use]
+    pub fn get(&self) -> Option<SnapshotError> {
+        self.0.lock().clone()
+    }
+
+    fn set(&self, error: SnapshotError) {
+        *self.0.lock() = Some(error);
+    }
+}
+
+fn frame(target: NodeId, data: Bytes) -> SnapshotFrame {
+    let crc = crc32fast::hash(&data);
+    SnapshotFrame { target, data, crc }
+}
+
+fn checked(frame: SnapshotFrame) -> Result<Bytes, WireError> {
+    if crc32fast::hash(&frame.data) == frame.crc {
+        Ok(frame.data)
+    } else {
+        Err(WireError::NotNow(
+            "a frame of the snapshot was damaged in transit".into(),
+        ))
+    }
+}
+
+/// Encodes a snapshot that this node sends to `target`.
+///
+/// # Errors
+/// If the snapshot is not one of this node's own.
+pub fn outgoing(
+    target: NodeId,
+    vote: &Vote,
+    snapshot: RaftSnapshot,
+) -> Result<
+    (
+        impl Stream<Item = SnapshotFrame> + Send + 'static,
+        SnapshotFailure,
+    ),
+    WireError,
+> {
+    let SnapshotData::Live(live) = snapshot.snapshot else {
+        return Err(WireError::Malformed(
+            "a snapshot that was received is not passed on".into(),
+        ));
+    };
+    let failure = SnapshotFailure::default();
+    let noted = failure.clone();
+    let first = frame(target, encode(vote)?);
+    let frames = live.frames().scan(noted, move |noted, item| {
+        let item = item.map_err(|error| noted.set(error)).ok();
+        future::ready(item.map(|data| frame(target, data)))
+    });
+    Ok((stream::once(future::ready(first)).chain(frames), failure))
+}
+
+/// Checks the received frames.
+fn incoming(
+    frames: Streaming<SnapshotFrame>,
+) -> impl Stream<Item = Result<Bytes, WireError>> + Send + 'static {
+    frames.map(|frame| checked(frame.map_err(WireError::from)?))
+}
+
+/// Receives a snapshot from the leader, and installs it.
+///
+/// # Errors
+/// If the snapshot is not for this node, incomplete or damaged. The current state then stays as it is.
+pub async fn receive(
+    here: NodeId,
+    raft: &Raft,
+    meta: &Arc<MetaStore>,
+    mut frames: Streaming<SnapshotFrame>,
+) -> Result<SnapshotResponse<TypeConfig>, WireError> {
+    let first = frames
+        .message()
+        .await?
+        .ok_or_else(|| WireError::Malformed("an empty snapshot".into()))?;
+    if first.target != here {
+        return Err(WireError::WrongTarget {
+            wanted: first.target,
+            here,
+        });
+    }
+    let vote: Vote = decode(&checked(first)?)?;
+    let store = Arc::clone(meta);
+    let receiver = blocking(move || store.receiver()).await?;
+    let received = snapshot::receive(receiver, incoming(frames)).await;
+    let received = received.map_err(|error| WireError::NotNow(error.to_string()))?;
+    let snapshot = RaftSnapshot {
+        meta: received.meta().clone(),
+        snapshot: SnapshotData::Received(received),
+    };
+    let installed = raft.install_full_snapshot(vote, snapshot).await;
+    installed.map_err(|error| WireError::Stopped(error.to_string()))
+}
+
+/// Encodes this node's current state, for a node that asks for it.
+///
+/// # Errors
+/// If the state cannot be read.
+pub async fn serve(
+    meta: &Arc<MetaStore>,
+) -> Result<BoxStream<'static, Result<SnapshotFrame, Status>>, WireError> {
+    let store = Arc::clone(meta);
+    let live: LiveSnapshot = blocking(move || store.live_snapshot()).await?;
+    let frames = live.frames().map(|item| match item {
+        Ok(data) => Ok(frame(0, data)),
+        Err(error) => Err(Status::from(WireError::NotNow(error.to_string()))),
+    });
+    Ok(frames.boxed())
+}
+
+/// Checks the frames that another node serves.
+#[must_use]
+pub fn served(frames: Streaming<SnapshotFrame>) -> BoxStream<'static, Result<Bytes, WireError>> {
+    incoming(frames).boxed()
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, KvError> + Send + 'static,
+) -> Result<T, WireError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    let done = done.map_err(|error| WireError::NotNow(error.to_string()))?;
+    done.map_err(|error| WireError::NotNow(error.to_string()))
+}

@@ -1,0 +1,348 @@
+//! Remembers how far the other nodes' journals have come.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{Layout, save_json};
+use bramble_proto::compare_journal_response::Verdict as WireVerdict;
+use bramble_proto::{CompareJournalRequest, CompareJournalResponse};
+use raftstore::clock::Clock;
+use raftstore::meta::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::start::StoreStart;
+use crate::client::peers::is_refused;
+
+/// Nodes to remember, including removed ones. The lowest ids are forgotten first, because ids are never
+/// reused.
+const NODES_MAX: usize = 64;
+/// A node that has reported within this time may still be running. Running nodes report every 5 s.
+const RUNNING_TIMEOUT: Duration = Duration::from_secs(12);
+/// How often the progress of the other journals is saved. A new start is saved at once.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// What a node reports about its journal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JournalReport {
+    /// Its last start.
+    pub start: StoreStart,
+    /// The last frame of its journal that is on its device.
+    pub frames: u64,
+    /// The last entry of its log.
+    pub log_index: u64,
+    /// The term of its last vote.
+    pub term: u64,
+    pub listen: String,
+    /// It takes part in Raft.
+    pub running: bool,
+}
+
+/// How much of the log another node has acknowledged to this node, which leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AcknowledgedLog {
+    pub term: u64,
+    /// The last entry that the other node has on its device.
+    pub log_index: u64,
+}
+
+/// Another node's answer to a report.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// The journal is at least as new as the other node knows it.
+    Current,
+    /// The other node knows a newer state of the journal.
+    Older(String),
+    /// Another copy of the store runs, or may still run.
+    RunsElsewhere(String),
+}
+
+/// The saved state of one node's journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct KnownJournal {
+    start: StoreStart,
+    frames: u64,
+}
+
+/// When a node last reported, and from where.
+struct LastReport {
+    at: Duration,
+    listen: String,
+}
+
+#[derive(Default)]
+struct JournalStates {
+    known: BTreeMap<NodeId, KnownJournal>,
+    last_reports: BTreeMap<NodeId, LastReport>,
+    saved_at: Duration,
+}
+
+pub struct KnownJournals {
+    layout: Layout,
+    clock: Arc<dyn Clock>,
+    state: Arc<Mutex<JournalStates>>,
+}
+
+impl KnownJournals {
+    /// Loads what an earlier run has saved in the store.
+    #[must_use]
+    pub fn load(layout: &Layout, clock: Arc<dyn Clock>) -> Self {
+        let known = files::read(&**layout.disk(), &layout.known_journals())
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let state = JournalStates {
+            known: known.unwrap_or_default(),
+            saved_at: clock.monotonic(),
+            ..JournalStates::default()
+        };
+        Self {
+            layout: layout.clone(),
+            clock,
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    /// The addresses from which other nodes have reported.
+    pub(super) async fn addresses(&self) -> Vec<(NodeId, String)> {
+        let state = self.state.lock().await;
+        let last_reports = state.last_reports.iter();
+        last_reports
+            .map(|(id, last_report)| (*id, last_report.listen.clone()))
+            .collect()
+    }
+
+    /// Compares a report of `node` with its known journal, and remembers the report. A new start is durable
+    /// on this node when this returns.
+    pub async fn compare(
+        &self,
+        node: NodeId,
+        report: &JournalReport,
+        acknowledged: Option<AcknowledgedLog>,
+    ) -> Verdict {
+        let mut state = Arc::clone(&self.state).lock_owned().await;
+        let now = self.clock.monotonic();
+        if !report.running
+            && let Some(last_report) = state.last_reports.get(&node)
+            && last_report.listen != report.listen
+            && now.saturating_sub(last_report.at) < RUNNING_TIMEOUT
+            && !is_refused(&last_report.listen).await
+        {
+            return Verdict::RunsElsewhere(format!(
+                "another copy of this store runs at {}, or did a moment ago",
+                last_report.listen
+            ));
+        }
+        let verdict = judge(state.known.get(&node), report, acknowledged);
+        if verdict == Verdict::Current && report.running && state.note(node, report, now) {
+            self.save(state).await;
+        }
+        verdict
+    }
+
+    /// Saves the known journals. The lock is held meanwhile, so a hanging device blocks only one thread.
+    async fn save(&self, state: OwnedMutexGuard<JournalStates>) {
+        let layout = self.layout.clone();
+        let saved =
+            tokio::task::spawn_blocking(move || save_json(&layout, &layout.known_journals(), &state.known));
+        if let Ok(Err(error)) = saved.await {
+            tracing::warn!(%error, "cannot save what this node knows about other nodes' journals");
+        }
+    }
+}
+
+impl JournalStates {
+    /// Remembers a report of a running node. Returns true if it should be saved now.
+    fn note(&mut self, node: NodeId, report: &JournalReport, now: Duration) -> bool {
+        let listen = report.listen.clone();
+        self.last_reports.insert(node, LastReport { at: now, listen });
+        let start = report.start;
+        let old = self.known.get(&node).filter(|known| known.start == start);
+        let grown = old.is_none_or(|known| known.frames < report.frames);
+        let is_new = old.is_none();
+        if !grown {
+            return false;
+        }
+        let frames = report.frames;
+        self.known.insert(node, KnownJournal { start, frames });
+        while self.known.len() > NODES_MAX {
+            if let Some((oldest, _)) = self.known.pop_first() {
+                self.last_reports.remove(&oldest);
+            }
+        }
+        let save = is_new || now.saturating_sub(self.saved_at) >= SAVE_INTERVAL;
+        if save {
+            self.saved_at = now;
+        }
+        save
+    }
+}
+
+/// Whether a journal is at least as new as what is known of it.
+fn judge(
+    known: Option<&KnownJournal>,
+    report: &JournalReport,
+    acknowledged: Option<AcknowledgedLog>,
+) -> Verdict {
+    let older = |why: String| Verdict::Older(format!("this store is an older copy of itself: {why}"));
+    if let Some(known) = known {
+        let (here, there) = (report.start, known.start);
+        if here != there && here.starts <= there.starts {
+            return older(format!(
+                "it was started {} times, but another node knows of start {}",
+                here.starts, there.starts
+            ));
+        }
+        // A running node's reports may overtake each other.
+        if here == there && !report.running && report.frames < known.frames {
+            return older(format!(
+                "its journal ends at frame {}, but had reached frame {}",
+                report.frames, known.frames
+            ));
+        }
+    }
+    match acknowledged {
+        // In a later term, a new leader may have replaced entries that this node had acknowledged.
+        Some(known) if !report.running && report.term <= known.term && report.log_index < known.log_index => {
+            older(format!(
+                "its log ends at entry {}, but it had acknowledged entry {}",
+                report.log_index, known.log_index
+            ))
+        }
+        _ => Verdict::Current,
+    }
+}
+
+impl From<CompareJournalRequest> for JournalReport {
+    fn from(request: CompareJournalRequest) -> Self {
+        Self {
+            start: StoreStart {
+                starts: request.starts,
+                nonce: request.nonce,
+            },
+            frames: request.frames,
+            log_index: request.log_index,
+            term: request.term,
+            listen: request.listen,
+            running: request.running,
+        }
+    }
+}
+
+impl From<Verdict> for CompareJournalResponse {
+    fn from(verdict: Verdict) -> Self {
+        let (verdict, reason) = match verdict {
+            Verdict::Current => (WireVerdict::Current, String::new()),
+            Verdict::Older(why) => (WireVerdict::Older, why),
+            Verdict::RunsElsewhere(why) => (WireVerdict::RunsElsewhere, why),
+        };
+        Self {
+            verdict: verdict.into(),
+            reason,
+        }
+    }
+}
+
+impl From<CompareJournalResponse> for Verdict {
+    fn from(response: CompareJournalResponse) -> Self {
+        match response.verdict() {
+            WireVerdict::Current => Self::Current,
+            WireVerdict::Older => Self::Older(response.reason),
+            WireVerdict::RunsElsewhere => Self::RunsElsewhere(response.reason),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(starts: u64, nonce: u64, frames: u64, running: bool) -> JournalReport {
+        JournalReport {
+            start: StoreStart { starts, nonce },
+            frames,
+            log_index: 10,
+            term: 2,
+            listen: "192.0.2.1:7400".into(),
+            running,
+        }
+    }
+
+    fn known(starts: u64, nonce: u64, frames: u64) -> KnownJournal {
+        KnownJournal {
+            start: StoreStart { starts, nonce },
+            frames,
+        }
+    }
+
+    fn is_older(known: &KnownJournal, report: &JournalReport) -> bool {
+        matches!(judge(Some(known), report, None), Verdict::Older(_))
+    }
+
+    #[test]
+    fn an_older_copy_is_told_from_a_restart() {
+        let known = known(3, 7, 100);
+        // The same run after a kill, and a start that crashed before another node knew of it.
+        for current in [(3, 7, 100), (3, 7, 105), (4, 9, 105)] {
+            let (starts, nonce, frames) = current;
+            assert!(
+                !is_older(&known, &report(starts, nonce, frames, false)),
+                "{current:?}"
+            );
+        }
+        // A copy of an earlier run, one of this run, and one that was started without the others.
+        for older in [(2, 5, 90), (3, 7, 99), (3, 8, 105), (0, 0, 0)] {
+            let (starts, nonce, frames) = older;
+            assert!(
+                is_older(&known, &report(starts, nonce, frames, false)),
+                "{older:?}"
+            );
+        }
+        // A running node learns that a later copy has taken its place.
+        assert!(is_older(&known, &report(2, 5, 200, true)));
+        assert!(
+            !is_older(&known, &report(3, 7, 99, true)),
+            "reports may overtake each other"
+        );
+        assert_eq!(judge(None, &report(0, 0, 0, false), None), Verdict::Current);
+    }
+
+    #[test]
+    fn a_leader_knows_what_was_acknowledged_to_it() {
+        let acknowledged = |term, log_index| Some(AcknowledgedLog { term, log_index });
+        let asked = report(1, 1, 50, false);
+        assert!(matches!(
+            judge(None, &asked, acknowledged(2, 11)),
+            Verdict::Older(_)
+        ));
+        assert_eq!(judge(None, &asked, acknowledged(2, 10)), Verdict::Current);
+        // The node has followed another leader since, which may have replaced entries.
+        assert_eq!(judge(None, &asked, acknowledged(1, 11)), Verdict::Current);
+    }
+
+    #[test]
+    fn a_new_start_is_written_down_at_once_and_progress_now_and_then() {
+        let mut state = JournalStates::default();
+        let at = Duration::from_secs;
+        assert!(state.note(1, &report(1, 1, 5, true), at(1)));
+        assert!(!state.note(1, &report(1, 1, 9, true), at(6)));
+        assert!(state.note(1, &report(1, 1, 10, true), at(700)));
+        assert!(
+            !state.note(1, &report(1, 1, 10, true), at(2000)),
+            "nothing has changed"
+        );
+        assert!(state.note(1, &report(2, 1, 10, true), at(2001)));
+        for node in 2..=100 {
+            state.note(node, &report(1, 1, 1, true), at(2002));
+        }
+        assert_eq!(state.known.len(), NODES_MAX);
+    }
+
+    #[test]
+    fn fuzz_the_file() {
+        bramble_fuzz::json::<BTreeMap<NodeId, KnownJournal>>(
+            r#"{"1": {"start": {"starts": 1, "nonce": 2}, "frames": 3}}"#,
+        );
+    }
+}

@@ -1,0 +1,269 @@
+//! Keeps a node out of Raft if it starts from an older copy of its store. Such a copy may lack votes and
+//! entries that the node had acknowledged.
+//!
+//! Each node reports to the others how far its journal has come, before it takes part in Raft and every few
+//! seconds after that. The others save these reports ([`KnownJournals`]). They answer without a leader, so
+//! nodes that all start at once can answer each other. If another node knows a newer state of its journal, a
+//! node starts again under a new id, with a blank journal.
+
+mod known;
+mod start;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::{CompareJournalRequest, CompareJournalResponse};
+use futures::future::join_all;
+use raftstore::journal::Journal;
+use raftstore::meta::{MetaStore, NodeId};
+
+pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
+use self::start::StoreStart;
+use super::client::directory::Directory;
+use super::client::peers::{Lane, Peers};
+use super::client::wire::WireError;
+use super::raft::Raft;
+use bramble_base::task;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+
+/// Time between two reports of a node that takes part in Raft.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two rounds of questions of a node that is starting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// A node that does not answer within this time is ignored in this round.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// This file in the journal's directory says why the journal must not be used. It is moved aside together
+/// with the journal.
+const OUTDATED_NAME: &str = "outdated";
+
+/// Returns why the journal in this store must not be used, if another node knows a newer state of it.
+#[must_use]
+pub fn outdated(layout: &Layout) -> Option<String> {
+    files::read_text(&**layout.disk(), &layout.journal().join(OUTDATED_NAME)).ok()
+}
+
+/// Compares this node's journal with what the other nodes know about it.
+pub struct JournalCheck {
+    pub id: NodeId,
+    pub layout: Layout,
+    pub listen: String,
+    pub journal: Arc<Journal>,
+    /// This node's Raft, which is created but does not run yet.
+    pub raft: Raft,
+    /// Knows which nodes vote.
+    pub meta: Arc<MetaStore>,
+    pub directory: Arc<Directory>,
+    pub peers: Arc<Peers>,
+    /// The other nodes' journals, and the addresses from which they reported.
+    pub known: Arc<KnownJournals>,
+}
+
+/// The other nodes' answers in one round.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct JournalAnswers {
+    /// Nodes that were asked.
+    asked: BTreeSet<NodeId>,
+    /// Nodes that know no newer state of the journal.
+    current: BTreeSet<NodeId>,
+    /// Set if another copy of this store runs, or may still run.
+    elsewhere: Option<String>,
+}
+
+/// Why this node must not take part in Raft.
+#[derive(Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// Another node knows a newer state of its journal. The next start of this node replaces the journal.
+    Outdated(String),
+    /// The cluster has removed it.
+    Removed,
+    /// Its journal is outdated, but that could not be saved.
+    Unmarked(String),
+}
+
+impl JournalCheck {
+    /// Starts Raft once the other nodes agree, and then keeps reporting to them. Returns why this node must
+    /// stop.
+    pub async fn run(self) -> StopReason {
+        let stop = match self.take_part().await {
+            Ok(never) => match never {},
+            Err(stop) => stop,
+        };
+        match stop {
+            StopReason::Outdated(why) => self.mark_outdated(why).await,
+            other => other,
+        }
+    }
+
+    async fn take_part(&self) -> Result<Infallible, StopReason> {
+        let start = self.admit().await?;
+        self.raft.run();
+        loop {
+            task::next_round(REPORT_INTERVAL).await;
+            self.ask(&start, true, self.others().await).await?;
+        }
+    }
+
+    /// Waits until this node may vote and acknowledge entries. Returns the number of this start.
+    async fn admit(&self) -> Result<StoreStart, StopReason> {
+        let last = StoreStart::load(&self.layout);
+        let mut logged = None;
+        let answering = loop {
+            let answers = self.ask(&last, false, self.others().await).await?;
+            if answers.elsewhere.is_none() && self.are_enough(&answers) {
+                break answers.current;
+            }
+            let why = answers
+                .elsewhere
+                .unwrap_or_else(|| "too few other nodes answer yet".into());
+            if logged.as_ref() != Some(&why) {
+                tracing::info!(why, "waiting before this node takes part in Raft");
+                logged = Some(why);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        };
+        let mut others = self.others().await;
+        if others.is_empty() && !last.is_first() {
+            return Ok(last);
+        }
+        match self.next_start(last).await {
+            Ok(next) => {
+                // The cluster may need this node for its majority, so it does not wait twice for a silent one.
+                others.retain(|id, _| answering.contains(id));
+                self.ask(&next, true, others).await?;
+                Ok(next)
+            }
+            Err(why) => {
+                tracing::warn!(
+                    why,
+                    "cannot number this start; an older copy of this store may go unnoticed"
+                );
+                Ok(last)
+            }
+        }
+    }
+
+    /// Numbers this start. The number must be durable before another node learns it: otherwise this node
+    /// would look like an older copy of itself after a crash.
+    async fn next_start(&self, last: StoreStart) -> Result<StoreStart, String> {
+        let next = last.next().map_err(|error| error.to_string())?;
+        let layout = self.layout.clone();
+        let saved = tokio::task::spawn_blocking(move || next.save(&layout)).await;
+        let saved = saved.map_err(|error| error.to_string())?;
+        saved.map_err(|error| error.to_string())?;
+        Ok(next)
+    }
+
+    /// Reports to `others` how far the journal has come, and collects their answers.
+    async fn ask(
+        &self,
+        start: &StoreStart,
+        running: bool,
+        others: BTreeMap<NodeId, String>,
+    ) -> Result<JournalAnswers, StopReason> {
+        let (_, last) = self.journal.ends();
+        let request = CompareJournalRequest {
+            starts: start.starts,
+            nonce: start.nonce,
+            frames: self.journal.frames(),
+            log_index: last.map_or(0, |id| id.index),
+            term: self.journal.vote().map_or(0, |vote| vote.leader_id.term),
+            listen: self.listen.clone(),
+            running,
+            target: 0,
+        };
+        let calls = others.iter().map(|(id, listen)| {
+            let request = CompareJournalRequest {
+                target: *id,
+                ..request.clone()
+            };
+            async move { (*id, self.call(listen, request).await) }
+        });
+        let answers = sort_answers(join_all(calls).await)?;
+        Ok(JournalAnswers {
+            asked: others.into_keys().collect(),
+            ..answers
+        })
+    }
+
+    async fn call(
+        &self,
+        listen: &str,
+        request: CompareJournalRequest,
+    ) -> Result<CompareJournalResponse, WireError> {
+        let mut client = ClusterClient::new(self.peers.channel(listen, Lane::Urgent)?);
+        match tokio::time::timeout(ANSWER_TIMEOUT, client.compare_journal(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(status.into()),
+            Err(_) => Err(WireError::NotNow("no answer in time".into())),
+        }
+    }
+
+    /// The other nodes and their addresses. Nodes that joined or moved while this one was down are missing in
+    /// its directory, but they report to this node.
+    async fn others(&self) -> BTreeMap<NodeId, String> {
+        let members = self.directory.members();
+        let mut others: BTreeMap<NodeId, String> = members
+            .iter()
+            .map(|(id, member)| (*id, member.listen.clone()))
+            .collect();
+        others.extend(self.known.addresses().await);
+        others.retain(|id, _| *id != self.id && !self.directory.was_removed(*id));
+        // A node that has come back under a new id still has the address of its old id. Only the newest id
+        // counts.
+        let newest: BTreeMap<String, NodeId> =
+            others.iter().map(|(id, listen)| (listen.clone(), *id)).collect();
+        others.retain(|id, listen| newest.get(listen) == Some(id));
+        others
+    }
+
+    /// Whether enough nodes have answered: together with this node, they must be a majority of the voters.
+    /// Without a majority nothing can be decided anyway, so the cluster waits no longer than Raft does.
+    fn are_enough(&self, answers: &JournalAnswers) -> bool {
+        let applied = self.meta.applied_state();
+        let voters: BTreeSet<NodeId> = applied.membership.membership().voter_ids().collect();
+        let current = &answers.current;
+        if voters.contains(&self.id) && 1 + voters.intersection(current).count() > voters.len() / 2 {
+            return true;
+        }
+        let members = self.directory.members();
+        if answers.asked.iter().any(|id| !members.contains_key(id)) {
+            // The others have changed their membership while this node was away.
+            return 1 + current.len() > answers.asked.len().div_ceil(2);
+        }
+        !voters.contains(&self.id) && (!current.is_empty() || answers.asked.is_empty())
+    }
+
+    /// Marks the journal, so that the next start replaces it.
+    async fn mark_outdated(&self, why: String) -> StopReason {
+        let (path, text) = (self.layout.journal().join(OUTDATED_NAME), why.clone());
+        let disk = Arc::clone(self.layout.disk());
+        let write = move || files::replace_file(&*disk, &path, text.as_bytes(), 0o600);
+        match tokio::task::spawn_blocking(write).await {
+            Ok(Ok(())) => StopReason::Outdated(why),
+            Ok(Err(error)) => StopReason::Unmarked(format!("{why}; this cannot be saved: {error}")),
+            Err(error) => StopReason::Unmarked(format!("{why}; this cannot be saved: {error}")),
+        }
+    }
+}
+
+/// Sorts the answers of one round. A single node that knows a newer state is enough to stop.
+fn sort_answers(
+    answers: Vec<(NodeId, Result<CompareJournalResponse, WireError>)>,
+) -> Result<JournalAnswers, StopReason> {
+    let mut sorted = JournalAnswers::default();
+    for (node, answer) in answers {
+        match answer.map(Verdict::from) {
+            // A node with an older program does not support this call, and remembers no journals.
+            Ok(Verdict::Current) | Err(WireError::Malformed(_)) => drop(sorted.current.insert(node)),
+            Ok(Verdict::Older(why)) => return Err(StopReason::Outdated(why)),
+            Ok(Verdict::RunsElsewhere(why)) => sorted.elsewhere = Some(why),
+            Err(WireError::Removed) => return Err(StopReason::Removed),
+            Err(error) => tracing::debug!(node, %error, "a node did not answer about this node's journal"),
+        }
+    }
+    Ok(sorted)
+}

@@ -1,0 +1,43 @@
+//! Numbers the starts of a store.
+
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{Layout, StoreError, save_json};
+use rand::TryRngCore;
+use serde::{Deserialize, Serialize};
+
+/// Identifies a start of this store. The random number distinguishes two copies that were started equally
+/// often.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreStart {
+    /// Number of starts that other nodes know of.
+    pub starts: u64,
+    pub nonce: u64,
+}
+
+impl StoreStart {
+    /// Loads the last start. A damaged file counts as none, and the other nodes then treat this store as an
+    /// older copy.
+    pub(super) fn load(layout: &Layout) -> Self {
+        files::read(&**layout.disk(), &layout.start())
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn save(&self, layout: &Layout) -> Result<(), StoreError> {
+        save_json(layout, &layout.start(), self)
+    }
+
+    /// True until the store was started once.
+    pub(super) fn is_first(&self) -> bool {
+        self.starts == 0
+    }
+
+    /// The start after this one.
+    pub(super) fn next(&self) -> Result<Self, rand::rand_core::OsError> {
+        Ok(Self {
+            starts: self.starts + 1,
+            nonce: rand::rngs::OsRng.try_next_u64()?,
+        })
+    }
+}

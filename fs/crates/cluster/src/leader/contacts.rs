@@ -1,0 +1,111 @@
+//! Remembers when this node last had contact with the leaders of earlier terms.
+//!
+//! A leader confirms a keep-alive only after a majority has acknowledged a message that the leader sent
+//! later. The voters that elect a new leader acknowledge nothing from earlier leaders any more, and any two
+//! majorities have a voter in common. So the latest contact that a majority of the voters reports to a new
+//! leader is not earlier than the last keep-alive that an earlier leader confirmed. Leases are valid only for
+//! a limited time after that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::clock::Clock;
+
+/// The contacts of one node with leaders, since its process started.
+pub struct LeaderContacts {
+    clock: Arc<dyn Clock>,
+    last: Mutex<ContactTimes>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ContactTimes {
+    /// The highest term in which there was a contact.
+    term: u64,
+    /// The last contact in that term.
+    at: Duration,
+    /// The last contact in any lower term.
+    earlier: Duration,
+}
+
+impl LeaderContacts {
+    /// Contacts from before this process started are not known. They count as if they took place now.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        let (term, at) = (0, clock.monotonic());
+        let last = ContactTimes {
+            term,
+            at,
+            earlier: at,
+        };
+        Self {
+            clock,
+            last: Mutex::new(last),
+        }
+    }
+
+    fn last(&self) -> MutexGuard<'_, ContactTimes> {
+        self.last.lock()
+    }
+
+    /// Records a message from the leader of `term`, or, if this node leads in `term`, a keep-alive. Must be
+    /// called before Raft processes the message, and before the keep-alive is confirmed.
+    pub fn note(&self, term: u64) {
+        let mut last = self.last();
+        let now = self.clock.monotonic();
+        if term > last.term {
+            last.earlier = last.at.max(last.earlier);
+            last.term = term;
+        }
+        if term == last.term {
+            last.at = now;
+        } else {
+            last.earlier = now;
+        }
+    }
+
+    /// Returns the time since the last contact in a term before `term`. This is final only once this node's
+    /// Raft has reached `term`: from then on it acknowledges nothing from earlier leaders.
+    #[must_use]
+    pub fn age_before(&self, term: u64) -> Duration {
+        let last = self.last();
+        let at = if term > last.term {
+            last.at.max(last.earlier)
+        } else {
+            last.earlier
+        };
+        self.clock.monotonic().saturating_sub(at)
+    }
+
+    /// Returns the time since the last contact in the highest term.
+    #[must_use]
+    pub fn silence(&self) -> Duration {
+        self.clock.monotonic().saturating_sub(self.last().at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bramble_base::manual_clock::ManualClock;
+
+    #[test]
+    fn only_contacts_with_earlier_leaders_count() {
+        let clock = ManualClock::at(100_000);
+        let contacts = LeaderContacts::new(clock.clone());
+        let age_ms = |term| contacts.age_before(term).as_millis();
+        clock.advance(1_000);
+        assert_eq!(age_ms(5), 1_000, "a restart counts as a contact");
+        contacts.note(5);
+        clock.advance(500);
+        assert_eq!((age_ms(5), age_ms(6)), (1_500, 500));
+        contacts.note(7);
+        clock.advance(200);
+        assert_eq!((age_ms(7), age_ms(8)), (700, 200));
+        // A message from a leader that does not know yet that it was replaced.
+        contacts.note(5);
+        clock.advance(100);
+        assert_eq!((age_ms(7), age_ms(8)), (100, 100));
+        assert_eq!(contacts.silence().as_millis(), 300);
+    }
+}

@@ -1,0 +1,322 @@
+//! Serves the requests that nodes send to the leader, including those of this node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bramble_data_dir::config::SEGMENT_BYTES_MIN;
+use bramble_proto::{KeepAliveRequest, KeepAliveResponse};
+use openraft::ReadPolicy;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
+use raftstore::TypeConfig;
+use raftstore::clock::Clock;
+use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
+
+use super::contacts::LeaderContacts;
+use super::lease_manager::LeaseManager;
+use super::liveness::Liveness;
+use crate::client::directory::Directory;
+use crate::client::wire::WireError;
+use crate::coalesce::Coalescer;
+use crate::raft::{self, Raft};
+
+/// Largest encoded proposal, bytes. It must fit into every node's journal, even one with the smallest
+/// segments. The rest of the segment is for the journal's own records.
+const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
+
+/// The index of a proposal's log entry, and the answer to the proposal.
+pub type Decided = (u64, Result<Reply, MetaError>);
+
+/// Serves requests while this node leads, and refers callers to the leader otherwise.
+pub struct Leadership {
+    id: NodeId,
+    raft: Raft,
+    meta: Arc<MetaStore>,
+    directory: Arc<Directory>,
+    clock: Arc<dyn Clock>,
+    liveness: Arc<Liveness>,
+    contacts: Arc<LeaderContacts>,
+    leases: Arc<LeaseManager>,
+    /// The term in which this node has applied everything that earlier leaders committed.
+    ready_term: AtomicU64,
+    /// Proposals so far, without those that only move data.
+    proposals: AtomicU64,
+    reads: Coalescer<Result<u64, WireError>>,
+}
+
+impl Leadership {
+    #[must_use]
+    pub fn new(
+        id: NodeId,
+        raft: Raft,
+        meta: Arc<MetaStore>,
+        directory: Arc<Directory>,
+        clock: Arc<dyn Clock>,
+        liveness: Arc<Liveness>,
+        contacts: Arc<LeaderContacts>,
+    ) -> Self {
+        let (asked, members) = (raft.clone(), Arc::clone(&directory));
+        let reads = Coalescer::spawn(move || read_index(asked.clone(), Arc::clone(&members)));
+        let leases = LeaseManager::new(Arc::clone(&meta));
+        Self {
+            id,
+            raft,
+            meta,
+            directory,
+            clock,
+            liveness,
+            contacts,
+            leases,
+            ready_term: AtomicU64::new(0),
+            proposals: AtomicU64::new(0),
+            reads,
+        }
+    }
+
+    /// Whether this node believes that it leads.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        raft::leader(&self.raft) == Some(self.id)
+    }
+
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.raft.metrics().borrow_watched().current_term
+    }
+
+    /// Whether [`Leadership::set_ready`] was called in the current term. Before that, this node may not have
+    /// applied everything that earlier leaders committed.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.ready_term.load(Ordering::Acquire) == self.term()
+    }
+
+    /// Called when this node leads in `term` and has caught up.
+    pub fn set_ready(&self, term: u64) {
+        self.ready_term.store(term, Ordering::Release);
+    }
+
+    /// Returns the number of proposals so far, without those that only move data.
+    #[must_use]
+    pub fn proposals(&self) -> u64 {
+        self.proposals.load(Ordering::Relaxed)
+    }
+
+    #[must_use]
+    pub fn liveness(&self) -> &Liveness {
+        &self.liveness
+    }
+
+    #[must_use]
+    pub fn contacts(&self) -> &LeaderContacts {
+        &self.contacts
+    }
+
+    #[must_use]
+    pub fn leases(&self) -> &Arc<LeaseManager> {
+        &self.leases
+    }
+
+    /// Checks that this node leads, and has applied everything that was committed before.
+    ///
+    /// # Errors
+    /// [`WireError::NotLeader`], or [`WireError::NotNow`] if it has yet to catch up.
+    pub fn check_leader(&self) -> Result<(), WireError> {
+        if !self.leads() {
+            return Err(not_leader(&self.raft, &self.directory));
+        }
+        if !self.is_ready() {
+            return Err(WireError::NotNow(
+                "the leader is new and still catching up".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Puts a proposal into the log, and waits until it is committed and applied on this node.
+    ///
+    /// # Errors
+    /// [`WireError::NotLeader`] and [`WireError::NotNow`] if the proposal is not in the log,
+    /// [`WireError::Unknown`] if it may be, [`WireError::Malformed`] if it is too large for any journal.
+    pub async fn propose(&self, proposal: Proposal) -> Result<Decided, WireError> {
+        check_size(&proposal)?;
+        if !matches!(proposal.op, Op::Merge { .. } | Op::MergeFiles { .. }) {
+            self.proposals.fetch_add(1, Ordering::Relaxed);
+        }
+        match self.raft.client_write(proposal).await {
+            Ok(done) => {
+                let index = done.log_id.index;
+                let answer = done
+                    .data
+                    .ok_or_else(|| WireError::Unknown("the entry has no answer".into()))?;
+                Ok((index, answer))
+            }
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                Err(forwarded_error(forward, &self.directory))
+            }
+            Err(RaftError::APIError(error)) => Err(WireError::Unknown(error.to_string())),
+            Err(RaftError::Fatal(error)) => Err(WireError::Stopped(error.to_string())),
+        }
+    }
+
+    /// Proposes in the name of the cluster.
+    ///
+    /// # Errors
+    /// Like [`Leadership::propose`]. If the state machine refuses the op, [`WireError::Refused`].
+    pub async fn propose_system(&self, op: Op) -> Result<Reply, WireError> {
+        let answer = self.answer_to_system(op).await?;
+        answer.map_err(|error| WireError::Refused(error.to_string()))
+    }
+
+    /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.
+    pub async fn answer_to_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
+        let (_, answer) = self.propose(system_proposal(op, &*self.clock)).await?;
+        Ok(answer)
+    }
+
+    /// Returns a log index that covers everything that was answered before this call.
+    pub async fn read_index(&self) -> Result<u64, WireError> {
+        self.reads
+            .ask()
+            .await
+            .unwrap_or_else(|| Err(WireError::Stopped("shutting down".into())))
+    }
+
+    /// Waits until this node has applied everything that was answered before this call.
+    pub async fn catch_up(&self) -> Result<u64, WireError> {
+        let index = self.read_index().await?;
+        self.wait_applied(index).await
+    }
+
+    async fn wait_applied(&self, index: u64) -> Result<u64, WireError> {
+        let mut applied = self.meta.applied();
+        let reached = applied
+            .wait_for(|applied| *applied >= index)
+            .await
+            .map(|applied| *applied);
+        reached.map_err(|_| WireError::Stopped("shutting down".into()))
+    }
+
+    /// Handles a node's keep-alive.
+    pub async fn keep_alive(&self, request: &KeepAliveRequest) -> Result<KeepAliveResponse, WireError> {
+        // Read first: the keep-alive must not count for a later term than the one in which `check_leader`
+        // succeeds.
+        let term = self.term();
+        self.check_leader()?;
+        if self.directory.was_removed(request.node_id) {
+            return Err(WireError::Removed);
+        }
+        // Recorded before any waiting, because the caller's leases are valid from when it sent the
+        // keep-alive.
+        self.contacts.note(term);
+        self.liveness.record_keep_alive(request);
+        let alive = request.session != SessionId::SYSTEM.0 && self.is_alive(request).await?;
+        let nodes = self.liveness.report(self.directory.members().keys().copied());
+        Ok(KeepAliveResponse { alive, nodes })
+    }
+
+    /// Whether the caller's session is open. A majority still followed this leader after the call arrived. So
+    /// any later leader counts the session's silence from a later moment.
+    async fn is_alive(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
+        // Also before the wait, so that a slow majority does not make the session look silent.
+        self.keep_session(request)?;
+        let index = self.read_index().await?;
+        let mut alive = self.keep_session(request)?;
+        if !alive {
+            self.wait_applied(index).await?;
+            alive = self.keep_session(request)?;
+        }
+        if self.liveness.is_condemned(SessionId(request.session)) {
+            return Err(WireError::NotNow("the session is being expired".into()));
+        }
+        // Checked after `keep_session`: a fence that rises later then waits for this keep-alive too.
+        if alive && self.liveness.is_fenced(request.node_id) {
+            return Err(WireError::NotNow("the node is being removed".into()));
+        }
+        Ok(alive)
+    }
+
+    /// Returns false if the caller has no such session.
+    fn keep_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
+        let session = self.meta.reader().session(SessionId(request.session))?;
+        let is_own = session.is_some_and(|session| session.node == request.node_id);
+        if is_own {
+            self.liveness.keep_session(request);
+        }
+        Ok(is_own)
+    }
+}
+
+/// Refuses a proposal that does not fit into a journal. It would stop this leader, and then each later one,
+/// because the proposer repeats it.
+fn check_size(proposal: &Proposal) -> Result<(), WireError> {
+    let bytes = postcard::experimental::serialized_size(proposal)
+        .map_err(|error| WireError::Malformed(error.to_string()))?;
+    if bytes as u64 > PROPOSAL_BYTES_MAX {
+        return Err(WireError::Malformed(format!(
+            "a proposal of {bytes} bytes is larger than a log entry may be ({PROPOSAL_BYTES_MAX})"
+        )));
+    }
+    Ok(())
+}
+
+/// Creates a proposal that is harmless to repeat.
+#[must_use]
+pub fn system_proposal(op: Op, clock: &dyn Clock) -> Proposal {
+    Proposal {
+        session: SessionId::SYSTEM,
+        seq: 0,
+        ack_floor: 0,
+        chunk_floor: 0,
+        time: clock.wall(),
+        op,
+        payload: bytes::Bytes::new(),
+    }
+}
+
+/// Confirms with a majority that this node leads. openraft's leader lease is not enough: a voter that
+/// restarts forgets that it has granted one, so another leader may be elected before the lease ends.
+async fn read_index(raft: Raft, directory: Arc<Directory>) -> Result<u64, WireError> {
+    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+            Err(forwarded_error(forward, &directory))
+        }
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error))) => {
+            Err(WireError::NotNow(error.to_string()))
+        }
+        Err(RaftError::Fatal(error)) => Err(WireError::Stopped(error.to_string())),
+    }
+}
+
+/// Converts openraft's answer to a request for another leader.
+fn forwarded_error(forward: ForwardToLeader<TypeConfig>, directory: &Directory) -> WireError {
+    let named = forward.leader_id.and_then(|id| Some((id, directory.listen(id)?)));
+    let node = forward.leader_node.map(|node| node.listen);
+    WireError::NotLeader(named.or_else(|| Some((forward.leader_id?, node?))))
+}
+
+/// Refers a caller to the leader.
+#[must_use]
+pub fn not_leader(raft: &Raft, directory: &Directory) -> WireError {
+    WireError::NotLeader(raft::leader(raft).and_then(|id| Some((id, directory.listen(id)?))))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftstore::clock::SystemClock;
+
+    use super::*;
+
+    #[test]
+    fn a_proposal_that_no_journal_could_take_is_malformed() {
+        let of = |payload_bytes: usize| Proposal {
+            payload: Bytes::from(vec![0; payload_bytes]),
+            ..system_proposal(Op::Reap { inodes: vec![2] }, &SystemClock)
+        };
+        assert!(check_size(&of(1 << 20)).is_ok());
+        assert!(check_size(&of((4 << 20) - (65 << 10))).is_ok());
+        assert!(matches!(check_size(&of(4 << 20)), Err(WireError::Malformed(_))));
+    }
+}

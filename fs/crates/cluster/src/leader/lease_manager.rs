@@ -1,0 +1,290 @@
+//! Keeps the leader's lease table, and its connections to the lease holders.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use bramble_backend::lease::table::{LeaseOrder, LeaseTable};
+use bramble_backend::lease::{Lease, ToLeader};
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::kv::KvError;
+use raftstore::meta::{Event, MetaStore, NodeId, Observer, SessionId};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::client::lease_wire::{REPORT_ONLY, ToHolder};
+use crate::client::wire::WireError;
+
+/// Orders that may wait to be sent to one holder. If there are more, the link is closed, and the holder
+/// starts again.
+pub const ORDERS_MAX: usize = 4096;
+
+/// Sends orders to a lease holder.
+pub type Orders = mpsc::Sender<Result<ToHolder, WireError>>;
+
+/// A holder's complete hello.
+#[derive(Debug)]
+pub struct Hello {
+    pub session: SessionId,
+    /// The leases that it holds.
+    pub held: Vec<Lease>,
+    /// The log index that its node has applied, or [`REPORT_ONLY`].
+    pub log_index: u64,
+}
+
+/// A lease connection that the lease manager knows.
+#[derive(Debug)]
+pub struct HolderLink {
+    session: SessionId,
+    number: u64,
+    /// Cancelled when the lease manager closes the link.
+    pub ended: CancellationToken,
+}
+
+/// Grants and recalls leases while this node leads.
+pub struct LeaseManager {
+    meta: Arc<MetaStore>,
+    state: Mutex<LeaseState>,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    /// `None` while this node does not lead.
+    table: Option<LeaseTable>,
+    term: u64,
+    links: BTreeMap<SessionId, Outgoing>,
+    next_number: u64,
+    /// Log index that covers all changes made under released leases. This node may not have applied it yet,
+    /// if a newer leader committed them.
+    log_floor: u64,
+}
+
+struct Outgoing {
+    number: u64,
+    orders: Orders,
+    _ended: DropGuard,
+}
+
+impl LeaseManager {
+    /// Grants nothing until [`LeaseManager::begin`]. `meta` reports which sessions end.
+    #[must_use]
+    pub fn new(meta: Arc<MetaStore>) -> Arc<Self> {
+        Arc::new_cyclic(|lease_manager| {
+            meta.observe(Arc::new(SessionObserver(lease_manager.clone())));
+            Self {
+                meta,
+                state: Mutex::default(),
+            }
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, LeaseState> {
+        self.state.lock()
+    }
+
+    /// Called when this node leads in `term`, and has applied everything that earlier leaders committed. Each
+    /// open session must report its leases before any lease is granted.
+    ///
+    /// # Errors
+    /// If this node's state cannot be read.
+    pub fn begin(&self, term: u64) -> Result<(), KvError> {
+        // The lock is taken first, so that no session can end unnoticed after this.
+        let mut state = self.state();
+        state.links.clear();
+        let sessions = self.meta.reader().sessions()?;
+        state.table = Some(LeaseTable::begin(sessions.into_iter().map(|session| session.id)));
+        state.log_floor = *self.meta.applied().borrow();
+        state.term = term;
+        Ok(())
+    }
+
+    /// Called when this node no longer leads: closes all links.
+    pub fn end(&self) {
+        self.end_unless(|| false);
+    }
+
+    /// Like [`LeaseManager::end`], unless `leads` returns true. [`LeaseManager::begin`] cannot run at the
+    /// same time.
+    pub fn end_unless(&self, leads: impl FnOnce() -> bool) {
+        let mut state = self.state();
+        if leads() {
+            return;
+        }
+        state.table = None;
+        state.links.clear();
+    }
+
+    /// The sessions for which another one waits, and that cannot return leases because they have no link.
+    #[must_use]
+    pub fn blocking(&self) -> Vec<SessionId> {
+        let state = self.state();
+        let blocking = state.table.iter().flat_map(LeaseTable::blocking);
+        blocking
+            .filter(|session| !state.links.contains_key(session))
+            .collect()
+    }
+
+    /// Opens a link to a session of the node `caller`, and closes the session's earlier one. `is_starting` is what the
+    /// caller's last keep-alive said.
+    ///
+    /// # Errors
+    /// [`WireError::NotNow`] if this node does not lead, or has no such session.
+    pub fn hello(
+        &self,
+        caller: NodeId,
+        is_starting: bool,
+        hello: Hello,
+        orders: Orders,
+    ) -> Result<HolderLink, WireError> {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let session = self.meta.reader().session(hello.session)?;
+        if session.is_none_or(|session| session.node != caller) {
+            return Err(WireError::NotNow("this node has no such session".into()));
+        }
+        let Some(table) = &mut state.table else {
+            return Err(WireError::NotNow("this node does not lead now".into()));
+        };
+        let is_report = hello.log_index == REPORT_ONLY;
+        let expects_report = table.awaited().contains(&hello.session)
+            || (is_starting && !state.links.contains_key(&hello.session));
+        if is_report && !expects_report {
+            // The report may be late, and lack leases that the session got since.
+            return Err(WireError::NotNow("the session has reported its leases".into()));
+        }
+        let number = state.next_number;
+        state.next_number += 1;
+        state.log_floor = state.log_floor.max(hello.log_index);
+        let ended = CancellationToken::new();
+        let _ = orders.try_send(Ok(ToHolder::Welcome { term: state.term }));
+        let outgoing = Outgoing {
+            number,
+            orders,
+            _ended: ended.clone().drop_guard(),
+        };
+        if !is_report {
+            state.links.insert(hello.session, outgoing);
+        }
+        table.hello(hello.session, hello.held);
+        self.dispatch(state);
+        Ok(HolderLink {
+            session: hello.session,
+            number,
+            ended,
+        })
+    }
+
+    /// Handles a message of a lease holder.
+    ///
+    /// # Errors
+    /// [`WireError::Malformed`] if the holder asks for more than it may. The caller must then close the link.
+    pub fn handle_message(
+        &self,
+        link: &HolderLink,
+        log_index: u64,
+        message: ToLeader,
+        grants_seen: u64,
+    ) -> Result<(), WireError> {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let Some(table) = state.table.as_mut() else {
+            return Ok(());
+        };
+        let outgoing = state.links.get(&link.session);
+        if outgoing.is_none_or(|outgoing| outgoing.number != link.number) {
+            // The message was sent before a later hello, or to this node as an earlier leader.
+            return Ok(());
+        }
+        state.log_floor = state.log_floor.max(log_index);
+        match message {
+            ToLeader::Acquire { id, leases } => table
+                .acquire(link.session, id, &leases)
+                .map_err(|error| WireError::Malformed(error.to_string()))?,
+            ToLeader::TryRange { id, range } => table
+                .try_range(link.session, id, range)
+                .map_err(|error| WireError::Malformed(error.to_string()))?,
+            ToLeader::Release { leases } => table.release(link.session, &leases, grants_seen),
+            ToLeader::Claim { inodes } => table.claim(link.session, &inodes),
+        }
+        self.dispatch(state);
+        Ok(())
+    }
+
+    /// Called when a link has closed. The session keeps its leases.
+    pub fn closed(&self, link: &HolderLink) {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let is_current = |outgoing: &Outgoing| outgoing.number == link.number;
+        if !state.links.get(&link.session).is_some_and(is_current) {
+            return;
+        }
+        state.links.remove(&link.session);
+        if let Some(table) = &mut state.table {
+            table.link_down(link.session);
+        }
+        self.dispatch(state);
+    }
+
+    fn session_over(&self, session: SessionId, index: u64) {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        state.links.remove(&session);
+        let Some(table) = &mut state.table else { return };
+        state.log_floor = state.log_floor.max(index);
+        table.session_over(session);
+        self.dispatch(state);
+    }
+
+    /// Sends the table's orders to the lease holders.
+    fn dispatch(&self, state: &mut LeaseState) {
+        let Some(table) = &mut state.table else { return };
+        let log_index = state.log_floor.max(*self.meta.applied().borrow());
+        loop {
+            let orders = table.take_orders();
+            if orders.is_empty() {
+                return;
+            }
+            for order in orders {
+                let (session, order) = match order {
+                    LeaseOrder::Grant { session, id } => (session, ToHolder::Granted { id, log_index }),
+                    LeaseOrder::Recall { session, leases } => (session, ToHolder::Recalled(leases)),
+                    LeaseOrder::Refuse { session, inodes } => {
+                        tracing::error!(
+                            session = session.0,
+                            ?inodes,
+                            "defect: a node claims leases that another node holds"
+                        );
+                        (session, ToHolder::Refused(inodes))
+                    }
+                };
+                // A holder without a link gets no order: it must first send a hello again.
+                let Some(outgoing) = state.links.get(&session) else {
+                    continue;
+                };
+                if outgoing.orders.try_send(Ok(order)).is_err() {
+                    state.links.remove(&session);
+                    table.link_down(session);
+                }
+            }
+        }
+    }
+}
+
+/// Tells the lease manager which sessions end. The metadata store keeps its observers, and the lease manager
+/// keeps the store. So the observer has only a weak reference.
+struct SessionObserver(Weak<LeaseManager>);
+
+impl Observer for SessionObserver {
+    fn applied(&self, index: u64, events: &[Event]) {
+        let Some(lease_manager) = self.0.upgrade() else {
+            return;
+        };
+        for event in events {
+            match event {
+                Event::SessionExpired { session } => lease_manager.session_over(*session, index),
+                // A leader never receives a snapshot, so this node does not lead any more.
+                Event::Reset => lease_manager.end(),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! What only the leader does.
+
+pub mod contacts;
+pub(crate) mod error;
+pub mod fence;
+pub mod join_timers;
+pub mod leadership;
+pub mod lease_manager;
+pub(crate) mod lease_server;
+pub mod liveness;
+pub mod membership;
+mod orphan_list;
+pub mod placement;
+pub mod reconcile;
+pub mod session_timer;
+pub mod sessions;
+pub(crate) mod temporary;
+pub mod transfer;

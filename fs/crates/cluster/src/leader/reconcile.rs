@@ -1,0 +1,517 @@
+//! Does the leader's periodic work, twice a second. It ends old join tokens, corrects the
+//! membership and the placement table, and frees unlinked files that no node has open.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_proto::OpenInodesRequest;
+use bramble_proto::meta_client::MetaClient;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{ChangeMembers, Instant as _};
+use raftstore::clock::Clock;
+use raftstore::kv::KvError;
+use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
+use raftstore::raft::Member;
+
+use super::error::RoundError;
+use super::fence;
+use super::join_timers::JoinTimers;
+use super::leadership::Leadership;
+use super::liveness::Liveness;
+use super::membership::{self, MembershipChange, MembershipView};
+use super::orphan_list::{OrphanList, PAGE_ORPHANS};
+use super::placement::{self, StorageNode};
+use super::sessions::SessionWatch;
+use super::temporary;
+use crate::ClusterParts;
+use crate::client::directory::Directory;
+use crate::client::peers::{Lane, Peers};
+use crate::client::wire::WireError;
+use crate::raft::{self, Raft};
+use crate::server::meta::OpenFiles;
+
+/// Time between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// A learner that lacks no more than this many log entries may vote.
+const CAUGHT_UP_ENTRIES: u64 = 256;
+/// A member that acknowledged a message of the leader within this time follows it. Heartbeats are less than
+/// a second apart.
+pub const FOLLOWS_WITHIN: Duration = Duration::from_secs(2);
+/// Placement groups that change in one round.
+const PLACEMENTS_PER_ROUND: usize = 16;
+/// A round begins no further page of unlinked inodes after this time.
+const REAP_TIME: Duration = Duration::from_millis(200);
+/// A node that does not report its open inodes within this time is asked again in the next round.
+const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such
+/// proposals in one round.
+const PRUNE_ENTRIES: u32 = 1024;
+const PRUNES_PER_ROUND: usize = 4;
+/// Rows of removed snapshots that one proposal handles, and the number of such proposals in one round.
+const SWEEP_ROWS: u32 = 1024;
+const SWEEPS_PER_ROUND: usize = 4;
+/// Names and extents that one round counts.
+const RECOUNT_ROWS: u32 = 2048;
+/// Log entries of one round that free locks of expired sessions.
+const RELEASES_PER_ROUND: usize = 16;
+/// A new leader that has not caught up tries again after this time.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Does the leader's periodic work.
+pub struct Reconciler {
+    id: NodeId,
+    raft: Raft,
+    leadership: Arc<Leadership>,
+    meta: Arc<MetaStore>,
+    directory: Arc<Directory>,
+    peers: Arc<Peers>,
+    clock: Arc<dyn Clock>,
+    open_files: Arc<dyn OpenFiles>,
+    sessions: SessionWatch,
+    join_timers: JoinTimers,
+    /// When this leader first saw each temporary node.
+    temporary_since: BTreeMap<NodeId, Duration>,
+    orphans: Arc<OrphanList>,
+    /// State in which the placement table was last found correct: the applied index, and the nodes that get
+    /// chunks.
+    placed: Option<(u64, Vec<StorageNode>)>,
+}
+
+impl Reconciler {
+    #[must_use]
+    pub fn new(parts: ClusterParts, open_files: Arc<dyn OpenFiles>) -> Self {
+        let orphans = Arc::<OrphanList>::default();
+        parts.meta.observe(orphans.clone());
+        Self {
+            sessions: SessionWatch::new(parts.clone()),
+            id: parts.id,
+            raft: parts.raft,
+            leadership: parts.leadership,
+            meta: parts.meta,
+            directory: parts.directory,
+            peers: parts.peers,
+            clock: parts.clock,
+            open_files,
+            join_timers: JoinTimers::default(),
+            temporary_since: BTreeMap::new(),
+            orphans,
+            placed: None,
+        }
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(mut self) {
+        let mut led = None;
+        loop {
+            tokio::select! {
+                () = task::next_round(ROUND_INTERVAL) => {}
+                () = self.elected(led) => {}
+            }
+            let Some(term) = raft::leading_term(&self.raft) else {
+                led = None;
+                // This node may lead next, so it counts too. Only the leader proposes what is due.
+                let _ = self
+                    .join_timers
+                    .update(&self.meta.reader(), self.clock.monotonic(), |_| false);
+                continue;
+            };
+            if led != Some(term) {
+                if let Err(error) = self.become_leader(term).await {
+                    tracing::debug!(%error, "this leader is not ready yet");
+                    tokio::time::sleep(CATCH_UP_INTERVAL).await;
+                    continue;
+                }
+                led = Some(term);
+            }
+            if let Err(error) = self.round().await {
+                tracing::debug!(%error, "the leader's periodic work stopped early");
+            }
+        }
+    }
+
+    /// Returns once this node leads in a term other than `led`. Other nodes wait for the new leader's first
+    /// round, so it must not wait for the next interval.
+    async fn elected(&self, led: Option<u64>) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            drop(metrics.borrow_and_update());
+            let term = raft::leading_term(&self.raft);
+            if term.is_some() && term != led {
+                return;
+            }
+            if self.leadership.leads() && term.is_none() {
+                // Raft reports the leader a moment before the term.
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                continue;
+            }
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Makes sure that this node has applied everything that earlier leaders committed, before it decides
+    /// anything.
+    async fn become_leader(&mut self, term: u64) -> Result<(), RoundError> {
+        self.leadership.liveness().become_leader();
+        self.temporary_since.clear();
+        self.orphans.reset();
+        self.leadership.catch_up().await?;
+        self.directory.update(&self.meta.reader())?;
+        self.sessions.inherit(term).await?;
+        self.leadership.leases().begin(term)?;
+        self.leadership.set_ready(term);
+        tracing::info!(term, "this node leads the cluster");
+        Ok(())
+    }
+
+    async fn round(&mut self) -> Result<(), RoundError> {
+        let nodes = self.meta.reader().nodes()?;
+        self.leadership
+            .liveness()
+            .retain(|id| nodes.iter().any(|node| node.id == id));
+        self.release_locks().await?;
+        self.expire_tokens_and_joins().await?;
+        self.raise_feature_level(&nodes).await?;
+        self.follow_addresses(&nodes).await?;
+        self.remove_temporary(&nodes).await?;
+        self.change_membership(&nodes).await?;
+        self.place(&nodes).await?;
+        self.prune().await?;
+        self.sweep().await?;
+        self.recount().await?;
+        self.reap().await
+    }
+
+    /// Removes some entries of directory trees that have lost their names: those of removed volumes and
+    /// snapshots.
+    async fn prune(&self) -> Result<(), RoundError> {
+        for _ in 0..PRUNES_PER_ROUND {
+            if !self.meta.reader().has_doomed()? {
+                break;
+            }
+            let entries_max = PRUNE_ENTRIES;
+            let op = Op::Volume(VolumeOp::Prune { entries_max });
+            self.leadership.propose_system(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves or deletes some rows of removed snapshots.
+    async fn sweep(&self) -> Result<(), RoundError> {
+        for _ in 0..SWEEPS_PER_ROUND {
+            if !self.meta.reader().has_sweeps()? {
+                break;
+            }
+            let op = Op::Volume(VolumeOp::Sweep { rows_max: SWEEP_ROWS });
+            self.leadership.propose_system(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Charges projects for some of the names and extents that their use does not contain yet.
+    async fn recount(&self) -> Result<(), RoundError> {
+        if self.meta.reader().has_recounts()? {
+            let op = Op::Volume(VolumeOp::Recount {
+                rows_max: RECOUNT_ROWS,
+            });
+            self.leadership.propose_system(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Frees the remaining locks of expired sessions. One log entry can free only some of them.
+    async fn release_locks(&self) -> Result<(), RoundError> {
+        for _ in 0..RELEASES_PER_ROUND {
+            let Some(session) = self.meta.reader().expired_lock_holder()? else {
+                break;
+            };
+            self.leadership
+                .propose_system(Op::ExpireSession { session })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn expire_tokens_and_joins(&mut self) -> Result<(), RoundError> {
+        let has_started =
+            |node| self.leadership.liveness().is_live(node) || members_of(&self.raft).contains(&node);
+        let due = self
+            .join_timers
+            .update(&self.meta.reader(), self.clock.monotonic(), has_started)?;
+        // Proposed at the same time, so that they share the journals' syncs.
+        futures::future::try_join_all(due.into_iter().map(|op| self.leadership.propose_system(op))).await?;
+        Ok(())
+    }
+
+    /// Raises the cluster's feature level to the highest one that every node supports. An older program could
+    /// not read log entries of a higher level.
+    async fn raise_feature_level(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+        let reached = self.meta.reader().feature_level()?;
+        if reached >= FEATURE_LEVEL {
+            return Ok(());
+        }
+        let ids = nodes.iter().map(|node| node.id);
+        let level = self
+            .leadership
+            .liveness()
+            .common_feature_level(ids)
+            .min(FEATURE_LEVEL);
+        if level > reached {
+            tracing::info!(level, "raising the feature level: every node supports it");
+            self.leadership
+                .propose_system(Op::SetFeatureLevel { level })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Records the new addresses of nodes that have moved. The node's own report is enough, because its
+    /// certificate proves who it is.
+    async fn follow_addresses(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+        for node in nodes {
+            let last = self.leadership.liveness().last_keep_alive(node.id);
+            let listen = last.map(|last| last.listen).filter(|listen| !listen.is_empty());
+            if let Some(listen) = listen.filter(|listen| *listen != node.listen) {
+                tracing::info!(
+                    node = node.id,
+                    from = node.listen,
+                    to = listen,
+                    "a node has a new address"
+                );
+                let change = NodeInfo {
+                    listen,
+                    ..node.clone()
+                };
+                self.leadership.propose_system(Op::UpdateNode(change)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes temporary nodes that have ended without saying so, for example because their machines lost power.
+    async fn remove_temporary(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+        let now = self.clock.monotonic();
+        let temporary = || nodes.iter().filter(|node| node.is_temporary());
+        self.temporary_since
+            .retain(|id, _| temporary().any(|node| node.id == *id));
+        for node in temporary() {
+            self.temporary_since.entry(node.id).or_insert(now);
+        }
+        let liveness = self.leadership.liveness();
+        let silent = |node| {
+            let last = liveness.last_keep_alive(node).map(|last| last.at);
+            let since = self.temporary_since.get(&node).copied();
+            now.saturating_sub(last.max(since).unwrap_or(now))
+        };
+        let over = temporary::over(nodes, |node| liveness.is_live(node), silent);
+        for node in over {
+            tracing::info!(node, "removing a temporary node that is not needed any more");
+            fence::remove_temporary(&self.leadership, &self.meta, node).await?;
+        }
+        Ok(())
+    }
+
+    async fn change_membership(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+        let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
+        let Some(step) = membership::next_change(&view) else {
+            return Ok(());
+        };
+        tracing::info!(?step, "changing the membership");
+        let (change, retain) = match step {
+            MembershipChange::Finish => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+            MembershipChange::TransferLeadership(to) => {
+                let done = self.raft.trigger().transfer_leader(to).await;
+                return done.map_err(|error| RoundError::Membership(error.to_string()));
+            }
+            MembershipChange::RemoveVoters(ids) => (ChangeMembers::RemoveVoters(ids), false),
+            MembershipChange::RemoveLearners(ids) => (ChangeMembers::RemoveNodes(ids), false),
+            MembershipChange::AddLearner(id) => {
+                let node = nodes.iter().find(|node| node.id == id);
+                let node = node.ok_or_else(|| RoundError::Membership(format!("node {id} vanished")))?;
+                let member = Member {
+                    name: node.name.clone(),
+                    listen: node.listen.clone(),
+                };
+                (ChangeMembers::AddNodes(BTreeMap::from([(id, member)])), true)
+            }
+            MembershipChange::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
+            MembershipChange::Demote(id) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), true),
+        };
+        let changed = self.raft.change_membership(change, retain).await;
+        changed
+            .map(drop)
+            .map_err(|error| RoundError::Membership(error.to_string()))
+    }
+
+    /// Assigns placement groups to nodes that Raft has as members.
+    async fn place(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+        let members = members_of(&self.raft);
+        let liveness = self.leadership.liveness();
+        let reader = self.meta.reader();
+        // An older leader knows only sizes, and would move the groups back.
+        let weigh = if reader.feature_level()? >= STAND_INS_LEVEL {
+            Liveness::weighted_node
+        } else {
+            Liveness::storage_node
+        };
+        let candidates: Vec<StorageNode> = nodes
+            .iter()
+            .filter(|node| members.contains(&node.id) && !node.is_temporary())
+            .map(|node| weigh(liveness, node.id))
+            .collect();
+        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
+        let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);
+        let leaving = |node| is_being_removed(node) || (node != self.id && liveness.is_lost(node));
+        let eligible = placement::eligible(&candidates, leaving, replicas as usize);
+        let current = (*self.meta.applied().borrow(), eligible.clone());
+        if self.placed.as_ref() == Some(&current) {
+            return Ok(());
+        }
+        let table = reader.placement_table()?;
+        let changes = placement::changes(&table, &eligible, replicas as usize);
+        if changes.is_empty() {
+            self.placed = Some(current);
+        }
+        // Groups that get more copies change at once, because their data may be on one node only. The others
+        // move slowly.
+        let (urgent, moves): (Vec<_>, Vec<_>) = changes
+            .into_iter()
+            .partition(|(group, nodes)| table[*group as usize].len() < nodes.len());
+        let moves = moves.into_iter().take(PLACEMENTS_PER_ROUND);
+        let set = urgent.into_iter().chain(moves).map(|(group, nodes)| {
+            // Proposed at the same time, so that they share the journals' syncs.
+            self.leadership.propose_system(Op::SetPlacement { group, nodes })
+        });
+        futures::future::try_join_all(set).await?;
+        Ok(())
+    }
+
+    async fn reap(&self) -> Result<(), RoundError> {
+        let end = self.clock.monotonic() + REAP_TIME;
+        while !self.orphans.is_empty()
+            && self.reap_page().await? >= PAGE_ORPHANS / 2
+            && self.clock.monotonic() < end
+        {}
+        Ok(())
+    }
+
+    /// Frees unlinked inodes that no node has open. The nodes are asked after the inodes were unlinked. No
+    /// node can open them any more, so the answers stay true. A node without a session is asked too: it still
+    /// has its files open, and may be about to open another session. A silent node whose session has ended is
+    /// not asked. Returns the number of inodes in the proposal.
+    async fn reap_page(&self) -> Result<usize, RoundError> {
+        let reader = self.meta.reader();
+        let orphans = self.orphans.next_page(&reader)?;
+        if orphans.is_empty() {
+            return Ok(0);
+        }
+        let index = self.meta.applied_state().index();
+        let mut open = BTreeSet::new();
+        let mut nodes: BTreeSet<NodeId> = reader
+            .sessions()?
+            .into_iter()
+            .map(|session| session.node)
+            .collect();
+        let registered = reader.nodes()?.into_iter().map(|node| node.id);
+        nodes.extend(registered.filter(|node| self.leadership.liveness().may_be_live(*node)));
+        for node in nodes {
+            open.extend(self.open_on(node, index, &orphans).await?);
+        }
+        let mut free: Vec<Ino> = orphans.into_iter().filter(|ino| !open.contains(ino)).collect();
+        let count = free.len();
+        if count > 0 {
+            self.leadership
+                .propose_system(Op::Reap { inodes: free.clone() })
+                .await?;
+            self.orphans.forget_freed(&reader, &mut free)?;
+        }
+        Ok(count)
+    }
+
+    async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {
+        if node == self.id {
+            return Ok(self.open_files.open_of(inodes));
+        }
+        let listen = self
+            .directory
+            .listen(node)
+            .ok_or_else(|| WireError::Unreachable(format!("node {node}")))?;
+        let mut client = MetaClient::new(self.peers.channel(&listen, Lane::Urgent)?);
+        let request = OpenInodesRequest {
+            log_index,
+            inodes: inodes.to_vec(),
+            surely_open: false,
+        };
+        match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner().open),
+            Ok(Err(status)) => Err(WireError::from(status).into()),
+            Err(_) => Err(WireError::NotNow(format!("node {node} does not answer")).into()),
+        }
+    }
+}
+
+/// All members of Raft, voters and learners.
+fn members_of(raft: &Raft) -> BTreeSet<NodeId> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    metrics
+        .membership_config
+        .membership()
+        .nodes()
+        .map(|(id, _)| *id)
+        .collect()
+}
+
+/// Returns what the leader knows about the members.
+///
+/// # Errors
+/// If this node's state cannot be read.
+pub fn membership_view(
+    raft: &Raft,
+    meta: &MetaStore,
+    liveness: &Liveness,
+) -> Result<MembershipView, KvError> {
+    let nodes = meta.reader().nodes()?;
+    let registered: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+    let temporary = nodes.iter().filter(|node| node.is_temporary());
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let membership = metrics.membership_config.membership();
+    let last = metrics.last_log_index.unwrap_or(0);
+    let has_most = |id: &NodeId| {
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|progress| progress.get(id).cloned().flatten());
+        matched.is_some_and(|matched| matched.index + CAUGHT_UP_ENTRIES >= last)
+    };
+    let learners: BTreeSet<NodeId> = membership.learner_ids().collect();
+    let mut live: BTreeSet<NodeId> = registered
+        .iter()
+        .copied()
+        .filter(|id| liveness.is_live(*id))
+        .collect();
+    if registered.contains(&metrics.id) {
+        live.insert(metrics.id);
+    }
+    let acknowledged = metrics.heartbeat.iter().flatten();
+    let mut following: BTreeSet<NodeId> = acknowledged
+        .filter(|(_, at)| at.is_some_and(|at| at.elapsed() < FOLLOWS_WITHIN))
+        .map(|(id, _)| *id)
+        .collect();
+    following.insert(metrics.id);
+    Ok(MembershipView {
+        leader: metrics.id,
+        registered,
+        temporary: temporary.map(|node| node.id).collect(),
+        live,
+        following,
+        voters: membership.voter_ids().collect(),
+        joint: membership.get_joint_config().len() > 1,
+        caught_up: learners.iter().copied().filter(has_most).collect(),
+        learners,
+    })
+}

@@ -1,0 +1,126 @@
+//! Configures Raft.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
+use raftstore::StateMachine;
+use raftstore::TypeConfig;
+use raftstore::meta::NodeId;
+
+use crate::leader::contacts::LeaderContacts;
+
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Entries in one append request. With payloads of up to 64 KiB each, a request stays well below the message
+/// limit.
+pub const APPEND_ENTRIES_MAX: u64 = 64;
+
+/// Timings for machines in one home. A failed leader is replaced within two to three seconds. A busy SD card
+/// or a brief outage of a cheap switch does not cause an election.
+///
+/// # Errors
+/// Only if the values contradict each other, which is a defect.
+pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
+    let config = Config {
+        cluster_name: cluster_id.to_owned(),
+        // The timer of [`run_timer`] runs five times as often.
+        heartbeat_interval: 400,
+        // A follower that has just answered another message needs no heartbeat.
+        heartbeat_min_interval: Some(300),
+        // A follower waits for the leader's lease (`election_timeout_max`) to end, and then for its own
+        // timeout. The nodes are asked first (pre-vote). So an election needs a majority that has received no
+        // heartbeat for at least 1.9 s.
+        election_timeout_min: 800,
+        election_timeout_max: 1100,
+        enable_pre_vote: Some(true),
+        // A leader that restarts must be elected again: the others may have elected a new one meanwhile.
+        enable_leader_restore: Some(false),
+        max_payload_entries: APPEND_ENTRIES_MAX,
+        max_append_entries: Some(256),
+        api_channel_size: Some(1024),
+        api_batch_capacity: 256,
+        notification_channel_size: Some(4096),
+        state_machine_channel_size: Some(256),
+        install_snapshot_timeout: 600_000,
+        // Housekeeping cuts the log by its size, and keeps all entries that the engine has not written to the
+        // device yet.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        replication_lag_threshold: u64::MAX,
+        removed_leader_step_down: StepDownPolicy::After(500),
+        broadcast_submitted_on_append: Some(true),
+        ..Config::default()
+    };
+    config.validate().map(Arc::new)
+}
+
+/// Returns the leader that this node knows: `None` during an election, or if this node is not a member yet.
+#[must_use]
+pub fn leader(raft: &Raft) -> Option<NodeId> {
+    raft.server_metrics().borrow_watched().current_leader
+}
+
+/// Returns the term in which this node leads, if it does.
+#[must_use]
+pub fn leading_term(raft: &Raft) -> Option<u64> {
+    // Both values are read at once. Otherwise this node could take a later leader's term for its own.
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    (metrics.current_leader == Some(metrics.id)).then_some(metrics.current_term)
+}
+
+/// Returns once this node knows a leader other than `before`.
+pub async fn another_leads(raft: &Raft, before: Option<NodeId>) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        let leader = metrics.borrow_and_update().current_leader;
+        if leader.is_some() && leader != before {
+            return;
+        }
+        if metrics.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Interval between a leader's heartbeats, and between two checks whether a leader is silent.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A follower whose leader has been silent for this long may have to elect another one.
+const SILENCE_MAX: Duration = Duration::from_millis(1100);
+
+/// Runs Raft's own timer only while this node knows no leader that sends messages. While it leads, it sends heartbeats
+/// here. The timer would wake an idle node 12 times per second, and took a third of its processor time.
+pub async fn run_timer(id: NodeId, raft: Raft, contacts: Arc<LeaderContacts>) {
+    loop {
+        let is_silent = match leader(&raft) {
+            Some(leader) if leader == id => raft.trigger().heartbeat().await.is_err(),
+            Some(_) => contacts.silence() >= SILENCE_MAX,
+            None => true,
+        };
+        raft.runtime_config().tick(is_silent);
+        task::next_round(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_is_sound() {
+        let config = config("test").unwrap();
+        let silence = Duration::from_millis(config.election_timeout_max + config.election_timeout_min);
+        // The leader sends no heartbeat to a node that has just answered.
+        let quiet =
+            HEARTBEAT_INTERVAL + Duration::from_millis(config.heartbeat_min_interval.unwrap_or_default());
+        assert!(silence > 2 * quiet);
+        assert!(SILENCE_MAX > quiet, "a follower would run its timer for nothing");
+        assert!(
+            silence > SILENCE_MAX + HEARTBEAT_INTERVAL,
+            "the timer would not run when an election is due"
+        );
+    }
+}

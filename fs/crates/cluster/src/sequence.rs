@@ -1,0 +1,118 @@
+//! Numbers the proposals and chunks of one session. Floors tell the cluster which old numbers it can forget.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bramble_chunk::ChunkNamer;
+use raftstore::meta::SessionId;
+
+/// No daemon uses as many numbers as these bits can count.
+const RUN_BITS: u32 = 40;
+
+/// The sequence numbers of one session.
+#[derive(Debug)]
+pub struct SequenceNumbers {
+    session: SessionId,
+    proposals: Counter,
+    chunks: Arc<ChunkNamer>,
+}
+
+/// Counts up, and knows the lowest number that is still in use.
+#[derive(Debug)]
+struct Counter {
+    next: u64,
+    in_use: BTreeSet<u64>,
+}
+
+impl Counter {
+    fn from(next: u64) -> Self {
+        Self {
+            next,
+            in_use: BTreeSet::new(),
+        }
+    }
+
+    fn take(&mut self) -> u64 {
+        let number = self.next;
+        self.next += 1;
+        self.in_use.insert(number);
+        number
+    }
+
+    /// No number below this one is in use any more.
+    fn floor(&self) -> u64 {
+        self.in_use.first().copied().unwrap_or(self.next)
+    }
+}
+
+impl SequenceNumbers {
+    /// For a session that has proposed nothing yet.
+    #[must_use]
+    pub fn new(session: SessionId) -> Self {
+        Self::from(session, 1)
+    }
+
+    /// For a session that `runs` earlier daemons have used. Their numbers are lower.
+    #[must_use]
+    pub fn after_runs(session: SessionId, runs: u64) -> Self {
+        Self::from(session, (runs << RUN_BITS) + 1)
+    }
+
+    fn from(session: SessionId, next: u64) -> Self {
+        Self {
+            session,
+            proposals: Counter::from(next),
+            chunks: ChunkNamer::new(session, next),
+        }
+    }
+
+    #[must_use]
+    pub fn session(&self) -> SessionId {
+        self.session
+    }
+
+    /// Returns the next proposal's number, its acknowledgement floor and its chunk floor.
+    pub fn next_proposal(&mut self) -> (u64, u64, u64) {
+        let seq = self.proposals.take();
+        (seq, self.proposals.floor(), self.chunks.floor())
+    }
+
+    /// Called when the answer to a proposal has arrived. Proposals of earlier sessions are ignored.
+    pub fn proposal_done(&mut self, session: SessionId, seq: u64) {
+        if session == self.session {
+            self.proposals.in_use.remove(&seq);
+        }
+    }
+
+    /// Names the session's chunks.
+    #[must_use]
+    pub fn namer(&self) -> Arc<ChunkNamer> {
+        Arc::clone(&self.chunks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floors_follow_the_oldest_that_is_open() {
+        let mut numbers = SequenceNumbers::new(SessionId(9));
+        assert_eq!(numbers.next_proposal(), (1, 1, 1));
+        assert_eq!(numbers.next_proposal(), (2, 1, 1));
+        let chunk = numbers.namer().name();
+        numbers.proposal_done(SessionId(9), 2);
+        assert_eq!(numbers.next_proposal(), (3, 1, 1));
+        numbers.proposal_done(SessionId(9), 1);
+        drop(chunk);
+        assert_eq!(numbers.next_proposal(), (4, 3, 2));
+    }
+
+    #[test]
+    fn another_sessions_numbers_do_not_count() {
+        let mut numbers = SequenceNumbers::new(SessionId(9));
+        numbers.next_proposal();
+        numbers.proposal_done(SessionId(8), 1);
+        assert_eq!(numbers.next_proposal(), (2, 1, 1));
+    }
+}

@@ -1,0 +1,100 @@
+//! Serves the connections with [`frames`].
+
+use std::sync::Arc;
+
+use bramble_base::task::SpawnBoxed as _;
+use bramble_proto::RaftRequest;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::accept::MemberConnection;
+use super::auth::MemberAuth;
+use super::caller_places::CallerPlaces;
+use super::meta::MetaService;
+use super::raft::RaftService;
+use crate::client::wire::{WireError, decode};
+use crate::frames::{self, FrameProtocol};
+
+/// Each node needs one connection. More remain while this node's device hangs. Beyond this number, an old one is closed.
+const CONNECTIONS_MAX: usize = 256;
+
+#[derive(Clone)]
+pub(super) struct FrameServer {
+    pub(super) auth: MemberAuth,
+    pub(super) raft: Arc<RaftService>,
+    pub(super) meta: Arc<MetaService>,
+}
+
+impl FrameServer {
+    /// Dropping this future closes all connections.
+    pub(super) async fn run(self, mut callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>) {
+        let mut tasks = JoinSet::new();
+        let mut running = CallerPlaces::new(CONNECTIONS_MAX, CONNECTIONS_MAX);
+        while let Some((protocol, connection)) = callers.recv().await {
+            while tasks.try_join_next().is_some() {}
+            let Ok(caller) = connection.get_ref().0.peer_addr() else {
+                continue;
+            };
+            let server = self.clone();
+            let task = tasks.spawn_boxed(async move {
+                if let Err(error) = server.serve(protocol, connection).await {
+                    tracing::debug!(%error, ?protocol, "a connection failed");
+                }
+            });
+            if let Some(evicted) = running.admit(caller.ip(), task, AbortHandle::is_finished) {
+                evicted.abort();
+            }
+        }
+    }
+
+    async fn serve(&self, protocol: FrameProtocol, connection: MemberConnection) -> Result<(), WireError> {
+        let certificates = connection
+            .get_ref()
+            .1
+            .peer_certificates()
+            .unwrap_or_default()
+            .to_vec();
+        let (input, mut output) = tokio::io::split(connection);
+        let mut requests = frames::receive(input);
+        match (protocol, self.auth.holder(&certificates)) {
+            (_, Err(refusal)) => {
+                // Closing a socket with an unread request would discard the answer.
+                requests.next().await;
+                frames::send(&mut output, &Err::<(), _>(refusal)).await?;
+            }
+            (FrameProtocol::Append, Ok(_)) => {
+                // Raft reads the requests in a task of its own, which would keep the socket open.
+                let (_serving, ended) = tokio::sync::oneshot::channel::<()>();
+                let requests = requests.map(|frame| with_target(&frame?)).take_until(ended);
+                let mut answers = self.raft.append_all(requests.boxed());
+                while let Some(answer) = answers.next().await {
+                    frames::send(&mut output, &answer).await?;
+                }
+            }
+            (FrameProtocol::Propose, Ok(_)) => {
+                while let Some(frame) = requests.next().await.transpose()? {
+                    let answer = async {
+                        // The caller may have been removed since it connected.
+                        let caller = self.auth.holder(&certificates)?;
+                        self.meta.propose_for(caller, decode(&frame)?).await
+                    };
+                    frames::send(&mut output, &answer.await).await?;
+                }
+            }
+        }
+        // The caller may have gone already.
+        let _ = output.shutdown().await;
+        Ok(())
+    }
+}
+
+/// Separates an append request from the id before it.
+fn with_target(frame: &Bytes) -> Result<RaftRequest, WireError> {
+    let (target, rest) =
+        postcard::take_from_bytes(frame).map_err(|error| WireError::Malformed(error.to_string()))?;
+    let data = frame.slice_ref(rest);
+    Ok(RaftRequest { target, data })
+}

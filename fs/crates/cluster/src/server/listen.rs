@@ -1,0 +1,137 @@
+//! The listener for other nodes.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use bramble_data_dir::tls::{Credentials, TlsError};
+use bramble_proto::chunk_server::ChunkServer;
+use bramble_proto::cluster_server::ClusterServer;
+use bramble_proto::meta_server::MetaServer;
+use bramble_proto::raft_server::RaftServer;
+use futures::{FutureExt as _, TryFutureExt as _};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::task::JoinError;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Server;
+
+use super::accept::accept;
+use super::auth::MemberAuth;
+use super::chunk::ChunkService;
+use super::cluster::ClusterService;
+use super::frame_callers::FrameServer;
+use super::meta::MetaService;
+use super::raft::RaftService;
+use crate::client::peers::MESSAGE_BYTES_MAX;
+
+/// Concurrent requests on one connection.
+const STREAMS_MAX: u32 = 1024;
+
+/// Largest HTTP/2 frame with data of a chunk. The sender needs a system call for each one, and the default is 16 KiB.
+const CHUNK_FRAME_BYTES_MAX: u32 = 64 << 10;
+
+pub struct Services {
+    pub raft: RaftService,
+    pub meta: MetaService,
+    pub chunk: ChunkService,
+    pub cluster: ClusterService,
+}
+
+/// Largest message of a caller without a certificate, bytes. A request to sign a key takes less than 1 KiB.
+const JOIN_BYTES_MAX: usize = 8 << 10;
+/// Largest other message of the cluster service, bytes.
+const CLUSTER_BYTES_MAX: usize = 64 << 10;
+
+/// Why other nodes cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// A server has failed.
+    #[error(transparent)]
+    Transport(#[from] tonic::transport::Error),
+    /// The runtime for chunks has ended.
+    #[error(transparent)]
+    Runtime(#[from] JoinError),
+}
+
+/// Serves other nodes until `stop` is done. `chunk_runtime` serves the connections for chunks.
+///
+/// # Errors
+/// If the certificates cannot be used, or a server fails.
+pub async fn serve_peers(
+    listener: TcpListener,
+    credentials: &Credentials,
+    auth: MemberAuth,
+    services: Services,
+    chunk_runtime: Handle,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), ServeError> {
+    let accepted = accept(listener, credentials.server_config()?, chunk_runtime.clone());
+    let stop = stop.shared();
+    let cluster = Arc::new(services.cluster);
+    let chunk = Arc::new(services.chunk);
+    let frames = FrameServer {
+        auth: auth.clone(),
+        raft: Arc::new(services.raft),
+        meta: Arc::new(services.meta),
+    };
+    macro_rules! sized {
+        ($server:expr) => {
+            $server
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX)
+        };
+    }
+    let server = || {
+        Server::builder()
+            .max_concurrent_streams(Some(STREAMS_MAX))
+            .initial_stream_window_size(Some(2 << 20))
+            .initial_connection_window_size(Some(8 << 20))
+    };
+    let chunk_callers = server()
+        .max_frame_size(Some(CHUNK_FRAME_BYTES_MAX))
+        .add_service(InterceptedService::new(
+            sized!(ChunkServer::from_arc(Arc::clone(&chunk))),
+            auth.clone(),
+        ))
+        .serve_with_incoming_shutdown(accepted.chunk_callers, stop.clone());
+    let chunk_callers = AbortOnDropHandle::new(chunk_runtime.spawn(chunk_callers.boxed()));
+    let chunk_callers = async { chunk_callers.await?.map_err(ServeError::from) };
+    let members = server()
+        .add_service(InterceptedService::new(
+            sized!(RaftServer::from_arc(Arc::clone(&frames.raft))),
+            auth.clone(),
+        ))
+        .add_service(InterceptedService::new(
+            sized!(MetaServer::from_arc(Arc::clone(&frames.meta))),
+            auth.clone(),
+        ))
+        .add_service(InterceptedService::new(
+            // Older nodes send chunks on the same connections as log entries.
+            sized!(ChunkServer::from_arc(chunk)),
+            auth,
+        ))
+        // This service checks its callers itself: a node whose id was removed may still ask to rejoin.
+        .add_service(
+            ClusterServer::from_arc(Arc::clone(&cluster)).max_decoding_message_size(CLUSTER_BYTES_MAX),
+        )
+        .serve_with_incoming_shutdown(accepted.members, stop.clone())
+        .map_err(ServeError::from);
+    // Every method but `Join` and `SilentNodes` refuses a caller without a certificate.
+    let joiners = Server::builder()
+        .max_concurrent_streams(Some(1))
+        .http2_max_header_list_size(Some(16 << 10))
+        .initial_stream_window_size(Some(64 << 10))
+        .initial_connection_window_size(Some(64 << 10))
+        .add_service(ClusterServer::from_arc(cluster).max_decoding_message_size(JOIN_BYTES_MAX))
+        .serve_with_incoming_shutdown(accepted.joiners, stop)
+        .map_err(ServeError::from);
+    tokio::select! {
+        served = async { tokio::try_join!(members, joiners, chunk_callers) } => served.map(drop),
+        () = accepted.accept => Ok(()),
+        () = frames.run(accepted.frame_callers) => Ok(()),
+    }
+}

@@ -1,0 +1,192 @@
+//! Answers the requests that nodes send to the leader, and those that the leader sends to each node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_proto::meta_server::Meta;
+use bramble_proto::{
+    KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, OpenInodesRequest, OpenInodesResponse,
+    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse,
+};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::auth::CallingNode;
+use super::ownership;
+use crate::client::commit_reports::CommitWaiters;
+use crate::client::lease_wire::FromHolder;
+use crate::client::wire::{WireError, decode, encode};
+use crate::leader::leadership::{Decided, Leadership};
+use crate::leader::lease_server;
+
+/// A request waits no longer than this until this node has applied the log far enough.
+const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Inodes in one request.
+pub const OPEN_INODES_MAX: usize = 4096;
+
+/// Knows which inodes are open on this node.
+pub trait OpenFiles: Send + Sync + 'static {
+    /// Returns those of `inodes` that are open, or that a call in progress may be about to open.
+    fn open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
+
+    /// Returns those of `inodes` that are open.
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
+}
+
+pub struct MetaService {
+    leadership: Arc<Leadership>,
+    meta: Arc<MetaStore>,
+    open_files: Arc<dyn OpenFiles>,
+    waiters: Arc<CommitWaiters>,
+}
+
+impl MetaService {
+    #[must_use]
+    pub fn new(
+        leadership: Arc<Leadership>,
+        meta: Arc<MetaStore>,
+        open_files: Arc<dyn OpenFiles>,
+        waiters: Arc<CommitWaiters>,
+    ) -> Self {
+        Self {
+            leadership,
+            meta,
+            open_files,
+            waiters,
+        }
+    }
+
+    pub(super) async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
+        self.waiters.note(caller);
+        if is_reserved(&proposal.op) {
+            return Err(WireError::Malformed("only the leader may propose this op".into()));
+        }
+        if ownership::refusal(&self.meta, caller, &proposal)?.is_some() {
+            // This node may not lead, or may not have applied the caller's session yet.
+            let index = self.leadership.catch_up().await?;
+            if let Some(refusal) = ownership::refusal(&self.meta, caller, &proposal)? {
+                tracing::warn!(caller, "refused a proposal in the name of another node");
+                return Ok((index, Err(refusal)));
+            }
+        }
+        self.leadership.propose(proposal).await
+    }
+
+    /// Notes that the caller waits for a commit.
+    fn note_waiter<T>(&self, request: &Request<T>) {
+        if let Some(caller) = caller_of(request) {
+            self.waiters.note(caller);
+        }
+    }
+}
+
+/// The node that sent the request. `None` if it is not a member.
+fn caller_of<T>(request: &Request<T>) -> Option<NodeId> {
+    request.extensions().get::<CallingNode>().map(|caller| caller.0)
+}
+
+/// Ops that only the leader may propose. Other nodes request them through calls that check the request.
+fn is_reserved(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::InitCluster(_)
+            | Op::AddNode { .. }
+            | Op::Join(_)
+            | Op::RemoveNode { .. }
+            | Op::SetPlacement { .. }
+            | Op::SetFeatureLevel { .. }
+            | Op::AddTemporaryNode { .. }
+            | Op::RemoveTemporaryNode { .. }
+    )
+}
+
+#[tonic::async_trait]
+impl Meta for MetaService {
+    type LeasesStream = BoxStream<'static, Result<LeaseResponse, Status>>;
+
+    async fn leases(
+        &self,
+        request: Request<Streaming<LeaseRequest>>,
+    ) -> Result<Response<Self::LeasesStream>, Status> {
+        let caller = caller_of(&request).ok_or(WireError::NotMember)?;
+        let waiters = Arc::clone(&self.waiters);
+        let messages = request.into_inner().map(move |request| {
+            waiters.note(caller);
+            FromHolder::try_from(request?)
+        });
+        let orders = lease_server::serve(&self.leadership, caller, messages.boxed())?;
+        let orders = orders.map(|order| order.map(LeaseResponse::from).map_err(Status::from));
+        Ok(Response::new(orders.boxed()))
+    }
+
+    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
+        let caller = caller_of(&request).ok_or(WireError::NotMember)?;
+        let request = request.into_inner();
+        let head: Proposal = decode(&request.proposal)?;
+        let (log_index, answer) = self
+            .propose_for(
+                caller,
+                Proposal {
+                    // Copied, because the received bytes are part of a larger buffer, which the journal's cache
+                    // would keep in memory.
+                    payload: Bytes::copy_from_slice(&request.payload),
+                    ..head
+                },
+            )
+            .await?;
+        // The proposal is committed. If this fails, the caller repeats the proposal and gets the same answer.
+        let reply = encode(&answer).map_err(|error| WireError::Unknown(error.to_string()))?;
+        Ok(Response::new(ProposeResponse { log_index, reply }))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<ReadIndexRequest>,
+    ) -> Result<Response<ReadIndexResponse>, Status> {
+        self.note_waiter(&request);
+        let log_index = self.leadership.read_index().await?;
+        Ok(Response::new(ReadIndexResponse { log_index }))
+    }
+
+    async fn keep_alive(
+        &self,
+        request: Request<KeepAliveRequest>,
+    ) -> Result<Response<KeepAliveResponse>, Status> {
+        let caller = caller_of(&request);
+        let request = request.into_inner();
+        if caller != Some(request.node_id) {
+            return Err(WireError::NotMember.into());
+        }
+        Ok(Response::new(self.leadership.keep_alive(&request).await?))
+    }
+
+    async fn open_inodes(
+        &self,
+        request: Request<OpenInodesRequest>,
+    ) -> Result<Response<OpenInodesResponse>, Status> {
+        let request = request.into_inner();
+        if request.inodes.len() > OPEN_INODES_MAX {
+            return Err(WireError::Malformed("too many inodes in one request".into()).into());
+        }
+        let mut applied = self.meta.applied();
+        let reached = applied.wait_for(|applied| *applied >= request.log_index);
+        match tokio::time::timeout(OPEN_INODES_TIMEOUT, reached).await {
+            Ok(Ok(_)) => {}
+            _ => {
+                return Err(
+                    WireError::NotNow("this node has not applied the log far enough yet".into()).into(),
+                );
+            }
+        }
+        Ok(Response::new(OpenInodesResponse {
+            open: if request.surely_open {
+                self.open_files.surely_open_of(&request.inodes)
+            } else {
+                self.open_files.open_of(&request.inodes)
+            },
+        }))
+    }
+}

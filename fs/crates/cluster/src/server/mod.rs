@@ -1,0 +1,19 @@
+//! Answers the other nodes.
+
+pub(crate) mod accept;
+pub mod auth;
+mod buffered_socket;
+mod caller_places;
+pub mod chunk;
+pub mod cluster;
+mod frame_callers;
+mod join_room;
+pub mod listen;
+pub mod meta;
+mod ownership;
+pub mod program;
+pub mod raft;
+mod rejoins;
+mod removal;
+pub mod spare_cards;
+pub mod swarm;

@@ -1,0 +1,244 @@
+//! Answers Raft's calls from other nodes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bramble_proto::raft_server::Raft as RaftRpc;
+use bramble_proto::{
+    Blob, FetchSnapshotRequest, LastContactRequest, LastContactResponse, RaftRequest, SnapshotFrame,
+};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt as _, stream};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use parking_lot::Mutex;
+use raftstore::TypeConfig;
+use raftstore::meta::{MetaStore, NodeId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::client::snapshot_frames;
+use crate::client::wire::{WireError, decode, encode};
+use crate::leader::contacts::LeaderContacts;
+use crate::raft::Raft;
+
+/// Bytes of append requests that were received but are not on the device yet. A slow device makes the leader
+/// wait instead of filling this node's memory.
+const APPEND_BYTES_MAX: usize = 16 << 20;
+/// A new leader waits no longer than this until this node knows its term.
+const TERM_TIMEOUT: Duration = Duration::from_millis(400);
+
+pub struct RaftService {
+    id: NodeId,
+    raft: Raft,
+    meta: Arc<MetaStore>,
+    /// Snapshots installed since the start.
+    installed: Arc<AtomicU64>,
+    append_bytes: Arc<Semaphore>,
+    contacts: Arc<LeaderContacts>,
+    /// The last node for which append requests arrived here by mistake. The leader repeats them, for example while
+    /// this is the temporary node of another one, but the log names that node only once.
+    mistaken: Arc<AtomicU64>,
+}
+
+impl RaftService {
+    #[must_use]
+    pub fn new(
+        id: NodeId,
+        raft: Raft,
+        meta: Arc<MetaStore>,
+        installed: Arc<AtomicU64>,
+        contacts: Arc<LeaderContacts>,
+    ) -> Self {
+        Self {
+            id,
+            raft,
+            meta,
+            installed,
+            append_bytes: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
+            contacts,
+            mistaken: Arc::default(),
+        }
+    }
+
+    /// Passes append requests to Raft. The answers end after the first one that is not a success.
+    pub(super) fn append_all(
+        &self,
+        requests: BoxStream<'static, Result<RaftRequest, WireError>>,
+    ) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, WireError>> {
+        let permits = RequestPermits::default();
+        let input = AppendRequests {
+            id: self.id,
+            requests,
+            budget: Arc::clone(&self.append_bytes),
+            permits: permits.clone(),
+            contacts: Arc::clone(&self.contacts),
+            mistaken: Arc::clone(&self.mistaken),
+        };
+        let requests = stream::unfold(input, |mut input| async move {
+            let request = input.next().await?;
+            Some((request, input))
+        });
+        let answers = self.raft.stream_append(requests).map(move |result| {
+            // Answers come in the order of the requests.
+            permits.release();
+            result.map_err(|error| WireError::Stopped(error.to_string()))
+        });
+        answers.boxed()
+    }
+
+    fn decode_request<T: DeserializeOwned>(&self, request: Request<RaftRequest>) -> Result<T, WireError> {
+        let request = request.into_inner();
+        check_target(self.id, request.target)?;
+        decode(&request.data)
+    }
+}
+
+/// Refuses a request that was meant for another node: the address may now belong to a different one.
+fn check_target(here: NodeId, wanted: NodeId) -> Result<(), WireError> {
+    if wanted == here {
+        Ok(())
+    } else {
+        Err(WireError::WrongTarget { wanted, here })
+    }
+}
+
+fn encode_answer<T: Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Result<Response<Blob>, Status> {
+    let value = result.map_err(|error| WireError::Stopped(error.to_string()))?;
+    Ok(Response::new(Blob {
+        data: encode(&value)?,
+    }))
+}
+
+#[tonic::async_trait]
+impl RaftRpc for RaftService {
+    type AppendStreamStream = BoxStream<'static, Result<Blob, Status>>;
+    type FetchSnapshotStream = BoxStream<'static, Result<SnapshotFrame, Status>>;
+
+    async fn append(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
+        let request: AppendEntriesRequest<TypeConfig> = self.decode_request(request)?;
+        self.contacts.note(request.vote.leader_id.term);
+        encode_answer(self.raft.append_entries(request).await)
+    }
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<RaftRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        let answers = self.append_all(request.into_inner().err_into().boxed());
+        let answers = answers.map(|answer| {
+            Ok(Blob {
+                data: encode(&answer?)?,
+            })
+        });
+        Ok(Response::new(answers.boxed()))
+    }
+
+    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
+        encode_answer(self.raft.vote(self.decode_request(request)?).await)
+    }
+
+    async fn pre_vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
+        encode_answer(self.raft.pre_vote(self.decode_request(request)?).await)
+    }
+
+    async fn transfer_leader(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
+        encode_answer(
+            self.raft
+                .handle_transfer_leader(self.decode_request(request)?)
+                .await,
+        )
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotFrame>>,
+    ) -> Result<Response<Blob>, Status> {
+        // The sender's term is not known yet. With term 0, this counts as a contact with an earlier leader
+        // for every later one.
+        self.contacts.note(0);
+        let response =
+            snapshot_frames::receive(self.id, &self.raft, &self.meta, request.into_inner()).await?;
+        self.installed.fetch_add(1, Ordering::Relaxed);
+        Ok(Response::new(Blob {
+            data: encode(&response)?,
+        }))
+    }
+
+    async fn last_contact(
+        &self,
+        request: Request<LastContactRequest>,
+    ) -> Result<Response<LastContactResponse>, Status> {
+        let LastContactRequest { target, term } = request.into_inner();
+        check_target(self.id, target)?;
+        // Once Raft has reached the term, this node acknowledges nothing from earlier leaders.
+        let reached = self.raft.wait(Some(TERM_TIMEOUT));
+        let reached = reached
+            .metrics(|metrics| metrics.current_term >= term, "the asking leader's term")
+            .await;
+        reached.map_err(|error| WireError::NotNow(error.to_string()))?;
+        let age_ms = u64::try_from(self.contacts.age_before(term).as_millis()).unwrap_or(u64::MAX);
+        Ok(Response::new(LastContactResponse { age_ms }))
+    }
+
+    async fn fetch_snapshot(
+        &self,
+        _request: Request<FetchSnapshotRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        Ok(Response::new(snapshot_frames::serve(&self.meta).await?))
+    }
+}
+
+/// Memory permits for the requests of one stream, in the order of the requests.
+#[derive(Clone, Default)]
+struct RequestPermits(Arc<Mutex<VecDeque<OwnedSemaphorePermit>>>);
+
+impl RequestPermits {
+    fn push(&self, permit: OwnedSemaphorePermit) {
+        self.0.lock().push_back(permit);
+    }
+
+    fn release(&self) {
+        self.0.lock().pop_front();
+    }
+}
+
+/// Reads append requests from a stream as fast as the memory limit allows.
+struct AppendRequests {
+    id: NodeId,
+    requests: BoxStream<'static, Result<RaftRequest, WireError>>,
+    budget: Arc<Semaphore>,
+    permits: RequestPermits,
+    contacts: Arc<LeaderContacts>,
+    mistaken: Arc<AtomicU64>,
+}
+
+impl AppendRequests {
+    async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
+        let request = match self.requests.next().await? {
+            Ok(request) => request,
+            Err(error) => {
+                tracing::debug!(%error, "an append stream failed");
+                return None;
+            }
+        };
+        let bytes = u32::try_from(request.data.len().clamp(1, APPEND_BYTES_MAX)).ok()?;
+        if let Err(error) = check_target(self.id, request.target) {
+            if self.mistaken.swap(request.target, Ordering::Relaxed) != request.target {
+                tracing::warn!(%error, "refused append requests");
+            }
+            return None;
+        }
+        let decoded: Result<AppendEntriesRequest<TypeConfig>, _> = decode(&request.data);
+        let decoded = decoded
+            .inspect_err(|error| tracing::warn!(%error, "refused an append request"))
+            .ok()?;
+        let permit = Arc::clone(&self.budget).acquire_many_owned(bytes).await.ok()?;
+        self.permits.push(permit);
+        self.contacts.note(decoded.vote.leader_id.term);
+        Some(decoded)
+    }
+}

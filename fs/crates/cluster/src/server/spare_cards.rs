@@ -1,0 +1,85 @@
+//! The leader's rules for spare cards. The token of a card never expires, so it may only replace a silent node.
+
+use std::time::Duration;
+
+use bramble_proto::SilentNode;
+use raftstore::meta::NodeInfo;
+
+use crate::client::wire::WireError;
+use crate::leader::liveness::Liveness;
+
+/// No card replaces a node sooner, whatever its own setting says.
+pub const SILENCE_MIN: Duration = Duration::from_secs(15);
+
+/// The nodes that a card could replace.
+pub(super) fn silent_nodes(liveness: &Liveness, nodes: &[NodeInfo]) -> Vec<SilentNode> {
+    let silent = |node: &NodeInfo| {
+        // A machine whose device has failed still runs programs, as a temporary node.
+        let on_machine = nodes
+            .iter()
+            .filter(|other| other.owner().unwrap_or(&other.name) == node.name);
+        let silence = on_machine.map(|other| liveness.silence(other.id)).min()?;
+        (silence >= SILENCE_MIN).then(|| SilentNode {
+            name: node.name.clone(),
+            listen: node.listen.clone(),
+            silent_s: silence.as_secs(),
+        })
+    };
+    nodes
+        .iter()
+        .filter(|node| !node.is_temporary())
+        .filter_map(silent)
+        .collect()
+}
+
+/// Checks that a card may join under `name`.
+pub(super) fn check_name(liveness: &Liveness, nodes: &[NodeInfo], name: &str) -> Result<(), WireError> {
+    if silent_nodes(liveness, nodes).iter().any(|node| node.name == name) {
+        return Ok(());
+    }
+    Err(WireError::Refused(format!(
+        "the token of a spare card can only replace a dead node, and no dead node is named {name}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use bramble_proto::KeepAliveRequest;
+
+    use super::*;
+    use bramble_base::manual_clock::ManualClock;
+
+    #[test]
+    fn only_the_observed_silence_of_a_whole_machine_counts() {
+        let clock = ManualClock::at(100_000);
+        let liveness = Liveness::new(clock.clone());
+        let nodes = [(1, "a".into()), (2, "b".into()), (3, String::new())];
+        let mut nodes = nodes.map(|(id, name)| NodeInfo {
+            id,
+            name,
+            listen: String::new(),
+            leaving: false,
+        });
+        nodes[2].name = nodes[1].temporary_name();
+        let silent_after = |seconds: u64, heard: &[u64]| -> Vec<(String, u64)> {
+            clock.advance(seconds * 1000);
+            for &node_id in heard {
+                liveness.record_keep_alive(&KeepAliveRequest {
+                    node_id,
+                    ..Default::default()
+                });
+            }
+            let silent = silent_nodes(&liveness, &nodes).into_iter();
+            silent.map(|node| (node.name, node.silent_s)).collect()
+        };
+        assert_eq!(silent_after(900, &[1, 3]), [], "b works without its device");
+        assert_eq!(silent_after(700, &[1]), [("b".into(), 700)]);
+        let allowed = ["a", "b", "c"].map(|name| check_name(&liveness, &nodes, name).is_ok());
+        assert_eq!(allowed, [false, true, false]);
+        for count_again in [Liveness::become_leader, Liveness::restart, Liveness::note_join] {
+            count_again(&liveness);
+            assert_eq!(silent_after(14, &[1]), []);
+            assert_eq!(silent_after(1, &[1]), [("b".into(), 15)]);
+        }
+    }
+}

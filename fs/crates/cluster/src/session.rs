@@ -1,0 +1,440 @@
+//! Keeps this node's session alive, and opens a new one if the cluster has ended it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bramble_backend::mount_log::{EarlierLeases, MountLog};
+use bramble_base::task;
+use bramble_proto::{KeepAliveRequest, NodeStats};
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::clock::Clock;
+use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
+use tokio::sync::{Notify, watch};
+
+use super::client::leader_client::LeaderClient;
+use super::client::wire::WireError;
+use super::early_keep_alive::{self, leases_to_report};
+use super::leader::leadership::{Decided, system_proposal};
+use super::leader::session_timer::VALIDITY;
+use super::lease_client::report_leases;
+use super::sequence::SequenceNumbers;
+use super::view::ClusterView;
+
+/// Time between two keep-alives.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A keep-alive without an answer is sent again after this time.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// A stopping node waits no longer than this for the end of its session.
+const END_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SessionState {
+    /// No session is open. The text says what the node is waiting for.
+    Opening(String),
+    Open(SessionId),
+    /// The cluster has removed this node, so there will be no other session.
+    Removed,
+}
+
+/// A session that an earlier daemon of this node has used, and that may still be open.
+#[derive(Debug, Clone)]
+pub struct EarlierSession {
+    pub session: SessionId,
+    /// How many daemons have used it before this one.
+    pub runs: u64,
+    /// The proposals whose outcome the last daemon did not learn.
+    pub undecided: Vec<u64>,
+    pub leases: Arc<EarlierLeases>,
+    /// The log that lists these proposals.
+    pub log: Arc<MountLog>,
+}
+
+/// The outcome of each undecided proposal. `None` if it was not committed, and never will be.
+pub type Outcomes = Vec<(u64, Option<Result<Reply, MetaError>>)>;
+
+/// Provides the memory and device statistics for keep-alives.
+pub trait StatsSource: Send + Sync + 'static {
+    /// May block on the device for a moment.
+    fn stats(&self) -> NodeStats;
+
+    /// The highest feature level that this daemon supports.
+    fn feature_level(&self) -> u32;
+
+    /// True if the device has not answered for too long. The node then sends no keep-alives, and its session
+    /// expires.
+    fn is_stalled(&self) -> bool {
+        false
+    }
+}
+
+/// The session of this node.
+pub struct SessionKeeper {
+    node: NodeId,
+    listen: String,
+    leader: Arc<LeaderClient>,
+    meta: Arc<MetaStore>,
+    clock: Arc<dyn Clock>,
+    stats: Arc<dyn StatsSource>,
+    numbers: Mutex<SequenceNumbers>,
+    state: watch::Sender<SessionState>,
+    view: watch::Sender<Arc<ClusterView>>,
+    validity: watch::Sender<Option<Validity>>,
+    /// Asks for a keep-alive at once.
+    wake: Notify,
+    /// This daemon continues a session, and has not taken over its leases yet.
+    is_starting: AtomicBool,
+    is_mounted: Arc<AtomicBool>,
+    earlier: Mutex<Option<EarlierSession>>,
+    continued: OnceLock<Outcomes>,
+}
+
+/// The session that a leader last confirmed, and the moment until which its leases are valid, on this node's
+/// monotonic clock.
+pub type Validity = (SessionId, Duration);
+
+impl SessionKeeper {
+    /// For a node that listens on `listen`; [`SessionKeeper::run`] opens the session.
+    #[must_use]
+    pub fn new(
+        node: NodeId,
+        listen: String,
+        leader: Arc<LeaderClient>,
+        meta: Arc<MetaStore>,
+        clock: Arc<dyn Clock>,
+        stats: Arc<dyn StatsSource>,
+        earlier: Option<EarlierSession>,
+    ) -> Self {
+        Self {
+            node,
+            listen,
+            leader,
+            meta,
+            clock,
+            stats,
+            numbers: Mutex::new(SequenceNumbers::new(SessionId::SYSTEM)),
+            state: watch::Sender::new(SessionState::Opening("starting".into())),
+            view: watch::Sender::new(Arc::default()),
+            validity: watch::Sender::new(None),
+            wake: Notify::new(),
+            is_starting: AtomicBool::new(earlier.is_some()),
+            is_mounted: Arc::default(),
+            earlier: Mutex::new(earlier),
+            continued: OnceLock::new(),
+        }
+    }
+
+    /// Once a session is open: the outcomes of the proposals that an earlier daemon has left undecided, if its session
+    /// goes on.
+    pub fn continued(&self) -> Option<&Outcomes> {
+        self.continued.get()
+    }
+
+    /// Called when this node can use and return its leases.
+    pub(super) fn end_start(&self) {
+        if self.is_starting.swap(false, Ordering::Relaxed) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// The daemon sets this flag while the filesystem is mounted.
+    #[must_use]
+    pub fn mounted_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_mounted)
+    }
+
+    /// The sequence numbers of the current session.
+    pub fn numbers(&self) -> MutexGuard<'_, SequenceNumbers> {
+        self.numbers.lock()
+    }
+
+    #[must_use]
+    pub fn state(&self) -> watch::Receiver<SessionState> {
+        self.state.subscribe()
+    }
+
+    #[must_use]
+    pub fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.view.subscribe()
+    }
+
+    /// Until when leases are valid; `None` before a leader has confirmed a session.
+    #[must_use]
+    pub fn validity(&self) -> watch::Receiver<Option<Validity>> {
+        self.validity.subscribe()
+    }
+
+    /// Waits for an open session.
+    ///
+    /// # Errors
+    /// If the node was removed, or is shutting down.
+    pub async fn open_session(&self) -> Result<SessionId, WireError> {
+        let mut state = self.state.subscribe();
+        let state = state
+            .wait_for(|state| !matches!(state, SessionState::Opening(_)))
+            .await;
+        match state.as_deref() {
+            Ok(SessionState::Open(session)) => Ok(*session),
+            Ok(_) => Err(WireError::Removed),
+            Err(_) => Err(WireError::Stopped("shutting down".into())),
+        }
+    }
+
+    /// Called when the cluster has ended `session`.
+    pub fn session_lost(&self, session: SessionId) {
+        let was_open = self.state.send_if_modified(|state| {
+            let lost = *state == SessionState::Open(session);
+            if lost {
+                *state = SessionState::Opening("the cluster has ended the last session".into());
+            }
+            lost
+        });
+        if was_open {
+            tracing::warn!(
+                session = session.0,
+                "the session expired; programs on this node have lost their file locks"
+            );
+            self.wake.notify_one();
+        }
+    }
+
+    /// Ends the session, so that other nodes need not wait for the leases and locks of this one. Called when
+    /// this node is about to stop and serves no program any more. Gives up after [`END_TIMEOUT`].
+    pub async fn end(&self) {
+        let SessionState::Open(session) = *self.state.borrow() else {
+            return;
+        };
+        let proposal = system_proposal(Op::ExpireSession { session }, &*self.clock);
+        match tokio::time::timeout(END_TIMEOUT, self.leader.propose(&proposal)).await {
+            Ok(Ok(_)) => tracing::debug!(session = session.0, "session ended"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot end the session"),
+            Err(_) => tracing::debug!("ending the session timed out"),
+        }
+    }
+
+    /// Keeps a session open. Returns only if the node is removed.
+    pub async fn run(&self) {
+        let earlier = self.earlier.lock().take();
+        if let Some(earlier) = earlier {
+            self.continue_earlier(&earlier).await;
+        }
+        loop {
+            let state = self.state.borrow().clone();
+            let session = match state {
+                SessionState::Removed => return,
+                SessionState::Open(session) => session,
+                SessionState::Opening(_) => SessionId::SYSTEM,
+            };
+            let confirmed = self.send_keep_alive(session).await;
+            if matches!(*self.state.borrow(), SessionState::Opening(_)) {
+                if !self.open().await {
+                    self.leader.pause().await;
+                }
+                continue;
+            }
+            if !confirmed {
+                // Retry soon: without a confirmed keep-alive, the leases are valid only for a short time.
+                self.leader.long_pause().await;
+                continue;
+            }
+            tokio::select! {
+                () = task::next_round(KEEP_ALIVE_INTERVAL) => {}
+                () = self.wake.notified() => {}
+            }
+        }
+    }
+
+    /// Continues the session of an earlier daemon, unless it has ended.
+    async fn continue_earlier(&self, earlier: &EarlierSession) {
+        self.set_opening_reason("continuing the session of the last daemon".into());
+        let keep_alive = async {
+            loop {
+                if self.send_keep_alive(earlier.session).await
+                    && let Some(held) = leases_to_report(&earlier.leases, &*self.clock)
+                {
+                    report_leases(earlier.session, &held, |messages| self.leader.leases(messages)).await;
+                }
+                tokio::time::sleep(early_keep_alive::INTERVAL).await;
+            }
+        };
+        let decided = tokio::select! {
+            decided = self.decide(earlier) => decided,
+            () = keep_alive => None,
+        };
+        let session = earlier.session;
+        let Some((outcomes, numbers)) = decided else {
+            tracing::warn!(
+                session = session.0,
+                "the session ended while no daemon ran; programs on this node have lost their file locks"
+            );
+            self.end_start();
+            return;
+        };
+        let _ = self.continued.set(outcomes);
+        *self.numbers() = numbers;
+        self.state.send_replace(SessionState::Open(session));
+        tracing::info!(session = session.0, "session continued");
+    }
+
+    /// Learns the outcomes of undecided proposals, and waits until this node has applied them. `None` if the session has
+    /// ended.
+    async fn decide(&self, earlier: &EarlierSession) -> Option<(Outcomes, SequenceNumbers)> {
+        let mut outcomes = Outcomes::new();
+        for number in &earlier.undecided {
+            let (_, answer) = self.propose_again(earlier.session, *number, 1).await?;
+            let outcome = match answer {
+                Ok(Reply::Reserved { .. }) => None,
+                answer => Some(answer),
+            };
+            // The proposal below makes the cluster forget its answers, and this daemon may end before its own log counts.
+            match &outcome {
+                Some(Err(MetaError::Stale)) => {}
+                Some(Ok(reply)) => earlier.log.decided(*number, Some(reply)),
+                Some(Err(_)) | None => earlier.log.decided(*number, None),
+            }
+            outcomes.push((*number, outcome));
+        }
+        // From this proposal on, the cluster refuses all earlier ones.
+        let mut numbers = SequenceNumbers::after_runs(earlier.session, earlier.runs);
+        let (number, ack_floor, _) = numbers.next_proposal();
+        let (index, _) = self.propose_again(earlier.session, number, ack_floor).await?;
+        numbers.proposal_done(earlier.session, number);
+        self.meta
+            .applied()
+            .wait_for(|applied| *applied >= index)
+            .await
+            .ok()?;
+        Some((outcomes, numbers))
+    }
+
+    /// Proposes a harmless op under a number that another op may have. If the cluster has applied that one, its answer
+    /// comes back. If not, it never will. `None` if the session has ended.
+    async fn propose_again(&self, session: SessionId, seq: u64, ack_floor: u64) -> Option<Decided> {
+        let proposal = Proposal {
+            session,
+            seq,
+            ack_floor,
+            chunk_floor: 0,
+            time: self.clock.wall(),
+            // No program waits for an answer like that of this op.
+            op: Op::ReserveInodes { count: 1 },
+            payload: Bytes::new(),
+        };
+        loop {
+            match self.leader.propose(&proposal).await {
+                Ok((_, Err(MetaError::SessionExpired(_)))) => return None,
+                Ok(decided) => return Some(decided),
+                Err(WireError::Stopped(_) | WireError::Removed) => return None,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot continue the session yet");
+                    self.leader.pause().await;
+                }
+            }
+        }
+    }
+
+    /// Returns true if a leader has answered.
+    async fn send_keep_alive(&self, session: SessionId) -> bool {
+        if self.stats.is_stalled() {
+            // Other nodes may be waiting for its leases, and this node cannot return them. Its session must
+            // expire.
+            return false;
+        }
+        let is_starting = self.is_starting.load(Ordering::Relaxed);
+        // Until then the program may fail, and the old one must be able to come back.
+        let is_mounted = self.is_mounted.load(Ordering::Relaxed);
+        let request = KeepAliveRequest {
+            node_id: self.node,
+            session: session.0,
+            applied_index: *self.meta.applied().borrow(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            stats: (!is_starting).then(|| self.stats.stats()),
+            listen: self.listen.clone(),
+            feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
+        };
+        let sent = self.clock.monotonic();
+        let call = self.leader.unless_replaced(self.leader.keep_alive(&request));
+        let answer = tokio::time::timeout(KEEP_ALIVE_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| {
+                self.leader.renew_connection();
+                Err(WireError::NotNow("no answer in time".into()))
+            });
+        let confirmed = answer.is_ok();
+        match answer {
+            Ok(response) => {
+                let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
+                self.view.send_replace(Arc::new(view));
+                if response.alive && !is_starting {
+                    self.validity.send_replace(Some((session, sent + VALIDITY)));
+                } else if !response.alive && session != SessionId::SYSTEM {
+                    self.session_lost(session);
+                }
+            }
+            Err(WireError::Removed) => {
+                tracing::error!("{}", WireError::Removed);
+                self.state.send_replace(SessionState::Removed);
+            }
+            Err(error) => {
+                tracing::debug!(%error, "keep-alive failed");
+                if session == SessionId::SYSTEM {
+                    self.set_opening_reason(error.to_string());
+                }
+            }
+        }
+        confirmed
+    }
+
+    /// Opens a session. Returns true once this node has applied that.
+    async fn open(&self) -> bool {
+        let proposal = system_proposal(Op::OpenSession { node: self.node }, &*self.clock);
+        match self.leader.propose(&proposal).await {
+            Ok((index, Ok(Reply::Session(session)))) => {
+                if !self.wait_applied(index, session).await {
+                    return false;
+                }
+                *self.numbers() = SequenceNumbers::new(session);
+                self.state.send_replace(SessionState::Open(session));
+                tracing::info!(session = session.0, "session opened");
+                true
+            }
+            Ok((_, answer)) => {
+                self.set_opening_reason(format!("the cluster refuses a session: {answer:?}"));
+                false
+            }
+            Err(error) => {
+                self.set_opening_reason(error.to_string());
+                false
+            }
+        }
+    }
+
+    /// Waits until this node has applied the opening of its session, and keeps sending keep-alives. A blank
+    /// node gets the log only once the leader has heard from it, and may take long to catch up.
+    async fn wait_applied(&self, index: u64, session: SessionId) -> bool {
+        let mut applied = self.meta.applied();
+        loop {
+            let reached = async { applied.wait_for(|applied| *applied >= index).await.is_ok() };
+            if let Ok(reached) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, reached).await {
+                return reached;
+            }
+            self.set_opening_reason("catching up with the cluster".into());
+            if self.send_keep_alive(session).await {
+                // A new leader grants nothing until each session has reported its leases.
+                report_leases(session, &[], |messages| self.leader.leases(messages)).await;
+            }
+        }
+    }
+
+    fn set_opening_reason(&self, reason: String) {
+        self.state.send_if_modified(|state| match state {
+            SessionState::Opening(old) if *old != reason => {
+                *old = reason;
+                true
+            }
+            _ => false,
+        });
+    }
+}

@@ -1,0 +1,116 @@
+//! Runs the administrator's commands for tokens and nodes.
+
+use std::sync::Arc;
+
+use bramble_chunk::ChunkMaintenance;
+use bramble_cluster::client::peers::Lane;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::system_changes::{CHANGE_TIMEOUT, SystemChanges, no_quorum};
+use bramble_cluster::{ClusterParts, raft};
+use bramble_data_dir::address_overrides;
+use bramble_data_dir::layout::Layout;
+use bramble_data_dir::token::{JoinToken, token_id};
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::{RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest};
+use raftstore::meta::{NodeInfo, Op};
+use tonic::transport::Channel;
+
+use crate::upkeep::drain::Drain;
+
+pub struct AdminCommands {
+    pub cluster: ClusterParts,
+    pub changes: SystemChanges,
+    pub layout: Layout,
+    /// Fingerprint of the cluster's certificate authority. Join tokens contain it.
+    pub ca_fingerprint: [u8; 32],
+    pub drain: Arc<Drain>,
+    pub maintenance: Arc<ChunkMaintenance>,
+}
+
+impl AdminCommands {
+    pub async fn create_token(&self, valid_s: u64) -> Result<JoinToken, WireError> {
+        let token = JoinToken::generate(self.ca_fingerprint).map_err(|error| {
+            WireError::Refused(format!("the operating system has no random numbers: {error}"))
+        })?;
+        let hash = token.hash();
+        self.changes.commit(Op::AddToken { hash, valid_s }).await?;
+        Ok(token)
+    }
+
+    /// The hash and the remaining seconds of each token, also of those that another node has just created.
+    pub async fn tokens(&self) -> Result<Vec<([u8; 32], u64)>, WireError> {
+        self.changes.catch_up().await?;
+        Ok(self.cluster.meta.reader().tokens()?)
+    }
+
+    pub async fn remove_token(&self, id: &str) -> Result<(), WireError> {
+        let found = self
+            .tokens()
+            .await?
+            .into_iter()
+            .find(|(hash, _)| token_id(hash) == id);
+        let (hash, _) = found.ok_or_else(|| {
+            WireError::Refused("there is no such token: `bramble token ls` lists the valid ones".into())
+        })?;
+        self.changes.commit(Op::ExpireToken { hash }).await
+    }
+
+    /// Cancels the removal of a node.
+    pub async fn keep_node(&self, name: &str) -> Result<String, WireError> {
+        let nodes = self.cluster.meta.reader().nodes()?;
+        let Some(node) = nodes.into_iter().find(|node| node.name == name) else {
+            return Err(WireError::Refused(format!(
+                "there is no node {name}: `bramble node ls` lists them"
+            )));
+        };
+        if !node.leaving {
+            return Ok(format!("node {name} is not leaving"));
+        }
+        let staying = NodeInfo {
+            leaving: false,
+            ..node
+        };
+        self.changes.commit(Op::UpdateNode(staying)).await?;
+        Ok(format!(
+            "node {name} stays, and gets its share of the chunks again"
+        ))
+    }
+
+    /// Reloads the addresses that an administrator has set for other nodes.
+    pub fn reload_addresses(&self) {
+        self.cluster
+            .directory
+            .set_addresses(address_overrides::load(&self.layout));
+    }
+
+    /// Removes this node, which is a temporary one, and gives its session to its owner.
+    pub async fn remove_temporary(&self) -> Result<(), WireError> {
+        let request = RemoveTemporaryNodeRequest {
+            node_id: self.cluster.id,
+        };
+        let mut client = self.leader_client()?;
+        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_temporary_node(request)).await {
+            Ok(removed) => Ok(removed.map(drop)?),
+            Err(_) => Err(no_quorum()),
+        }
+    }
+
+    /// This uses the network even if this node leads, so that there is only one way.
+    fn leader_client(&self) -> Result<ClusterClient<Channel>, WireError> {
+        let leader =
+            raft::leader(&self.cluster.raft).and_then(|leader| self.cluster.directory.listen(leader));
+        let leader = leader.ok_or_else(no_quorum)?;
+        Ok(ClusterClient::new(
+            self.cluster.peers.channel(&leader, Lane::Urgent)?,
+        ))
+    }
+
+    pub async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
+        let mut client = self.leader_client()?;
+        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_node(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(status.into()),
+            Err(_) => Err(no_quorum()),
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Answers the command line.
+
+pub(crate) mod admin;
+pub(crate) mod commands;
+pub mod socket;
+pub(crate) mod volumes;

@@ -1,0 +1,160 @@
+//! Runs the command line's requests for volumes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bramble_cluster::client::wire::WireError;
+use bramble_proto::volume_request::Action;
+use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
+use bramble_volumes::{ALL_VOLUMES_OPTION, NewVolume, Volumes, VolumesError, parse_change, take_schedule};
+use raftstore::meta::{ProjectLimits, TreeSource};
+use serde::Serialize;
+
+/// Longer than an election takes.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Set once the filesystem is mounted.
+#[derive(Default)]
+pub struct VolumesSlot(OnceLock<Arc<Volumes>>);
+
+impl VolumesSlot {
+    pub fn set(&self, volumes: Arc<Volumes>) {
+        let _ = self.0.set(volumes);
+    }
+
+    /// Commits all changes that programs on this node have made.
+    pub(crate) async fn flush(&self) -> Result<(), WireError> {
+        // Without a mount, no program can have changed anything.
+        let Some(volumes) = self.0.get() else {
+            return Ok(());
+        };
+        let flushed = volumes.flush().await;
+        flushed.map_err(refused)
+    }
+
+    /// Runs a request. Returns the answer as JSON.
+    pub(crate) async fn run(&self, action: Action) -> Result<String, WireError> {
+        let volumes = self
+            .0
+            .get()
+            .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
+        let late = || {
+            "no answer within 20 s: too few nodes can be reached (`bramble status` says which), or the change is still \
+             under way (`bramble volume ls` shows its result)"
+        };
+        let mut answer = std::pin::pin!(run(volumes, action));
+        loop {
+            let steps = volumes.copy_steps();
+            match tokio::time::timeout(TIMEOUT, &mut answer).await {
+                Ok(answer) => return answer,
+                // A clone or a restore of many files takes as long as it needs.
+                Err(_) if volumes.copy_steps() > steps => {}
+                Err(_) => return Err(WireError::Unknown(late().into())),
+            }
+        }
+    }
+}
+
+fn refused(error: VolumesError) -> WireError {
+    WireError::Refused(error.to_string())
+}
+
+fn json<T: Serialize>(answer: &T) -> Result<String, WireError> {
+    serde_json::to_string_pretty(answer).map_err(|error| WireError::NotNow(error.to_string()))
+}
+
+async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
+    match action {
+        Action::Create(request) => create(volumes, request).await,
+        Action::Remove(request) => remove(volumes, request).await,
+        Action::List(_) => json(&volumes.list().await.map_err(refused)?),
+        Action::Set(request) => set(volumes, request).await,
+        Action::Snapshot(request) => {
+            let taken = volumes.snapshot(&request.volume, &request.name).await;
+            json(&taken.map_err(refused)?)
+        }
+        Action::Restore(request) => {
+            let restored = volumes.restore(&request.volume, &request.snapshot, request.force);
+            json(&restored.await.map_err(refused)?)
+        }
+        Action::Quota(request) => quota(volumes, request).await,
+        Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),
+    }
+}
+
+async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, WireError> {
+    let options = NewVolume::parse(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
+    let labels = request.labels.into_iter().collect();
+    let volume = request.source_volume;
+    let source = match (volume.is_empty(), request.source_snapshot) {
+        (true, _) => None,
+        (false, name) if name.is_empty() => Some(TreeSource::Volume(volume)),
+        (false, name) => Some(TreeSource::Snapshot { volume, name }),
+    };
+    let made = match source {
+        None => volumes.create(&request.name, options, labels).await,
+        Some(source) => volumes.clone_of(source, &request.name, options, labels).await,
+    };
+    json(&made.map_err(refused)?)
+}
+
+async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
+    let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
+    let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
+    if request.name.is_empty() && given.remove(ALL_VOLUMES_OPTION).is_some() {
+        let Some(schedule) = schedule.filter(|_| given.is_empty()) else {
+            return Err(WireError::Refused(
+                "--all takes only --snapshots: set the other options for each volume".into(),
+            ));
+        };
+        volumes.set_default_schedule(&schedule).await.map_err(refused)?;
+        return json(&volumes.list().await.map_err(refused)?);
+    }
+    let change = parse_change(&given).map_err(WireError::Refused)?;
+    let mut volume = volumes.set(&request.name, change).await.map_err(refused)?;
+    if let Some(schedule) = schedule {
+        volumes
+            .set_schedule(&request.name, &schedule)
+            .await
+            .map_err(refused)?;
+        volume = volumes.get(&request.name).await.map_err(refused)?;
+    }
+    json(&volume)
+}
+
+async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, WireError> {
+    let VolumeRemove {
+        name,
+        snapshot,
+        keep,
+        force,
+    } = request;
+    if !snapshot.is_empty() {
+        volumes.remove_snapshot(&name, &snapshot).await.map_err(refused)?;
+        return Ok(String::new());
+    }
+    let volume = volumes.get(&name).await.map_err(refused)?;
+    volumes.remove(&name, keep, force).await.map_err(refused)?;
+    json(&volume)
+}
+
+async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError> {
+    if request.options.contains_key("snapshots") {
+        return Err(WireError::Refused(
+            "--snapshots is for volumes: `bramble volume create NAME --path DIRECTORY` turns a directory into one".into(),
+        ));
+    }
+    let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
+    if change.keep.is_some() {
+        return Err(WireError::Refused(
+            "--keep is for volumes: a directory that is not a volume has only --size and --inodes".into(),
+        ));
+    }
+    let limits = ProjectLimits {
+        bytes: change.bytes.unwrap_or(0),
+        inodes: change.inodes.unwrap_or(0),
+    };
+    let project = volumes.set_quota(&request.path, limits).await.map_err(refused)?;
+    json(&project)
+}

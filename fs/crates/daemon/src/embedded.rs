@@ -1,0 +1,126 @@
+//! Runs daemons inside another program: the simulation in `tests/simulation`.
+//!
+//! That program provides the device, and plays the kernel and the service manager.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftstore::disk::Disk;
+use raftstore::kv::EngineKind;
+use tokio::sync::mpsc;
+
+use super::end::{DaemonEnd, EndCause, MountEnd, MountStage, ProcessEnd};
+use super::lifecycle::ProcessParts;
+use super::offline::create;
+use super::process::fd_store::{CONNECTION, LISTENER, LOG};
+pub use super::process::panics::allow_panics_after_shutdown;
+use super::process::signals::Signals;
+pub use super::process::signals::StopRequest;
+use super::run::run_store;
+use super::run_error::RunError;
+use super::temporary::OwnDevice;
+use bramble_backend::mount_log::{Connection, MountLog};
+use bramble_data_dir::layout::Store;
+use bramble_docker::PluginSocket;
+pub use bramble_fuse::notify_process::{COMMAND as NOTIFY_COMMAND, serve_socket as serve_notifications};
+
+/// Why a store could not be created.
+pub type SetupError = Box<dyn Error + Send + Sync>;
+
+/// A store, and the device that holds it.
+pub struct StorePlace {
+    pub disk: Arc<dyn Disk>,
+    pub path: PathBuf,
+}
+
+/// The descriptors that the service manager passes from one daemon to the next.
+pub struct KeptDescriptors {
+    /// The FUSE connection, after its INIT request.
+    pub connection: OwnedFd,
+    /// From [`new_mount_log`].
+    pub log: OwnedFd,
+    pub listener: OwnedFd,
+}
+
+/// How a daemon has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DaemonExit {
+    pub error: Option<String>,
+    /// Whether the next daemon continues the mount.
+    pub keeps_mount: bool,
+}
+
+impl StorePlace {
+    /// As `bramble init`. `config` is the text of `config.json`.
+    pub fn init(self, config: &str) -> Result<(), SetupError> {
+        let config = serde_json::from_str(config)?;
+        create::init(self.disk, &self.path, &config, Duration::from_secs(1))?;
+        Ok(())
+    }
+
+    /// As `bramble join`.
+    pub async fn join(self, config: &str, peer: &str, token: &str) -> Result<(), SetupError> {
+        let (config, peer, token) = (serde_json::from_str(config)?, peer.parse()?, token.parse()?);
+        create::join(self.disk, &self.path, &config, &peer, &token).await?;
+        Ok(())
+    }
+
+    /// As `bramble run` after an earlier daemon. `requests` take the place of signals. The daemon's threads may remain
+    /// when this returns.
+    #[must_use]
+    pub fn run(
+        self,
+        kept: KeptDescriptors,
+        requests: mpsc::Receiver<StopRequest>,
+        feature_level: u32,
+    ) -> DaemonExit {
+        let kept = [
+            (CONNECTION, kept.connection),
+            (LOG, kept.log),
+            (LISTENER, kept.listener),
+        ];
+        let kept = BTreeMap::from(kept.map(|(name, descriptor)| (name.to_owned(), descriptor)));
+        let process = ProcessParts {
+            plugin: PluginSocket::Off,
+            signals: Some(Signals(requests)),
+            feature_level,
+        };
+        let device = OwnDevice::new(&self.path, &kept);
+        let end = open_in_memory(self.disk, &self.path)
+            .and_then(|store| {
+                let config = store.config.clone();
+                run_store(Some(store), &config, &device, process, kept)
+            })
+            .unwrap_or_else(|error| DaemonEnd::decide(EndCause::Error(error), MountStage::Inherited));
+        DaemonExit {
+            keeps_mount: end.mount != MountEnd::Unmount,
+            error: match end.process {
+                ProcessEnd::Failure(error) => Some(error.to_string()),
+                ProcessEnd::Success | ProcessEnd::Restart(_) => None,
+            },
+        }
+    }
+}
+
+/// The other engines bypass [`Disk`].
+pub(super) fn open_in_memory(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, RunError> {
+    let mut store = Store::open(disk, path)?;
+    store.config.engine = EngineKind::Memory;
+    Ok(store)
+}
+
+/// Creates the log of a mount that no daemon has served yet. The arguments are those of the kernel's INIT request.
+pub fn new_mount_log(version: (u32, u32), capabilities: u64) -> io::Result<OwnedFd> {
+    let (log, file) = MountLog::create()?;
+    log.connection(Connection {
+        version,
+        flags: capabilities,
+        kernel_capabilities: capabilities,
+    });
+    Ok(file)
+}

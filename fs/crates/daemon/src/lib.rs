@@ -1,0 +1,21 @@
+//! Starts a node, hands it over to the next daemon, and ends it.
+
+pub mod control;
+mod device_check;
+pub mod embedded;
+pub mod end;
+mod lifecycle;
+mod mounted;
+mod node;
+pub mod offline;
+mod predecessor;
+pub mod process;
+mod readiness;
+pub mod run;
+mod run_error;
+mod shutdown;
+mod temporary;
+mod upkeep;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,261 @@
+//! Starts the node, mounts its filesystem, and waits for a cause to end.
+
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::mount_log::MountLog;
+use bramble_base::task;
+use bramble_cluster::session::SessionState;
+use bramble_data_dir::layout::Store;
+use bramble_docker::PluginSocket;
+use bramble_fuse as fuse;
+use bramble_status::web;
+use bramble_swarm::Docker;
+use raftstore::clock::SystemClock;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::end::{DaemonEnd, EndCause, MountStage};
+use super::mounted::MountedFilesystem;
+use super::node::RunningNode;
+use super::node::environment::{EarlierMount, Environment};
+use super::node::failure::DaemonFailure;
+use super::node::start_error::StartError;
+use super::predecessor::{self, Predecessor};
+use super::process::pid_file::PidFile;
+use super::process::program::ThisProgram;
+use super::process::signals::Signals;
+use super::process::systemd::Watchdog;
+use super::process::{failed_starts, fd_store, malloc};
+use super::readiness::{report_ready, report_waiting};
+use super::run_error::RunError;
+use super::shutdown::shut_down;
+use super::temporary::{OwnDevice, TemporaryEnd};
+use super::upkeep::repairs::RepairError;
+use super::upkeep::storage::StorageError;
+use super::upkeep::{failed_writes, housekeeping};
+
+/// When changes can no longer be committed, how long to wait for the report of the cause.
+const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// What the process gives to its node.
+pub(super) struct ProcessParts {
+    pub(super) plugin: PluginSocket,
+    /// Without it, the signals of this process end the node.
+    pub(super) signals: Option<Signals>,
+    pub(super) feature_level: u32,
+}
+
+/// Returns once the node has shut down. An error means that it has not started.
+pub(super) async fn run(
+    store: Store,
+    listener: TcpListener,
+    process: ProcessParts,
+    predecessor: Option<Predecessor>,
+    device: &OwnDevice,
+    chunk_runtime: &Handle,
+) -> Result<DaemonEnd, RunError> {
+    let mut signals = process.signals.map_or_else(Signals::new, Ok)?;
+    let plugin = process.plugin;
+    let has_mount = predecessor.is_some();
+    let stage = MountStage::unserved(has_mount);
+    let signalled = |request| {
+        // A start that a signal ends has not failed.
+        failed_starts::note_working(device.memory());
+        EndCause::Signal(request)
+    };
+    let (log, log_file) = mount_log(predecessor.as_ref())?;
+    let program = ThisProgram::new(Arc::clone(&log));
+    task::spawn(malloc::return_free_memory());
+    let environment = Environment {
+        clock: Arc::new(SystemClock),
+        chunk_runtime: chunk_runtime.clone(),
+        housekeeping_interval: housekeeping::INTERVAL,
+        feature_level: process.feature_level,
+        docker: plugin.docker().map(|docker| Arc::new(docker) as Arc<dyn Docker>),
+        mount_log: Arc::clone(&log),
+        program: Arc::clone(&program),
+        earlier: predecessor.as_ref().map(|predecessor| EarlierMount {
+            session: predecessor.session(),
+            open_files: Arc::new(predecessor.open_files()),
+        }),
+        device_warning: device.warning(),
+    };
+    let (layout, mount) = (store.layout.clone(), store.config.mount.clone());
+    let earlier_session = predecessor.as_ref().and_then(Predecessor::session);
+    let keep_alives = earlier_session
+        .and_then(|session| predecessor::keep_session(&store.layout, store.identity.node_id, session));
+    let node = tokio::select! {
+        started = RunningNode::start(store, listener, environment) => match started {
+            Err(StartError::Storage(StorageError::Repair(error @ RepairError::ReplaceDevice { .. }))) => {
+                return Err(RunError::ReplaceDevice(error));
+            }
+            started => started?,
+        },
+        request = signals.next() => return Ok(DaemonEnd::decide(signalled(request), stage)),
+    };
+    drop(keep_alives);
+    if let Err(error) = PidFile::write(&layout) {
+        tracing::warn!(%error, "cannot write the pid file");
+    }
+    let _web_server = start_web_server(&node);
+    let mut failure = node.failure();
+    let mut watchdog = Watchdog::start();
+    let waiting = task::spawn(report_waiting(node.session_state()));
+    let working = has_mount
+        .then(|| AbortOnDropHandle::new(task::spawn(failed_starts::note_waiting(device.memory().clone()))));
+    let ready = tokio::select! {
+        ready = node.ready() => ready.map_err(|error| EndCause::Error(error.into())),
+        request = signals.next() => Err(signalled(request)),
+        what = next_failure(&mut failure) => Err(diagnose(what, &node, stage, device).await),
+    };
+    waiting.abort();
+    drop(working);
+    let mounted = match ready {
+        Ok(_) => MountedFilesystem::start(&node, &mount, plugin, Arc::clone(&log), predecessor)
+            .await
+            .map_err(EndCause::Error),
+        Err(cause) => Err(cause),
+    };
+    let mut mounted = match mounted {
+        Ok(mounted) => mounted,
+        Err(cause) => {
+            let end = DaemonEnd::decide(cause, stage);
+            shut_down(&end, node, None, &mut signals, device).await;
+            return Ok(end);
+        }
+    };
+    if let Some(file) = log_file {
+        keep_mount(&log, &file, &mounted);
+    }
+    // This creates the directory in memory. The counters need it even if no daemon can continue the mount.
+    failed_starts::note_working(device.memory());
+    let _copies = log.is_enabled().then(|| device.keep_copies());
+    tracing::info!(mount = %mount.display(), "the filesystem is mounted");
+    if let Some(watchdog) = &mut watchdog {
+        watchdog.watch_mount(&mount);
+    }
+    let cause = serve(&node, &mut mounted, failure, &mut signals, &program, device).await;
+    let end = DaemonEnd::decide(cause, mounted.stage());
+    shut_down(&end, node, Some(mounted), &mut signals, device).await;
+    Ok(end)
+}
+
+/// Runs the mounted node until a signal or a failure ends it.
+async fn serve(
+    node: &RunningNode,
+    mounted: &mut MountedFilesystem,
+    mut failure: watch::Receiver<Option<DaemonFailure>>,
+    signals: &mut Signals,
+    program: &ThisProgram,
+    device: &OwnDevice,
+) -> EndCause {
+    let mut session = node.session_state();
+    let removed = async {
+        let was_removed = session
+            .wait_for(|state| *state == SessionState::Removed)
+            .await
+            .is_ok();
+        if !was_removed {
+            std::future::pending::<()>().await;
+        }
+    };
+    let reporting = report_ready(Arc::clone(node.inspector()));
+    let unmounted = mounted.removed_by_others();
+    tokio::select! {
+        never = reporting => match never {},
+        request = signals.next() => EndCause::Signal(request),
+        what = next_failure(&mut failure) => diagnose(what, node, mounted.stage(), device).await,
+        _ = &mut mounted.flusher => {
+            // The flusher can end a moment before the component that failed reports the cause.
+            let cause = tokio::time::timeout(CAUSE_PATIENCE, next_failure(&mut failure)).await;
+            let what = cause
+                .unwrap_or_else(|_| DaemonFailure::Fatal("its changes can no longer be committed".into()));
+            diagnose(what, node, mounted.stage(), device).await
+        }
+        () = program.replaced() => EndCause::ProgramReplaced,
+        end = device.ready(node) => match end {
+            TemporaryEnd::DeviceReady => EndCause::DeviceReady,
+            TemporaryEnd::MemoryFull => EndCause::MemoryFull,
+        },
+        () = unmounted => EndCause::Unmounted,
+        () = removed => EndCause::Removed { is_temporary: node.store().identity.is_temporary },
+    }
+}
+
+async fn next_failure(failure: &mut watch::Receiver<Option<DaemonFailure>>) -> DaemonFailure {
+    match failure.wait_for(Option::is_some).await.map(|what| what.clone()) {
+        Ok(Some(what)) => what,
+        _ => std::future::pending().await,
+    }
+}
+
+/// Records a failure for the next daemon, and finds out whether the device is to blame.
+async fn diagnose(
+    what: DaemonFailure,
+    node: &RunningNode,
+    stage: MountStage,
+    device: &OwnDevice,
+) -> EndCause {
+    let layout = &node.store().layout;
+    let error = match what {
+        DaemonFailure::MetadataDamaged(_) | DaemonFailure::JournalOutdated(_) => {
+            if stage == MountStage::Continuable {
+                tracing::warn!("the next daemon will repair damaged data");
+            }
+            return EndCause::Damaged;
+        }
+        DaemonFailure::JournalUnwritable(why) => {
+            failed_writes::note_journal(layout, &why);
+            RunError::LeftQuorum(format!("its device failed to {why}"))
+        }
+        DaemonFailure::ChunksUnwritable(why) => match failed_writes::count_chunks(layout, &SystemClock, &why)
+        {
+            Err(error @ RepairError::ReplaceDevice { .. }) => RunError::ReplaceDevice(error),
+            _ => RunError::LeftQuorum(why),
+        },
+        DaemonFailure::Fatal(why) => RunError::LeftQuorum(why),
+    };
+    let must_replace = matches!(error, RunError::ReplaceDevice(_)).then_some(&error);
+    if stage == MountStage::Continuable && device.has_failed(must_replace).await {
+        return EndCause::DeviceFailed;
+    }
+    EndCause::Error(error)
+}
+
+/// Returns the log of the mount, and its file if it is a new one.
+fn mount_log(predecessor: Option<&Predecessor>) -> io::Result<(Arc<MountLog>, Option<OwnedFd>)> {
+    match predecessor {
+        Some(predecessor) => Ok((MountLog::after(&predecessor.log)?, None)),
+        None if fuse::can_be_continued() && fd_store::has_keeper() => {
+            let (log, file) = MountLog::create()?;
+            Ok((log, Some(file)))
+        }
+        None => Ok((Arc::default(), None)),
+    }
+}
+
+/// Keeps the mount for the next daemon.
+fn keep_mount(log: &MountLog, file: &OwnedFd, mounted: &MountedFilesystem) {
+    let kept = fd_store::keep(fd_store::LOG, file.as_fd())
+        .and_then(|()| fd_store::keep(fd_store::CONNECTION, mounted.connection()));
+    if let Err(error) = kept {
+        tracing::info!(%error, "nobody keeps the mount if this process ends");
+        log.disable();
+    }
+}
+
+fn start_web_server(node: &RunningNode) -> AbortOnDropHandle<()> {
+    let setting = std::env::var_os(web::WEB_VARIABLE).unwrap_or_default();
+    let listen = node.store().config.listen.clone();
+    let server = web::serve(
+        Arc::clone(node.inspector()),
+        listen,
+        setting.to_string_lossy().into(),
+    );
+    AbortOnDropHandle::new(task::spawn(server))
+}

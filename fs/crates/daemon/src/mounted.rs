@@ -1,0 +1,308 @@
+//! The mounted filesystem of a node, and the components that serve it.
+
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bramble_backend::mount_log::MountLog;
+use bramble_backend::{Backend, QuorumTimeout, SyncWhat};
+use bramble_base::mount::mount_point;
+use bramble_base::task::{self, SpawnBoxed as _};
+use bramble_cluster::server::meta::OpenFiles;
+use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
+use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
+use bramble_fuse::{self as fuse, MountHandle, MountOptions};
+use bramble_posix::{OpenInodes, PosixLimits, Vfs};
+use bramble_status::process::memory_resident_bytes;
+use bramble_volumes::{Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
+use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
+use raftstore::clock::{Clock, SystemClock};
+use raftstore::meta::{Ino, Observer};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::end::MountStage;
+use super::node::RunningNode;
+use super::predecessor::{self, Predecessor};
+use super::run_error::RunError;
+
+/// When stopping, the daemon waits no longer than this for each step.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// With `on_quorum_loss = error`, a call fails after this time without a quorum.
+const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
+
+/// Interval between checks whether the mount still exists.
+const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Tells the leader which files are open on this node.
+struct LocalOpenFiles(Arc<OpenInodes>);
+
+impl OpenFiles for LocalOpenFiles {
+    fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.0.open_among(inodes)
+    }
+
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.0.surely_open_among(inodes)
+    }
+}
+
+/// The mount, and the components that serve it.
+pub(super) struct MountedFilesystem {
+    /// Serves volumes to Docker.
+    plugin: Option<DockerPlugin>,
+    handle: MountHandle,
+    backend: Arc<LeasedBackend>,
+    log: Arc<MountLog>,
+    /// Commits the changes that programs have made.
+    pub(super) flusher: JoinHandle<()>,
+    /// Runs the snapshot schedules and drops abandoned copies, until it is dropped.
+    scheduler: JoinSet<()>,
+}
+
+impl MountedFilesystem {
+    /// Mounts the filesystem of `node`, or continues the mount of `predecessor`. Connects it with the node: leases, open
+    /// files and volumes.
+    pub(super) async fn start(
+        node: &RunningNode,
+        mount: &Path,
+        plugin: PluginSocket,
+        log: Arc<MountLog>,
+        predecessor: Option<Predecessor>,
+    ) -> Result<Self, RunError> {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let patience = QuorumTimeout(match node.store().config.on_quorum_loss {
+            OnQuorumLoss::Wait => None,
+            OnQuorumLoss::Error => Some(QUORUM_PATIENCE),
+        });
+        let options = node
+            .device()
+            .as_ref()
+            .map_or_else(WriteBehindOptions::default, WriteBehindOptions::for_device);
+        let backend = LeasedBackend::new(
+            Arc::clone(node.backend()) as Arc<dyn Backend>,
+            node.meta().applied(),
+            Arc::clone(&clock),
+            options,
+            patience,
+            Arc::clone(&log),
+        );
+        let vfs = Vfs::new(
+            Arc::clone(&backend) as Arc<dyn Backend>,
+            clock,
+            PosixLimits::for_write_behind(),
+            Arc::clone(&log),
+        );
+        let kernel_cache: Weak<Vfs> = Arc::downgrade(&vfs);
+        backend.set_kernel_cache(kernel_cache);
+        node.meta().observe(Arc::clone(&backend) as Arc<dyn Observer>);
+        node.meta().observe(Arc::clone(&vfs) as Arc<dyn Observer>);
+        let earlier = match predecessor {
+            Some(predecessor) => Some(take_over(node, &backend, &vfs, &log, predecessor)?),
+            None => None,
+        };
+        let flusher = task::spawn(Arc::clone(&backend).run(memory_resident_bytes));
+        let volumes = Arc::new(Volumes::new(VolumesParts {
+            node: node.id(),
+            cluster: Arc::clone(node.backend()) as Arc<dyn Backend>,
+            patience,
+            mounted: Arc::clone(&backend) as Arc<dyn Backend>,
+            vfs: Arc::clone(&vfs),
+            mount: mount.to_owned(),
+            nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
+            open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
+        }));
+        *node.mount().vfs.lock() = Arc::downgrade(&vfs);
+        node.mount().fill(
+            write_behind::holder(&backend),
+            Arc::new(LocalOpenFiles(Arc::clone(vfs.open_inodes()))),
+            Arc::clone(&volumes),
+        );
+        let docker = plugin.docker();
+        let containers = match &docker {
+            Some(docker) if earlier.is_none() => cut_off::find(docker, mount).await,
+            _ => Vec::new(),
+        };
+        let (runtime, path) = (tokio::runtime::Handle::current(), mount.to_owned());
+        let options = mount_options(&node.store().config);
+        let own_log = Arc::clone(&log);
+        let mounting = move || match earlier {
+            None => fuse::mount(vfs, runtime, &path, options, log),
+            Some(Predecessor {
+                log: earlier,
+                connection,
+            }) => {
+                let kernel = earlier.mount.connection.unwrap_or_default();
+                let kept = (connection, kernel);
+                let handle = fuse::continue_mount(Arc::clone(&vfs), runtime, &path, options, log, kept)?;
+                vfs.drop_earlier_pages(&earlier.mount);
+                Ok(handle)
+            }
+        };
+        let handle = tokio::task::spawn_blocking(mounting).await??;
+        node.mount().set_mounted(true);
+        let scheduler = start_scheduler(node, Arc::clone(&volumes));
+        let (name, shown) = (&node.store().config.name, Arc::clone(&node.mount().cut_off));
+        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
+        if let Some(docker) = docker.clone() {
+            let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
+            let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(_)));
+            task::spawn(local_volumes::watch(docker, is_known, found));
+        }
+        if let Some(docker) = docker.filter(|_| !containers.is_empty()) {
+            task::spawn(cut_off::restart(docker, containers, shown));
+        }
+        Ok(Self {
+            plugin,
+            handle,
+            backend,
+            log: own_log,
+            scheduler,
+            flusher,
+        })
+    }
+
+    pub(super) fn stage(&self) -> MountStage {
+        if self.log.is_enabled() {
+            MountStage::Continuable
+        } else {
+            MountStage::Served
+        }
+    }
+
+    /// Returns once someone else has unmounted the filesystem, for example with `umount`.
+    pub(super) fn removed_by_others(&self) -> impl Future<Output = ()> + 'static {
+        let mount = self.handle.path().to_owned();
+        async move {
+            // Reads only the kernel's list of mounts, so it never waits for the filesystem. The list can lack an
+            // entry while other mounts change, so one check is not enough.
+            let mut missing = 0;
+            while missing < 2 {
+                task::next_round(MOUNT_CHECK_INTERVAL).await;
+                let is_gone = matches!(mount_point::is_mounted(&mount), Ok(false));
+                missing = if is_gone { missing + 1 } else { 0 };
+            }
+            tracing::error!(mount = %mount.display(), "the filesystem was unmounted");
+        }
+    }
+
+    /// The connection to the kernel, for the next daemon.
+    pub(super) fn connection(&self) -> BorrowedFd<'_> {
+        self.handle.connection()
+    }
+
+    /// Commits all changes, so that the next daemon has less to do.
+    pub(super) async fn commit(&self) {
+        match tokio::time::timeout(STOP_TIMEOUT, self.backend.sync(SyncWhat::Everything)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "cannot commit the last changes"),
+            Err(_) => {
+                tracing::warn!("no quorum to commit the last changes: the next daemon continues with them")
+            }
+        }
+    }
+
+    /// Answers Docker's last requests. Later ones wait for the next daemon.
+    pub(super) async fn stop_plugin(&mut self) {
+        if let Some(plugin) = self.plugin.take() {
+            plugin.stop().await;
+        }
+    }
+
+    /// Leaves the mount to the next daemon, with all uncommitted changes.
+    pub(super) fn abandon(self) {
+        // Dropping it would unmount the filesystem.
+        std::mem::forget(self.handle);
+    }
+
+    /// Unmounts, and commits all changes.
+    pub(super) async fn stop(self, mount: &Path) {
+        let Self {
+            plugin,
+            handle,
+            backend,
+            flusher,
+            scheduler,
+            ..
+        } = self;
+        drop(scheduler);
+        // First, so that Docker gets no more paths below the mount.
+        if let Some(plugin) = plugin {
+            plugin.stop().await;
+        }
+        let unmounting = tokio::task::spawn_blocking(|| handle.unmount());
+        match tokio::time::timeout(STOP_TIMEOUT, unmounting).await {
+            Ok(Ok(Ok(how))) => tracing::info!(?how, "unmounted"),
+            Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot unmount"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot unmount"),
+            Err(_) => tracing::warn!("unmounting timed out; detaching the mount"),
+        }
+        predecessor::end_mount(mount);
+        // Programs can still use a mount that was only detached. Their writes would no longer be
+        // committed.
+        backend.refuse_changes();
+        match tokio::time::timeout(STOP_TIMEOUT, backend.sync(SyncWhat::Everything)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot commit the last changes: what was not fsynced is lost")
+            }
+            Err(_) => {
+                tracing::error!("no quorum to commit the last changes: what was not fsynced is lost")
+            }
+        }
+        flusher.abort();
+        backend.close();
+    }
+}
+
+fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
+    let cluster = &node.commands().cluster;
+    let leadership = Arc::clone(&cluster.leadership);
+    let mut tasks = JoinSet::new();
+    tasks.spawn_boxed(Arc::clone(&volumes).watch_copies());
+    let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
+    tasks.spawn_boxed(scheduler.run());
+    tasks
+}
+
+/// Takes over what the last daemon knew of its mount.
+fn take_over(
+    node: &RunningNode,
+    backend: &LeasedBackend,
+    vfs: &Vfs,
+    log: &MountLog,
+    mut predecessor: Predecessor,
+) -> Result<Predecessor, RunError> {
+    let earlier = &mut predecessor.log;
+    backend.take_over_losses(earlier);
+    match (earlier.mount.session, node.continued()) {
+        (Some(session), Some(outcomes)) => {
+            for (number, outcome) in outcomes {
+                earlier.mount.settle(*number, outcome.clone());
+            }
+            log.set_earlier_answers(earlier.mount.take_answers());
+            backend
+                .continue_session(session, earlier)
+                .map_err(std::io::Error::other)?;
+            // After the session, which begins without locks.
+            vfs.take_over(&earlier.mount);
+        }
+        (Some(session), None) => {
+            backend.note_lost(session, earlier);
+            vfs.take_over(&earlier.mount);
+            vfs.session_over(session);
+            log.session_over(session);
+        }
+        (None, _) => vfs.take_over(&earlier.mount),
+    }
+    log.replace_earlier();
+    Ok(predecessor)
+}
+
+fn mount_options(config: &Config) -> MountOptions {
+    MountOptions {
+        nosuid: config.mount_options.contains(&MountOption::Nosuid),
+        nodev: config.mount_options.contains(&MountOption::Nodev),
+        ..MountOptions::default()
+    }
+}

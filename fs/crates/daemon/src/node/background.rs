@@ -1,0 +1,225 @@
+//! Starts a node's background tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::Propose;
+use bramble_base::task::SpawnBoxed as _;
+use bramble_chunk::{Merger, MergerOptions};
+use bramble_cluster::backend::NodeBackend;
+use bramble_cluster::checksums::ChecksumParts;
+use bramble_cluster::former_members::FormerMembers;
+use bramble_cluster::leader::reconcile::Reconciler;
+use bramble_cluster::leader::sessions::SessionWatch;
+use bramble_cluster::lease_client::{LeaseClient, LeaseHolderSlot};
+use bramble_cluster::raft;
+use bramble_cluster::server::meta::OpenFiles;
+use bramble_cluster::session::SessionState;
+use bramble_data_dir::config::ResourceLimits;
+use bramble_data_dir::layout::{self, Store};
+use openraft::async_runtime::watch::WatchReceiver;
+use raftstore::blocking;
+use raftstore::meta::{Event, Observer};
+use raftstore::state_machine::Checkpoints;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::mount_slots::OpenFilesSlot;
+use super::parts::{NodeParts, RaftHandles};
+use crate::upkeep::housekeeping::{Housekeeping, idle_merge_target, purge_target};
+use crate::upkeep::idle::IdleDetector;
+use crate::upkeep::repairs::Repairs;
+use crate::upkeep::reserve::SpaceReserve;
+
+pub(crate) fn start(
+    tasks: &mut JoinSet<()>,
+    shared: &NodeParts,
+    store: &Store,
+    open_files: &Arc<OpenFilesSlot>,
+    backend: &Arc<NodeBackend>,
+    housekeeping_interval: Duration,
+    handles: RaftHandles,
+) {
+    let session = Arc::clone(&shared.session);
+    tasks.spawn_boxed(async move { session.run().await });
+    tasks.spawn_boxed(raft::run_timer(
+        shared.id,
+        shared.raft.clone(),
+        Arc::clone(&shared.contacts),
+    ));
+    let reconciler = Reconciler::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>);
+    tasks.spawn_boxed(reconciler.run());
+    tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
+    let limits = store.config.limits.clone();
+    let housekeeping = Housekeeping {
+        raft: shared.raft.clone(),
+        meta: Arc::clone(&shared.meta),
+        journal: Arc::clone(&shared.journal),
+        transfers: handles.transfers,
+        checksums: Arc::clone(&shared.checksums),
+        layout: store.layout.clone(),
+        device: shared.device,
+        limits: limits.clone(),
+        interval: housekeeping_interval,
+    };
+    tasks.spawn_boxed(housekeeping.run());
+    let reserve = SpaceReserve::new(&store.layout);
+    tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));
+    let leftovers = Arc::clone(&shared.leftovers);
+    tasks.spawn_boxed(leftovers.watch(Arc::clone(shared.chunks.store())));
+    compare_replicas(tasks, shared, store, handles.checkpoints);
+    start_merger(tasks, shared, limits, backend, housekeeping_interval);
+    follow_membership(tasks, shared);
+    follow_members(tasks, shared, store);
+    let former = FormerMembers::load(&store.layout);
+    tasks.spawn_boxed(former.watch(Arc::clone(&shared.directory), Arc::clone(&shared.peers)));
+}
+
+/// Compares this node's metadata with that of the other nodes.
+fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, checkpoints: Checkpoints) {
+    let (layout, clock) = (store.layout.clone(), Arc::clone(&shared.clock));
+    let parts = ChecksumParts {
+        node: shared.id,
+        meta: Arc::clone(&shared.meta),
+        layout: store.layout.clone(),
+        checkpoints,
+        session: Arc::clone(&shared.session),
+        leadership: Arc::clone(&shared.leadership),
+        may_rebuild: Box::new(move || Repairs::new(&layout, &*clock).has_spare()),
+    };
+    tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
+}
+
+/// Moves payload from the log into chunks while this node leads, rewrites sparse chunks, and raises the chunk floor.
+fn start_merger(
+    tasks: &mut JoinSet<()>,
+    shared: &NodeParts,
+    limits: ResourceLimits,
+    backend: &Arc<NodeBackend>,
+    every: Duration,
+) {
+    let session = Arc::clone(&shared.session);
+    let merger = Merger::new(
+        Arc::clone(&shared.chunks),
+        Arc::clone(backend) as Arc<dyn Propose>,
+        Arc::new(move || session.numbers().namer()),
+        MergerOptions {
+            every,
+            ..shared
+                .device
+                .as_ref()
+                .map_or_else(MergerOptions::default, MergerOptions::for_device)
+        },
+    );
+    let (leadership, journal) = (Arc::clone(&shared.leadership), Arc::clone(&shared.journal));
+    let (session, clock) = (Arc::clone(&shared.session), Arc::clone(&shared.clock));
+    let (id, raft) = (shared.id, shared.raft.clone());
+    tasks.spawn_boxed(async move {
+        // The names of new chunks contain the session.
+        let has_session = || matches!(*session.state().borrow(), SessionState::Open(_));
+        let leads = || leadership.is_ready() && leadership.leads() && has_session();
+        let idle = IdleDetector::default();
+        let target = || {
+            let is_idle = idle.is_idle(leadership.proposals(), clock.monotonic());
+            if !leads() {
+                return None;
+            }
+            let stats = journal.stats();
+            let in_idle_time = is_idle.then(|| idle_merge_target(&stats, &limits)).flatten();
+            purge_target(&stats, &limits).max(in_idle_time)
+        };
+        // Entries up to the target can be purged only if no file uses their payload. `run` takes the first
+        // entry that may keep its payload.
+        let payloads = merger.run(|| target().map(|last| last + 1));
+        let leader = || raft::leader(&raft).filter(|leader| has_session() && (*leader != id || leads()));
+        tokio::join!(payloads, merger.run_sparse(leader), merger.run_floor());
+    });
+}
+
+/// Keeps the directory of members up to date with Raft's membership.
+fn follow_membership(tasks: &mut JoinSet<()>, shared: &NodeParts) {
+    let (directory, mut metrics) = (Arc::clone(&shared.directory), shared.raft.server_metrics());
+    tasks.spawn_boxed(async move {
+        loop {
+            let in_raft = {
+                let metrics = metrics.borrow_and_update();
+                // A node that is being removed stays a member until that is committed.
+                let both = [&metrics.committed_membership_config, &metrics.membership_config];
+                let nodes = both.iter().flat_map(|config| config.membership().nodes());
+                nodes.map(|(id, _)| *id).collect()
+            };
+            directory.set_in_raft(in_raft);
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+}
+
+/// Keeps the directory of members, and the list in the store, up to date with the replicated state.
+fn follow_members(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
+    let watch = Arc::new(MemberWatch(Notify::new()));
+    shared.meta.observe(Arc::clone(&watch) as Arc<dyn Observer>);
+    let (directory, meta, peers) = (
+        Arc::clone(&shared.directory),
+        Arc::clone(&shared.meta),
+        Arc::clone(&shared.peers),
+    );
+    let layout = store.layout.clone();
+    tasks.spawn_boxed(async move {
+        loop {
+            match directory.update(&meta.reader()) {
+                Ok(false) => {}
+                Ok(true) => {
+                    let members = directory.members();
+                    peers.retain(|listen| members.values().any(|member| member.listen == listen));
+                    let list: Vec<_> = members.iter().map(|(id, member)| (*id, member.clone())).collect();
+                    if let Err(error) = blocking::in_place(|| layout::save_members(&layout, &list)) {
+                        tracing::warn!(%error, "cannot save the list of members");
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "cannot read the list of members"),
+            }
+            watch.0.notified().await;
+        }
+    });
+}
+
+/// Connects this node to the leader's lease manager, and ends its own lease manager when this node stops
+/// leading.
+pub(crate) fn start_leases(tasks: &mut JoinSet<()>, shared: &NodeParts, holder: &Arc<LeaseHolderSlot>) {
+    let lease_manager = Arc::clone(shared.leadership.leases());
+    let (leadership, mut metrics) = (Arc::clone(&shared.leadership), shared.raft.server_metrics());
+    tasks.spawn_boxed(async move {
+        loop {
+            // The leader's periodic rounds start the lease manager. Its end must not wait for the next round.
+            drop(metrics.borrow_and_update());
+            lease_manager.end_unless(|| leadership.leads());
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+    let client = LeaseClient::new(
+        Arc::clone(&shared.leader),
+        Arc::clone(&shared.session),
+        Arc::clone(&shared.meta),
+        shared.raft.clone(),
+        Arc::clone(holder),
+    );
+    tasks.spawn_boxed(client.run());
+}
+
+/// Wakes [`follow_members`] when the replicated list of nodes has changed.
+struct MemberWatch(Notify);
+
+impl Observer for MemberWatch {
+    fn applied(&self, _index: u64, events: &[Event]) {
+        if events
+            .iter()
+            .any(|event| matches!(event, Event::Nodes | Event::Reset))
+        {
+            self.0.notify_one();
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Tells the scheduler of backups about this node and the others.
+
+use std::sync::Arc;
+
+use bramble_backup::{BackupHost, BackupScheduler, BackupService, HostCondition};
+use bramble_base::task::SpawnBoxed as _;
+use bramble_cluster::client::directory::Directory;
+use bramble_cluster::leader::leadership::Leadership;
+use bramble_cluster::session::SessionKeeper;
+use bramble_data_dir::layout::Store;
+use raftstore::meta::NodeId;
+use tokio::task::JoinSet;
+
+use super::mount_slots::MountSlots;
+use super::parts::NodeParts;
+use crate::upkeep::drain::Drain;
+
+/// A node counts as down if the leader has not heard from it for this time.
+const DOWN_AFTER_MS: u64 = 6000;
+/// restic keeps its cache in the store.
+const AVAILABLE_BYTES_MIN: u64 = 1 << 30;
+
+struct ThisHost {
+    id: NodeId,
+    leadership: Arc<Leadership>,
+    session: Arc<SessionKeeper>,
+    directory: Arc<Directory>,
+    drain: Arc<Drain>,
+    mount: MountSlots,
+}
+
+impl BackupHost for ThisHost {
+    fn condition(&self) -> HostCondition {
+        let view = self.session.view().borrow().clone();
+        let own = view.nodes.iter().find(|report| report.node_id == self.id);
+        let stats = own.and_then(|report| report.stats);
+        let lacks_room = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
+        let members = self.directory.members();
+        let heard = view.nodes.iter().filter(|report| {
+            report
+                .silent_ms
+                .is_some_and(|silent_ms| silent_ms < DOWN_AFTER_MS)
+        });
+        HostCondition {
+            is_mounted: self.mount.is_mounted(),
+            leads: self.leadership.leads(),
+            is_last_choice: lacks_room || self.drain.is_on(),
+            live_nodes: heard
+                .filter_map(|report| Some(members.get(&report.node_id)?.name.clone()))
+                .collect(),
+        }
+    }
+}
+
+pub(crate) fn start(
+    tasks: &mut JoinSet<()>,
+    shared: &NodeParts,
+    store: &Store,
+    mount: &MountSlots,
+    service: &Arc<BackupService>,
+) {
+    // A temporary node has its store in memory, so restic's cache has no place there.
+    if store.identity.is_temporary {
+        return;
+    }
+    let host = ThisHost {
+        id: shared.id,
+        leadership: Arc::clone(&shared.leadership),
+        session: Arc::clone(&shared.session),
+        directory: Arc::clone(&shared.directory),
+        drain: Arc::clone(&shared.drain),
+        mount: mount.clone(),
+    };
+    let scheduler = BackupScheduler::new(Arc::clone(service), Box::new(host), store.layout.root());
+    tasks.spawn_boxed(scheduler.run());
+}

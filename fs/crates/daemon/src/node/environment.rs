@@ -1,0 +1,37 @@
+//! What a node uses besides its store. Tests replace these parts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::mount_log::MountLog;
+use bramble_cluster::server::meta::OpenFiles;
+use bramble_cluster::session::EarlierSession;
+use bramble_swarm::Docker;
+use raftstore::clock::Clock;
+use tokio::runtime::Handle;
+
+use crate::process::program::ThisProgram;
+
+pub struct Environment {
+    pub clock: Arc<dyn Clock>,
+    /// Serves the connections for chunks. These cannot delay Raft if it is another runtime than the node's.
+    pub chunk_runtime: Handle,
+    /// How often the journal is checked: [`crate::upkeep::housekeeping::INTERVAL`], or more often in tests.
+    pub housekeeping_interval: Duration,
+    /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
+    pub feature_level: u32,
+    /// Docker on this machine. Other nodes ask this node about Swarm.
+    pub docker: Option<Arc<dyn Docker>>,
+    /// The log of this daemon's mount.
+    pub mount_log: Arc<MountLog>,
+    pub(crate) program: Arc<ThisProgram>,
+    pub(crate) earlier: Option<EarlierMount>,
+    /// Says that the device has failed, if this is a temporary node.
+    pub(crate) device_warning: Option<String>,
+}
+
+/// What this daemon must know from its start on, to continue the mount of an earlier one.
+pub(crate) struct EarlierMount {
+    pub(crate) session: Option<EarlierSession>,
+    pub(crate) open_files: Arc<dyn OpenFiles>,
+}

@@ -1,0 +1,123 @@
+//! Watches for failures that end a node.
+
+use std::time::Duration;
+
+use bramble_base::task::{self, SpawnBoxed as _};
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::journal_check::{JournalCheck, StopReason};
+use openraft::async_runtime::watch::WatchReceiver;
+use raftstore::journal::JournalError;
+use raftstore::kv::KvError;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::parts::NodeParts;
+
+/// Between two checks whether Raft has stopped.
+const RAFT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a running node cannot continue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DaemonFailure {
+    /// This node has left the quorum.
+    Fatal(String),
+    /// Like [`DaemonFailure::Fatal`], because the device refused a write of the journal.
+    JournalUnwritable(String),
+    /// Like [`DaemonFailure::Fatal`], because the device refused a chunk.
+    ChunksUnwritable(String),
+    /// The key-value store is damaged. The node must restart, which repairs it.
+    MetadataDamaged(String),
+    /// The store is an older copy. The node must restart, and rejoins under a new id.
+    JournalOutdated(String),
+}
+
+/// Reports every failure that ends the node.
+pub(crate) fn watch_failures(
+    tasks: &mut JoinSet<()>,
+    shared: &NodeParts,
+    failure: &watch::Sender<Option<DaemonFailure>>,
+) {
+    report_failure(tasks, failure, shared.journal.poisoned(), journal_failure);
+    report_failure(tasks, failure, shared.chunks.store().poisoned(), |error| {
+        DaemonFailure::ChunksUnwritable(format!("the chunk store has stopped: {error}"))
+    });
+    report_failure(tasks, failure, shared.meta.failure(), metadata_failure);
+    let (sender, metrics) = (failure.clone(), shared.raft.metrics());
+    let (failure, poisoned) = (shared.meta.failure(), shared.journal.poisoned());
+    tasks.spawn_boxed(async move {
+        loop {
+            let state = metrics.borrow_watched().running_state.clone();
+            if let Err(error) = state {
+                let metadata = failure.borrow().as_ref().map(metadata_failure);
+                let journal = poisoned.borrow().as_ref().map(journal_failure);
+                let what = metadata.or(journal);
+                let what = what.unwrap_or_else(|| DaemonFailure::Fatal(error.to_string()));
+                report(&sender, what);
+                return;
+            }
+            // The metrics change very often, and the parts of the node report their own failures at once.
+            task::next_round(RAFT_CHECK_INTERVAL).await;
+        }
+    });
+}
+
+/// Starts Raft once the other nodes have confirmed that the journal is not an older copy. Reports a failure
+/// if it is.
+pub(crate) fn watch_journal(
+    tasks: &mut JoinSet<()>,
+    check: JournalCheck,
+    failure: &watch::Sender<Option<DaemonFailure>>,
+) {
+    let failure = failure.clone();
+    tasks.spawn_boxed(async move {
+        let what = match check.run().await {
+            StopReason::Outdated(why) => DaemonFailure::JournalOutdated(why),
+            StopReason::Unmarked(why) => DaemonFailure::Fatal(why),
+            StopReason::Removed => DaemonFailure::Fatal(WireError::Removed.to_string()),
+        };
+        report(&failure, what);
+    });
+}
+
+/// Keeps only the first failure.
+fn report(failure: &watch::Sender<Option<DaemonFailure>>, what: DaemonFailure) {
+    failure.send_if_modified(|known| {
+        let first = known.is_none();
+        if first {
+            tracing::error!(?what, "this node stops taking part in the cluster");
+            *known = Some(what);
+        }
+        first
+    });
+}
+
+/// Reports the failure of `part`, once it has one.
+fn report_failure<T: Clone + Send + Sync + 'static>(
+    tasks: &mut JoinSet<()>,
+    failure: &watch::Sender<Option<DaemonFailure>>,
+    mut part: watch::Receiver<Option<T>>,
+    what: impl Fn(&T) -> DaemonFailure + Send + 'static,
+) {
+    let failure = failure.clone();
+    tasks.spawn_boxed(async move {
+        let failed = part.wait_for(Option::is_some).await.map(|failed| failed.clone());
+        if let Ok(Some(failed)) = failed {
+            report(&failure, what(&failed));
+        }
+    });
+}
+
+fn journal_failure(error: &JournalError) -> DaemonFailure {
+    match error {
+        JournalError::Poisoned(what) => DaemonFailure::JournalUnwritable(what.clone()),
+        other => DaemonFailure::Fatal(other.to_string()),
+    }
+}
+
+/// A restart repairs damaged metadata, but not a failing device.
+fn metadata_failure(error: &KvError) -> DaemonFailure {
+    match error {
+        KvError::Damaged(why) => DaemonFailure::MetadataDamaged(why.clone()),
+        other => DaemonFailure::Fatal(other.to_string()),
+    }
+}

@@ -1,0 +1,138 @@
+//! What a node does alone at its start: the first node founds the cluster, and the last one takes it over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bramble_cluster::former_members::FormerMembers;
+use bramble_data_dir::layout::{Store, Takeover};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{InitializeError, RaftError};
+use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply};
+use raftstore::raft::Member;
+
+use super::parts::NodeParts;
+use super::start_error::StartError;
+use crate::offline::create::FIRST_NODE;
+
+/// The founder is the only voter, so only its own device can delay the election.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Founds the cluster, if this is the first node's first start. Each step is harmless if an earlier start has
+/// done it before it crashed.
+pub(crate) async fn found_cluster(
+    store: &mut Store,
+    shared: &NodeParts,
+    level: u32,
+) -> Result<(), StartError> {
+    if !store.identity.founder {
+        return Ok(());
+    }
+    let failed = |error: &dyn std::fmt::Display| StartError::Founding(error.to_string());
+    let config = &store.config;
+    let member = Member {
+        name: config.name.clone(),
+        listen: config.listen.to_string(),
+    };
+    match shared
+        .raft
+        .initialize(BTreeMap::from([(FIRST_NODE, member.clone())]))
+        .await
+    {
+        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        Err(error) => return Err(failed(&error)),
+    }
+    wait_until_leader(shared).await.map_err(StartError::Founding)?;
+    let reader = shared.meta.reader();
+    if reader.cluster().map_err(|error| failed(&error))?.is_none() {
+        let info = ClusterInfo {
+            cluster_id: store.identity.cluster_id.clone(),
+            replicas: REPLICAS_DEFAULT,
+        };
+        shared
+            .leadership
+            .propose_system(Op::InitCluster(info))
+            .await
+            .map_err(|error| failed(&error))?;
+    }
+    if reader.nodes().map_err(|error| failed(&error))?.is_empty() {
+        let op = Op::AddNode {
+            name: member.name,
+            listen: member.listen,
+            token_hash: None,
+        };
+        match shared
+            .leadership
+            .propose_system(op)
+            .await
+            .map_err(|error| failed(&error))?
+        {
+            Reply::Node(node) if node.id == FIRST_NODE => {}
+            other => return Err(failed(&format!("the first node was registered as {other:?}"))),
+        }
+    }
+    shared
+        .leadership
+        .propose_system(Op::SetFeatureLevel { level })
+        .await
+        .map_err(|error| failed(&error))?;
+    if let Some(token) = &store.identity.first_token {
+        let op = Op::AddToken {
+            hash: token.hash,
+            valid_s: token.valid_s,
+        };
+        shared
+            .leadership
+            .propose_system(op)
+            .await
+            .map_err(|error| failed(&error))?;
+    }
+    store.identity.founder = false;
+    store.identity.first_token = None;
+    store.identity.save(&store.layout)?;
+    tracing::info!(cluster = store.identity.cluster_id, "created the cluster");
+    Ok(())
+}
+
+/// Waits until this node, the only voter, leads and has applied its whole log.
+async fn wait_until_leader(shared: &NodeParts) -> Result<(), String> {
+    let mut metrics = shared.raft.server_metrics();
+    let elected = async {
+        while metrics.borrow_and_update().current_leader != Some(shared.id) {
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(FOUNDING_TIMEOUT, elected)
+        .await
+        .map_err(|_| "this node did not become the leader in time".to_owned())?;
+    let caught_up = shared.leadership.catch_up().await;
+    caught_up.map(drop).map_err(|error| error.to_string())
+}
+
+/// Removes all other nodes if `bramble recover` has marked this node to continue the cluster alone.
+pub(crate) async fn remove_others(store: &mut Store, shared: &NodeParts) -> Result<(), StartError> {
+    let Some(takeover) = store.identity.takeover.filter(|takeover| takeover.pending) else {
+        return Ok(());
+    };
+    wait_until_leader(shared).await.map_err(StartError::Takeover)?;
+    let failed = |error: &dyn std::fmt::Display| StartError::Takeover(error.to_string());
+    let mut others = shared.meta.reader().nodes().map_err(|error| failed(&error))?;
+    others.retain(|node| node.id != shared.id);
+    FormerMembers::add(&store.layout, &others, &shared.directory)?;
+    for node in others {
+        let op = Op::RemoveNode { node: node.id };
+        let removed = shared.leadership.propose_system(op).await;
+        removed.map_err(|error| failed(&error))?;
+        tracing::warn!(
+            node = node.id,
+            name = node.name,
+            "removed a node of the old cluster"
+        );
+    }
+    store.identity.takeover = Some(Takeover {
+        pending: false,
+        ..takeover
+    });
+    Ok(store.identity.save(&store.layout)?)
+}

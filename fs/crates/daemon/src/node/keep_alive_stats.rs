@@ -1,0 +1,89 @@
+//! Collects the statistics that this node reports to the leader with each keep-alive.
+
+use std::sync::{Arc, OnceLock};
+
+use bramble_base::device::weight::DeviceWeight;
+use bramble_chunk::ChunkMaintenance;
+use bramble_chunk::store::ChunkStore;
+use bramble_cluster::checksums::MetaChecksums;
+use bramble_cluster::session::StatsSource;
+use bramble_data_dir::layout::Layout;
+use bramble_proto::NodeStats;
+use bramble_status::process::{WriteRate, memory_resident_bytes, written_bytes};
+use parking_lot::Mutex;
+use raftstore::clock::Clock;
+use raftstore::disk::Space;
+use raftstore::journal::Journal;
+
+use crate::upkeep::drain::Drain;
+use crate::upkeep::stall::StallDetector;
+
+pub struct ProcessStats {
+    pub layout: Layout,
+    pub feature_level: u32,
+    pub journal: Arc<Journal>,
+    pub chunks: Arc<ChunkStore>,
+    /// Chunk maintenance, once it has started.
+    pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+    pub clock: Arc<dyn Clock>,
+    /// Gets a sample whenever the statistics are read, which is with each heartbeat.
+    pub rate: Arc<WriteRate>,
+    pub drain: Arc<Drain>,
+    pub stall: Arc<StallDetector>,
+    /// Has the checksum of this node's metadata.
+    pub checksums: Arc<MetaChecksums>,
+    pub weight: Mutex<DeviceWeight>,
+}
+
+impl StatsSource for ProcessStats {
+    fn stats(&self) -> NodeStats {
+        let Space {
+            capacity_bytes,
+            available_bytes,
+        } = self.layout.device_space();
+        let written_bytes = written_bytes(&self.journal, &self.chunks);
+        self.rate.sample(self.clock.monotonic(), written_bytes);
+        let sum = self.checksums.newest();
+        let chunks = self.chunks.stats();
+        let usable_bytes =
+            available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
+        NodeStats {
+            memory_resident_bytes: memory_resident_bytes(),
+            device_written_bytes: written_bytes,
+            capacity_bytes,
+            available_bytes,
+            draining: self.drain.is_on(),
+            full: self
+                .maintenance
+                .get()
+                .is_some_and(|maintenance| maintenance.repair_progress().full),
+            chunks_complete: self
+                .maintenance
+                .get()
+                .is_some_and(|maintenance| maintenance.is_clean()),
+            chunks_missing: self
+                .maintenance
+                .get()
+                .map_or(0, |maintenance| maintenance.repair_progress().pending()),
+            state_log_index: sum.map_or(0, |sum| sum.log_index),
+            state_sum: sum.map_or(0, |sum| sum.sum),
+            lacks_space: self.stall.lacks_space(),
+            chunks_foreign: self
+                .maintenance
+                .get()
+                .map_or(0, |maintenance| maintenance.foreign_chunks()),
+            weight_bytes: self
+                .weight
+                .lock()
+                .update(self.clock.monotonic(), capacity_bytes, usable_bytes),
+        }
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.stall.is_stalled()
+    }
+}

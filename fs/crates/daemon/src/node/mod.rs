@@ -1,0 +1,342 @@
+//! Starts and stops a node.
+
+pub mod background;
+pub mod backup_host;
+pub mod environment;
+pub mod failure;
+pub mod founding;
+pub mod journal_payloads;
+pub mod keep_alive_stats;
+pub mod monitoring;
+pub mod mount_slots;
+pub mod parts;
+pub mod serving;
+pub mod start_error;
+pub mod volume_host;
+
+use std::sync::Arc;
+
+use bramble_base::device::DeviceSpeed;
+use bramble_base::task::SpawnBoxed as _;
+use bramble_cluster::backend::NodeBackend;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::journal_check::{JournalCheck, KnownJournals};
+use bramble_cluster::leader::leadership::Leadership;
+use bramble_cluster::leader::transfer::LeadershipTransfer;
+use bramble_cluster::raft::Raft;
+use bramble_cluster::server::meta::OpenFiles;
+use bramble_cluster::server::program::RunningProgram;
+use bramble_cluster::server::swarm::SwarmHost;
+use bramble_cluster::session::{Outcomes, SessionKeeper, SessionState};
+use bramble_data_dir::cipher;
+use bramble_data_dir::layout::Store;
+use bramble_data_dir::tls::Credentials;
+use bramble_status::Inspector;
+use raftstore::journal::{Journal, SpaceCondition};
+use raftstore::meta::{MetaStore, NodeId};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use self::environment::Environment;
+use self::failure::DaemonFailure;
+use self::monitoring::Monitoring;
+use self::mount_slots::MountSlots;
+use self::serving::ServerParts;
+use self::start_error::StartError;
+use self::volume_host::VolumeHost;
+use super::control::commands::AdminCommands;
+use super::offline::recovery;
+use super::upkeep::storage::{Storage, StorageError};
+use super::upkeep::{drain, stall};
+
+pub struct RunningNode {
+    id: NodeId,
+    store: Store,
+    raft: Raft,
+    meta: Arc<MetaStore>,
+    journal: Arc<Journal>,
+    backend: Arc<NodeBackend>,
+    session: Arc<SessionKeeper>,
+    leadership: Arc<Leadership>,
+    transfer: LeadershipTransfer,
+    mount: MountSlots,
+    device: Option<DeviceSpeed>,
+    volume_host: Arc<VolumeHost>,
+    monitoring: Monitoring,
+    commands: Arc<AdminCommands>,
+    failure: watch::Sender<Option<DaemonFailure>>,
+    stop: watch::Sender<bool>,
+    tasks: JoinSet<()>,
+}
+
+impl RunningNode {
+    /// Starts the node of `store`, which is reached through `listener`.
+    pub async fn start(
+        mut store: Store,
+        listener: std::net::TcpListener,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
+        let device = parts::measured_device(&store, &environment).await;
+        let storage = Storage::open(&mut store, &environment.clock).await?;
+        let level = storage
+            .meta
+            .reader()
+            .feature_level()
+            .map_err(StorageError::from)?;
+        if level > environment.feature_level {
+            return Err(StartError::TooOld(level));
+        }
+        let id = store.identity.node_id;
+        let credentials = Credentials::load(&store.layout)?;
+        cipher::prefer_fastest();
+        let (failure, _) = watch::channel(None);
+        let mut tasks = JoinSet::new();
+
+        recovery::append_takeover(&store, &storage.journal)
+            .await
+            .map_err(|error| StartError::Takeover(error.to_string()))?;
+        let (raft, directory, peers, handles) =
+            parts::start_raft(&store, &storage, &credentials, &environment).await?;
+        let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
+        let maintenance = parts::start_maintenance(&storage, &shared);
+        let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
+        let mount = MountSlots::new(shared.session.mounted_flag());
+        if let Some(earlier) = &environment.earlier {
+            mount.open_files.set(Arc::clone(&earlier.open_files));
+            if earlier.session.is_some() {
+                mount.lease_holder.expect_leases();
+            }
+        }
+        let monitoring = Monitoring::new(&store, &storage, &environment, &shared, &mount, &maintenance);
+        let commands = Arc::new(AdminCommands {
+            cluster: shared.cluster(),
+            changes: shared.system_changes(),
+            layout: store.layout.clone(),
+            ca_fingerprint: credentials.authority.fingerprint()?,
+            drain: Arc::clone(&shared.drain),
+            maintenance,
+        });
+        let volume_host = Arc::new(VolumeHost {
+            id,
+            meta: Arc::clone(&shared.meta),
+            session: Arc::clone(&shared.session),
+            directory: Arc::clone(&shared.directory),
+            peers: Arc::clone(&shared.peers),
+            open_files: Arc::clone(&mount.open_files) as Arc<dyn OpenFiles>,
+        });
+        let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
+        let (stop, _) = watch::channel(false);
+        serving::serve(
+            &mut tasks,
+            &shared,
+            &store,
+            ServerParts {
+                listener,
+                credentials,
+                open_files: Arc::clone(&mount.open_files),
+                inspector: Arc::clone(&monitoring.inspector),
+                alerts: Arc::clone(&monitoring.alerts),
+                backups: Arc::clone(&monitoring.backups),
+                commands: Arc::clone(&commands),
+                volumes: Arc::clone(&mount.volumes),
+                swarm: SwarmHost::new(environment.docker.clone(), store.config.mount.clone()),
+                known_journals: Arc::clone(&known_journals),
+                waiters: Arc::clone(&handles.waiters),
+                program: Arc::clone(&environment.program) as Arc<dyn RunningProgram>,
+                chunk_runtime: environment.chunk_runtime.clone(),
+            },
+            &stop,
+        )?;
+        let check = JournalCheck {
+            id,
+            layout: store.layout.clone(),
+            listen: store.config.listen.to_string(),
+            journal: Arc::clone(&shared.journal),
+            raft: shared.raft.clone(),
+            meta: Arc::clone(&shared.meta),
+            directory: Arc::clone(&shared.directory),
+            peers: Arc::clone(&shared.peers),
+            known: known_journals,
+        };
+        failure::watch_journal(&mut tasks, check, &failure);
+        founding::found_cluster(&mut store, &shared, environment.feature_level).await?;
+        founding::remove_others(&mut store, &shared).await?;
+        let interval = environment.housekeeping_interval;
+        background::start(
+            &mut tasks,
+            &shared,
+            &store,
+            &mount.open_files,
+            &backend,
+            interval,
+            handles,
+        );
+        let transfer = LeadershipTransfer::new(id, shared.raft.clone(), Arc::clone(&shared.leadership));
+        tasks.spawn_boxed(drain::give_leadership_away(
+            Arc::clone(&shared.drain),
+            transfer.clone(),
+        ));
+        tasks.spawn_boxed(stall::watch(Arc::clone(&shared.stall), transfer.clone()));
+        background::start_leases(&mut tasks, &shared, &mount.lease_holder);
+        monitoring.start(&mut tasks, Arc::clone(&shared.clock));
+        backup_host::start(&mut tasks, &shared, &store, &mount, &monitoring.backups);
+        failure::watch_failures(&mut tasks, &shared, &failure);
+        Ok(Self {
+            id,
+            store,
+            raft: shared.raft,
+            meta: shared.meta,
+            journal: shared.journal,
+            backend,
+            session: shared.session,
+            leadership: shared.leadership,
+            transfer,
+            mount,
+            device,
+            volume_host,
+            monitoring,
+            commands,
+            failure,
+            stop,
+            tasks,
+        })
+    }
+
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    #[must_use]
+    pub fn backend(&self) -> &Arc<NodeBackend> {
+        &self.backend
+    }
+
+    #[must_use]
+    pub fn meta(&self) -> &Arc<MetaStore> {
+        &self.meta
+    }
+
+    /// Where the mount registers what it provides to the rest of the node.
+    #[must_use]
+    pub(super) fn mount(&self) -> &MountSlots {
+        &self.mount
+    }
+
+    /// The measured speed of the store's device; `None` if it could not be measured.
+    #[must_use]
+    pub fn device(&self) -> Option<DeviceSpeed> {
+        self.device
+    }
+
+    #[must_use]
+    pub fn volume_host(&self) -> &Arc<VolumeHost> {
+        &self.volume_host
+    }
+
+    #[must_use]
+    pub fn inspector(&self) -> &Arc<Inspector> {
+        &self.monitoring.inspector
+    }
+
+    #[must_use]
+    pub fn commands(&self) -> &AdminCommands {
+        &self.commands
+    }
+
+    /// The failure that ends this node, once there is one.
+    #[must_use]
+    pub fn failure(&self) -> watch::Receiver<Option<DaemonFailure>> {
+        self.failure.subscribe()
+    }
+
+    #[must_use]
+    pub fn session_state(&self) -> watch::Receiver<SessionState> {
+        self.session.state()
+    }
+
+    /// If this daemon continues the session of an earlier one: the outcomes of the proposals that were undecided.
+    #[must_use]
+    pub(super) fn continued(&self) -> Option<&Outcomes> {
+        self.session.continued()
+    }
+
+    /// Prepares for the end of this process, after which another daemon continues its session: gives leadership to
+    /// another node, and writes the counters and the metadata to the device.
+    pub(super) async fn prepare_successor(&self) {
+        if let Some(target) = self.transfer.target() {
+            self.transfer.transfer_to(target).await;
+        }
+        let monitoring = self.monitoring.clone();
+        let _ = tokio::task::spawn_blocking(move || monitoring.finish()).await;
+        let meta = Arc::clone(&self.meta);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || meta.flush()).await {
+            tracing::warn!(%error, "cannot flush the metadata; the next start reads it from the journal");
+        }
+    }
+
+    /// Whether the device has no space for the metadata or the journal.
+    #[must_use]
+    pub(super) fn lacks_space(&self) -> bool {
+        let space = self.journal.stats().space;
+        self.meta.lacks_space() || matches!(space, SpaceCondition::NoRoom { .. })
+    }
+
+    #[cfg(test)]
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
+    }
+
+    #[cfg(test)]
+    pub fn leads(&self) -> bool {
+        self.leadership.leads()
+    }
+
+    /// Waits until the node has a session. The node then shows everything that the cluster had committed by
+    /// that time.
+    pub async fn ready(&self) -> Result<(), WireError> {
+        self.session.open_session().await.map(drop)
+    }
+
+    /// Stops at once, as if the process had been killed.
+    #[cfg(test)]
+    pub async fn abort(mut self) {
+        self.tasks.shutdown().await;
+        self.leadership.leases().end();
+        let _ = self.raft.shutdown().await;
+        self.journal.shutdown();
+    }
+
+    /// Hands leadership over, flushes the metadata, and stops.
+    pub async fn stop(mut self) {
+        if let Some(target) = self.transfer.target() {
+            self.transfer.transfer_to(target).await;
+        }
+        self.session.end().await;
+        if self.store.identity.is_temporary
+            && let Err(error) = self.commands.remove_temporary().await
+        {
+            tracing::debug!(%error, "cannot remove this temporary node; the leader does it later");
+        }
+        self.stop.send_replace(true);
+        self.tasks.abort_all();
+        self.leadership.leases().end();
+        let _ = self.raft.shutdown().await;
+        while self.tasks.join_next().await.is_some() {}
+        let (meta, journal) = (Arc::clone(&self.meta), Arc::clone(&self.journal));
+        let monitoring = self.monitoring;
+        let flushed = tokio::task::spawn_blocking(move || {
+            if let Err(error) = meta.flush() {
+                tracing::warn!(%error, "cannot flush the metadata; the next start reads it from the journal");
+            }
+            monitoring.finish();
+            journal.shutdown();
+        });
+        let _ = flushed.await;
+    }
+}

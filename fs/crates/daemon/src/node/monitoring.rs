@@ -1,0 +1,176 @@
+//! Connects the parts of a node to [`bramble_status`].
+
+use std::sync::Arc;
+
+use bramble_backend::lease::HolderStatus;
+use bramble_backup::BackupService;
+use bramble_base::device::health::BlockDevice;
+use bramble_base::task::{self, SpawnBoxed as _};
+use bramble_chunk::ChunkMaintenance;
+use bramble_data_dir::layout::Store;
+use bramble_data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
+use bramble_status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
+use bramble_status::wear::WearRecorder;
+use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover};
+use raftstore::blocking;
+use raftstore::clock::Clock;
+use tokio::task::JoinSet;
+
+use super::environment::Environment;
+use super::mount_slots::MountSlots;
+use super::parts::NodeParts;
+use crate::upkeep::drain::Drain;
+use crate::upkeep::leftovers::Leftovers;
+use crate::upkeep::repairs::Repairs;
+use crate::upkeep::storage::Storage;
+
+struct ThisDaemon {
+    mount: MountSlots,
+    drain: Arc<Drain>,
+    leftovers: Arc<Leftovers>,
+    /// Describes the repairs at the start.
+    start_warnings: Vec<String>,
+}
+
+impl DaemonState for ThisDaemon {
+    fn is_mounted(&self) -> bool {
+        self.mount.is_mounted()
+    }
+
+    fn is_draining(&self) -> bool {
+        self.drain.is_on()
+    }
+
+    fn leases(&self) -> HolderStatus {
+        self.mount.lease_holder.status()
+    }
+
+    fn leftovers(&self) -> Vec<Leftover> {
+        self.leftovers.list()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.start_warnings.clone();
+        warnings.extend(self.mount.cut_off.warning());
+        warnings.extend(self.mount.local_volumes.warning());
+        warnings
+    }
+
+    fn volume_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.mount.cut_off.start_warning());
+        // Not among the warnings of the node, because those stop an upgrade.
+        let vfs = self.mount.vfs.lock().upgrade();
+        warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
+        warnings
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Monitoring {
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) alerts: Arc<AlertCommands>,
+    pub(crate) backups: Arc<BackupService>,
+    wear: Arc<WearRecorder>,
+}
+
+impl Monitoring {
+    pub(crate) fn new(
+        store: &Store,
+        storage: &Storage,
+        environment: &Environment,
+        shared: &NodeParts,
+        mount: &MountSlots,
+        maintenance: &Arc<ChunkMaintenance>,
+    ) -> Self {
+        let (layout, clock) = (&store.layout, &*shared.clock);
+        let (wear, alerts) = blocking::in_place(|| {
+            let (memory, device) = (MemoryDir::of(layout.root()), BlockDevice::under(layout.root()));
+            let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+            let repaired_at_s = Repairs::new(layout, clock).last_at_s();
+            let wear = WearRecorder::open(
+                layout.clone(),
+                is_run_dir_in_memory().then(|| memory.copies().clone()),
+                device,
+                boot_id,
+                repaired_at_s,
+                clock,
+            );
+            let alerts = AlertState::load(Arc::new(shared.system_changes()), layout.clone());
+            (Arc::new(wear), Arc::new(alerts))
+        });
+        let backups = Arc::new(BackupService {
+            records: Arc::new(shared.system_changes()),
+            meta: Arc::clone(&shared.meta),
+            clock: Arc::clone(&shared.clock),
+            node: store.config.name.clone(),
+            mount: store.config.mount.clone(),
+        });
+        let start_warnings = environment.device_warning.iter().chain(&storage.warnings);
+        let inspector = Arc::new(Inspector::new(InspectorParts {
+            id: shared.id,
+            cluster_id: store.identity.cluster_id.clone(),
+            layout: store.layout.clone(),
+            config: store.config.clone(),
+            raft: shared.raft.clone(),
+            maintenance: Arc::clone(maintenance),
+            device: shared.device,
+            meta: Arc::clone(&shared.meta),
+            journal: Arc::clone(&shared.journal),
+            chunks: Arc::clone(&shared.chunks),
+            directory: Arc::clone(&shared.directory),
+            peers: Arc::clone(&shared.peers),
+            leader: Arc::clone(&shared.leader),
+            session: Arc::clone(&shared.session),
+            write_rate: Arc::clone(&shared.write_rate),
+            installed: Arc::clone(&shared.installed),
+            clock: Arc::clone(&shared.clock),
+            checksums: Arc::clone(&shared.checksums),
+            wear: Arc::clone(&wear),
+            alerts: Arc::clone(&alerts),
+            backups: Arc::clone(&backups),
+            daemon: Box::new(ThisDaemon {
+                mount: mount.clone(),
+                drain: Arc::clone(&shared.drain),
+                leftovers: Arc::clone(&shared.leftovers),
+                start_warnings: start_warnings.cloned().collect(),
+            }),
+        }));
+        let sender = Arc::new(ProcessSender {
+            mount: store.config.mount.clone(),
+            clock: Arc::clone(&shared.clock),
+        });
+        let alerts = Arc::new(AlertCommands {
+            state: alerts,
+            sender,
+        });
+        Self {
+            inspector,
+            alerts,
+            backups,
+            wear,
+        }
+    }
+
+    /// Starts the periodic check. It sends the alerts, and its readings make up the history of the device.
+    pub(crate) fn start(&self, tasks: &mut JoinSet<()>, clock: Arc<dyn Clock>) {
+        let inspector = Arc::clone(&self.inspector);
+        let mut watch = AlertWatch::new(
+            Arc::clone(&self.alerts.state),
+            Arc::clone(&self.alerts.sender),
+            clock,
+        );
+        tasks.spawn_boxed(async move {
+            loop {
+                task::next_round(watch.interval()).await;
+                watch.check(&inspector.status().await).await;
+            }
+        });
+        tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());
+    }
+
+    /// Saves a last reading before the daemon ends. Blocks.
+    pub(crate) fn finish(&self) {
+        self.inspector.vitals();
+        self.wear.save();
+    }
+}

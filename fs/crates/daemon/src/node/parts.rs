@@ -1,0 +1,294 @@
+//! Builds the parts of a node that its services and background tasks share.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+
+use bramble_backend::mount_log::MountLog;
+use bramble_base::device::DeviceSpeed;
+use bramble_chunk::{
+    ChunkMaintenance, ChunkReplicator, ChunkWatcher, MaintenanceOptions, MetaView, ReplicatorOptions,
+    ReplicatorParts,
+};
+use bramble_cluster::ClusterParts;
+use bramble_cluster::backend::{NodeBackend, NodeBackendParts};
+use bramble_cluster::checksums::MetaChecksums;
+use bramble_cluster::client::chunk_transport::GrpcChunkTransport;
+use bramble_cluster::client::commit_reports::CommitWaiters;
+use bramble_cluster::client::directory::Directory;
+use bramble_cluster::client::leader_client::LeaderClient;
+use bramble_cluster::client::peers::Peers;
+use bramble_cluster::client::raft_network::Network;
+use bramble_cluster::client::transfers::Transfers;
+use bramble_cluster::leader::contacts::LeaderContacts;
+use bramble_cluster::leader::leadership::Leadership;
+use bramble_cluster::leader::liveness::Liveness;
+use bramble_cluster::proposer::Proposer;
+use bramble_cluster::raft::{self, Raft};
+use bramble_cluster::session::SessionKeeper;
+use bramble_cluster::system_changes::SystemChanges;
+use bramble_data_dir::address_overrides;
+use bramble_data_dir::device::device_of;
+use bramble_data_dir::layout::{self, Store};
+use bramble_data_dir::tls::Credentials;
+use bramble_status::process::WriteRate;
+use raftstore::StateMachine;
+use raftstore::clock::Clock;
+use raftstore::journal::{Journal, LogStore};
+use raftstore::meta::{MetaStore, NodeId, Observer};
+use raftstore::state_machine::Checkpoints;
+
+use super::environment::Environment;
+use super::journal_payloads::JournalPayloads;
+use super::keep_alive_stats::ProcessStats;
+use super::start_error::StartError;
+use crate::upkeep::drain::Drain;
+use crate::upkeep::leftovers::Leftovers;
+use crate::upkeep::stall::StallDetector;
+use crate::upkeep::storage::{Storage, StorageError};
+
+/// Handles into Raft's network and state machine, for background tasks.
+pub(crate) struct RaftHandles {
+    /// Snapshots that other nodes are receiving.
+    pub(crate) transfers: Arc<Transfers>,
+    pub(crate) waiters: Arc<CommitWaiters>,
+    /// Metadata states that need a checksum, for the comparison with other nodes.
+    pub(crate) checkpoints: Checkpoints,
+}
+
+pub(crate) struct NodeParts {
+    pub(crate) id: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) meta: Arc<MetaStore>,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) contacts: Arc<LeaderContacts>,
+    pub(crate) leader: Arc<LeaderClient>,
+    pub(crate) session: Arc<SessionKeeper>,
+    pub(crate) chunks: Arc<ChunkReplicator>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) device: Option<DeviceSpeed>,
+    pub(crate) write_rate: Arc<WriteRate>,
+    /// Number of snapshots installed since the start.
+    pub(crate) installed: Arc<AtomicU64>,
+    /// Chunk maintenance, once it has started.
+    pub(crate) maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+    pub(crate) drain: Arc<Drain>,
+    /// Detects that the device does not respond.
+    pub(crate) stall: Arc<StallDetector>,
+    /// Compares this node's metadata with that of the other nodes.
+    pub(crate) checksums: Arc<MetaChecksums>,
+    /// Damaged data that was moved aside.
+    pub(crate) leftovers: Arc<Leftovers>,
+}
+
+impl NodeParts {
+    pub(crate) fn system_changes(&self) -> SystemChanges {
+        SystemChanges {
+            leader: Arc::clone(&self.leader),
+            meta: Arc::clone(&self.meta),
+            clock: Arc::clone(&self.clock),
+        }
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterParts {
+        ClusterParts {
+            id: self.id,
+            raft: self.raft.clone(),
+            meta: Arc::clone(&self.meta),
+            directory: Arc::clone(&self.directory),
+            peers: Arc::clone(&self.peers),
+            leadership: Arc::clone(&self.leadership),
+            clock: Arc::clone(&self.clock),
+        }
+    }
+}
+
+/// Returns the speed of the store's device. The first start measures it, so this must run before anything
+/// else uses the device.
+pub(crate) async fn measured_device(store: &Store, environment: &Environment) -> Option<DeviceSpeed> {
+    let (layout, clock) = (store.layout.clone(), Arc::clone(&environment.clock));
+    let measured = tokio::task::spawn_blocking(move || device_of(&layout, &*clock)).await;
+    measured.ok().flatten()
+}
+
+pub(crate) fn build(
+    store: &Store,
+    storage: &Storage,
+    environment: &Environment,
+    (raft, directory, peers): (Raft, Arc<Directory>, Arc<Peers>),
+    device: Option<DeviceSpeed>,
+) -> NodeParts {
+    let id = store.identity.node_id;
+    let (meta, clock) = (Arc::clone(&storage.meta), Arc::clone(&environment.clock));
+    let liveness = Arc::new(Liveness::new(Arc::clone(&clock)));
+    let contacts = Arc::new(LeaderContacts::new(Arc::clone(&clock)));
+    let leadership = Arc::new(Leadership::new(
+        id,
+        raft.clone(),
+        Arc::clone(&meta),
+        Arc::clone(&directory),
+        Arc::clone(&clock),
+        liveness,
+        Arc::clone(&contacts),
+    ));
+    let leader = Arc::new(LeaderClient::new(
+        id,
+        raft.clone(),
+        Arc::clone(&leadership),
+        Arc::clone(&peers),
+        Arc::clone(&directory),
+    ));
+    let maintenance = Arc::new(OnceLock::new());
+    let write_rate = Arc::<WriteRate>::default();
+    let drain = Arc::new(Drain::load(&store.layout));
+    let stall = Arc::new(StallDetector::new(
+        Arc::clone(&storage.journal),
+        Arc::clone(&meta),
+        raft.clone(),
+        Arc::clone(&clock),
+    ));
+    let checksums = Arc::<MetaChecksums>::default();
+    let session = Arc::new(SessionKeeper::new(
+        id,
+        store.config.listen.to_string(),
+        Arc::clone(&leader),
+        Arc::clone(&meta),
+        Arc::clone(&clock),
+        Arc::new(ProcessStats {
+            layout: store.layout.clone(),
+            feature_level: environment.feature_level,
+            journal: Arc::clone(&storage.journal),
+            chunks: Arc::clone(&storage.chunks),
+            maintenance: Arc::clone(&maintenance),
+            clock: Arc::clone(&clock),
+            rate: Arc::clone(&write_rate),
+            drain: Arc::clone(&drain),
+            stall: Arc::clone(&stall),
+            checksums: Arc::clone(&checksums),
+            weight: Default::default(),
+        }),
+        environment
+            .earlier
+            .as_ref()
+            .and_then(|earlier| earlier.session.clone()),
+    ));
+    let transport =
+        GrpcChunkTransport::new(id, Arc::clone(&peers), Arc::clone(&directory), Arc::clone(&clock));
+    let chunks = ChunkReplicator::new(
+        ReplicatorParts {
+            node: id,
+            store: Arc::clone(&storage.chunks),
+            view: Arc::new(MetaView::new(&meta)),
+            transport: Arc::new(transport),
+            payloads: Arc::new(JournalPayloads(Arc::clone(&storage.journal))),
+        },
+        ReplicatorOptions::default(),
+    );
+    let journal = Arc::clone(&storage.journal);
+    NodeParts {
+        id,
+        raft,
+        meta,
+        journal,
+        directory,
+        peers,
+        leadership,
+        contacts,
+        leader,
+        session,
+        chunks,
+        clock,
+        device,
+        write_rate,
+        installed: Arc::default(),
+        maintenance,
+        drain,
+        stall,
+        checksums,
+        leftovers: Arc::new(Leftovers::new(&store.layout)),
+    }
+}
+
+/// Creates Raft over the store's log and metadata. Raft does not run yet: the journal must be checked first.
+pub(crate) async fn start_raft(
+    store: &Store,
+    storage: &Storage,
+    credentials: &Credentials,
+    environment: &Environment,
+) -> Result<(Raft, Arc<Directory>, Arc<Peers>, RaftHandles), StartError> {
+    let directory = Arc::new(Directory::new(layout::load_members(&store.layout)));
+    if let Some(takeover) = &store.identity.takeover {
+        directory.refuse_below(takeover.refused_below, store.identity.node_id);
+    }
+    directory.set_addresses(address_overrides::load(&store.layout));
+    directory
+        .update(&storage.meta.reader())
+        .map_err(StorageError::from)?;
+    let peers = Peers::new(credentials.client_config()).with_frames(credentials.frame_client_config()?);
+    let peers = Arc::new(peers.with_chunk_runtime(environment.chunk_runtime.clone()));
+    let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
+    let config = raft::config(&store.identity.cluster_id).map_err(|error| failed(&error))?;
+    let transfers = Arc::<Transfers>::default();
+    let waiters = Arc::<CommitWaiters>::default();
+    let network = Network::new(
+        Arc::clone(&peers),
+        Arc::clone(&directory),
+        Arc::clone(&transfers),
+        Arc::clone(&waiters),
+    );
+    let log = LogStore::new(Arc::clone(&storage.journal));
+    let machine = StateMachine::new(Arc::clone(&storage.meta));
+    let raft = Raft::build(store.identity.node_id, config, network, log, machine.clone()).await;
+    let raft = raft.map_err(|error| failed(&error))?;
+    machine.set_raft_running();
+    let handles = RaftHandles {
+        transfers,
+        waiters,
+        checkpoints: machine.checkpoints().clone(),
+    };
+    Ok((raft, directory, peers, handles))
+}
+
+pub(crate) fn start_maintenance(storage: &Storage, shared: &NodeParts) -> Arc<ChunkMaintenance> {
+    let watcher = ChunkWatcher::new();
+    storage.meta.observe(Arc::clone(&watcher) as Arc<dyn Observer>);
+    let options = shared
+        .device
+        .as_ref()
+        .map_or_else(MaintenanceOptions::default, MaintenanceOptions::for_device);
+    let maintenance = Arc::new(ChunkMaintenance::start(
+        Arc::clone(&shared.chunks),
+        watcher,
+        options,
+    ));
+    let _ = shared.maintenance.set(Arc::clone(&maintenance));
+    maintenance
+}
+
+pub(crate) fn backend(
+    store: &Store,
+    storage: &Storage,
+    shared: &NodeParts,
+    mount_log: Arc<MountLog>,
+) -> Arc<NodeBackend> {
+    let limits = &store.config.limits;
+    let proposer = Arc::new(Proposer::new(
+        Arc::clone(&shared.leader),
+        Arc::clone(&shared.session),
+        Arc::clone(&shared.meta),
+        Arc::clone(&shared.clock),
+        mount_log,
+        limits,
+    ));
+    Arc::new(NodeBackend::new(NodeBackendParts {
+        leader: Arc::clone(&shared.leader),
+        proposer,
+        session: Arc::clone(&shared.session),
+        meta: Arc::clone(&shared.meta),
+        chunks: Arc::clone(&shared.chunks),
+        journal_poison: storage.journal.poisoned(),
+        reserve_percent: limits.reserve_percent,
+    }))
+}

@@ -1,0 +1,109 @@
+//! Tells the volumes which nodes have problems, containers, or open files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bramble_cluster::client::directory::Directory;
+use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::server::meta::OpenFiles;
+use bramble_cluster::session::SessionKeeper;
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::meta_client::MetaClient;
+use bramble_proto::{OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse};
+use bramble_volumes::{Nodes, OpenFileSearch, VolumeContainers};
+use raftstore::meta::{Ino, MetaStore, NodeId};
+
+/// A node that does not answer within this time counts as down, with no open files.
+const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node has this time to ask its Docker.
+const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node counts as down if the leader has not heard from it for this time.
+const DOWN_AFTER_MS: u64 = 6000;
+
+pub struct VolumeHost {
+    pub(crate) id: NodeId,
+    pub(crate) meta: Arc<MetaStore>,
+    pub(crate) session: Arc<SessionKeeper>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) open_files: Arc<dyn OpenFiles>,
+}
+
+impl VolumeHost {
+    async fn open_of(&self, node: NodeId, inodes: &[Ino]) -> Vec<Ino> {
+        if node == self.id {
+            return self.open_files.surely_open_of(inodes);
+        }
+        let Some(listen) = self.directory.listen(node) else {
+            return Vec::new();
+        };
+        let Ok(channel) = self.peers.channel(&listen, Lane::Urgent) else {
+            return Vec::new();
+        };
+        let request = OpenInodesRequest {
+            log_index: 0,
+            inodes: inodes.to_vec(),
+            surely_open: true,
+        };
+        let mut client = MetaClient::new(channel);
+        match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {
+            Ok(Ok(response)) => response.into_inner().open,
+            _ => Vec::new(),
+        }
+    }
+}
+
+#[async_trait]
+impl Nodes for VolumeHost {
+    async fn containers(
+        &self,
+        node: NodeId,
+        volume: &str,
+        directory: Option<&str>,
+    ) -> Option<VolumeContainers> {
+        let channel = self
+            .peers
+            .channel(&self.directory.listen(node)?, Lane::Urgent)
+            .ok()?;
+        let mut client = ClusterClient::new(channel);
+        let request = VolumeContainersRequest {
+            volume: volume.to_owned(),
+            directory: directory.unwrap_or_default().to_owned(),
+        };
+        let answer = tokio::time::timeout(CONTAINERS_TIMEOUT, client.volume_containers(request)).await;
+        let VolumeContainersResponse { active, stopped } = answer.ok()?.ok()?.into_inner();
+        Some(VolumeContainers { active, stopped })
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let view = self.session.view().borrow().clone();
+        let Ok(nodes) = self.meta.reader().nodes() else {
+            return vec!["this node's state cannot be read".into()];
+        };
+        let mut problems = Vec::new();
+        for node in nodes {
+            let report = view.nodes.iter().find(|report| report.node_id == node.id);
+            let silent_ms = report.and_then(|report| report.silent_ms);
+            let stats = report.and_then(|report| report.stats.as_ref());
+            if silent_ms.is_none_or(|silent_ms| silent_ms > DOWN_AFTER_MS) {
+                problems.push(format!("{} is down", node.name));
+            } else if !stats.is_some_and(|stats| stats.chunks_complete) {
+                problems.push(format!("{} is copying", node.name));
+            }
+        }
+        problems
+    }
+}
+
+#[async_trait]
+impl OpenFileSearch for VolumeHost {
+    async fn open_on(&self, inodes: &[Ino]) -> Option<NodeId> {
+        for node in self.meta.reader().nodes().ok()? {
+            if !self.open_of(node.id, inodes).await.is_empty() {
+                return Some(node.id);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,244 @@
+//! `init` and `join`: they create a node's store. After a failure, they leave nothing behind.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::human::{human_bytes, human_time};
+use bramble_cluster::client::joiner;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::leader::join_timers::CONFIRM_WITHIN;
+use bramble_data_dir::address::{NameError, NodeAddress, SystemResolver};
+use bramble_data_dir::config::{Config, ConfigError};
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{FORMAT_VERSION, FirstToken, Identity, NewStore, StoreError};
+use bramble_data_dir::listen::{ListenError, check_listen};
+use bramble_data_dir::memory_dir::MemoryDir;
+use bramble_data_dir::tls::{self, Authority, Credentials, KeyRequest, TlsError};
+use bramble_data_dir::token::{JoinToken, hex};
+use bramble_proto::{FinishJoinRequest, JoinRequest};
+use raftstore::disk::{Disk, Space};
+use raftstore::meta::{FEATURE_LEVEL, NodeId};
+use raftstore::raft::Member;
+use rand::TryRngCore;
+
+/// Id of the first node. The state machine counts upwards from it.
+pub const FIRST_NODE: NodeId = 1;
+/// A new store needs at least this much free space.
+const STORE_BYTES_MIN: u64 = 64 << 20;
+/// How long to wait for a peer's answer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a node could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(
+        "the device that holds {path} has {} left, and a store needs at least {}: free some space, or choose another --store",
+        human_bytes(*available_bytes),
+        human_bytes(STORE_BYTES_MIN)
+    )]
+    Full { path: PathBuf, available_bytes: u64 },
+    #[error("the operating system has no random numbers: {0}")]
+    Random(String),
+    /// The cluster refused, or could not be reached.
+    #[error("{0}")]
+    Refused(String),
+    /// The cluster refused for now. Nothing has changed, and the token is still valid.
+    #[error("the cluster cannot accept the node now: {0}")]
+    NotYet(String),
+    #[error("{0}. The token is used up: `bramble token` prints another one")]
+    NotStored(Box<CreateError>),
+    #[error(
+        "the store is complete, but the cluster has not confirmed the join: {0}. Start this node within {time}. After that \
+         the cluster may have removed it: then delete the store, and join with a new token",
+        time = human_time(CONFIRM_WITHIN.as_secs())
+    )]
+    Unconfirmed(WireError),
+}
+
+/// Creates the first node of a new cluster on `disk`. Returns the first join token.
+pub fn init(
+    disk: Arc<dyn Disk>,
+    store: &Path,
+    config: &Config,
+    token_valid: Duration,
+) -> Result<JoinToken, CreateError> {
+    config.validate()?;
+    check_listen(&config.listen)?;
+    check_room(&*disk, store)?;
+    let new = NewStore::prepare(disk, store)?;
+    let cluster_id = random_hex()?;
+    let authority = Authority::create(&cluster_id)?;
+    let token =
+        JoinToken::generate(authority.fingerprint()?).map_err(|e| CreateError::Random(e.to_string()))?;
+    Credentials::issue(&authority, &config.name, FIRST_NODE)?.save(new.layout())?;
+    let identity = Identity {
+        format_version: FORMAT_VERSION,
+        cluster_id,
+        node_id: FIRST_NODE,
+        founder: true,
+        first_token: Some(FirstToken {
+            hash: token.hash(),
+            valid_s: token_valid.as_secs(),
+        }),
+        started: false,
+        takeover: None,
+        is_temporary: false,
+    };
+    let member = Member {
+        name: config.name.clone(),
+        listen: config.listen.to_string(),
+    };
+    new.commit(config, &identity, &[(FIRST_NODE, member)])?;
+    Ok(token)
+}
+
+/// Creates another node on `disk`, in the cluster of `peer`. Returns the new node's id.
+pub async fn join(
+    disk: Arc<dyn Disk>,
+    store: &Path,
+    config: &Config,
+    peer: &NodeAddress,
+    token: &JoinToken,
+) -> Result<NodeId, CreateError> {
+    config.validate()?;
+    let listen = if MemoryDir::of(store).is_in_use() {
+        // The daemon of this machine works without a device. It listens there, and will use the new store.
+        config.listen.resolve(&SystemResolver)?
+    } else {
+        check_listen(&config.listen)?
+    };
+    let peer = peer.resolve(&SystemResolver)?;
+    let space = check_room(&*disk, store)?;
+    if peer == listen {
+        return Err(CreateError::Refused(
+            "--peer and --listen are the same: --peer is the address of a node that runs already".into(),
+        ));
+    }
+    if listen.ip().is_loopback() && !peer.ip().is_loopback() {
+        return Err(CreateError::Refused(format!(
+            "other machines cannot reach this node at {listen}: give an address of this machine in their network with --listen"
+        )));
+    }
+    let authority_pem = tls::fetch_authority(peer, token.ca_fingerprint, PEER_TIMEOUT).await?;
+    // The store is prepared before the token is used up, because most of what can fail here fails now.
+    let new = NewStore::prepare(disk, store)?;
+    let request = KeyRequest::create(&config.name)?;
+    let refused = |error: WireError| match error {
+        WireError::NotNow(why) => CreateError::NotYet(why),
+        error => CreateError::Refused(explain(&error, peer)),
+    };
+    let call = JoinRequest {
+        token_secret: token.secret.clone(),
+        name: config.name.clone(),
+        listen: config.listen.to_string(),
+        csr_pem: request.request_pem,
+        format_version: FORMAT_VERSION,
+        feature_level: FEATURE_LEVEL,
+        room_bytes: room_for_chunks(space, config.limits.reserve_percent),
+        capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
+        can_finish: true,
+    };
+    let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
+        .await
+        .map_err(refused)?;
+    let authority = Authority {
+        certificate_pem: response.ca_certificate_pem,
+        key_pem: response.ca_key_pem,
+    };
+    let credentials = Credentials {
+        authority,
+        certificate_pem: response.certificate_pem,
+        key_pem: request.key_pem,
+    };
+    let identity = Identity {
+        format_version: FORMAT_VERSION,
+        cluster_id: response.cluster_id,
+        node_id: response.node_id,
+        founder: false,
+        first_token: None,
+        started: false,
+        takeover: None,
+        is_temporary: false,
+    };
+    let members = response.members.into_iter().map(|m| {
+        (
+            m.node_id,
+            Member {
+                name: m.name,
+                listen: m.listen,
+            },
+        )
+    });
+    let stored = credentials.save(new.layout()).map_err(CreateError::from);
+    let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
+    let (node_id, failed) = (response.node_id, stored.is_err());
+    let mut finished = Ok(());
+    if response.is_pending {
+        finished = joiner::finish(
+            peer,
+            credentials.client_config(),
+            FinishJoinRequest { node_id, failed },
+        )
+        .await;
+    }
+    stored.map_err(|error| CreateError::NotStored(Box::new(error)))?;
+    // The confirmation may have arrived, so the store must stay.
+    finished.map_err(CreateError::Unconfirmed)?;
+    Ok(node_id)
+}
+
+fn explain(error: &WireError, peer: SocketAddr) -> String {
+    match error {
+        WireError::Refused(why) => format!("the cluster refuses: {why}"),
+        WireError::Unreachable(why) => TlsError::Unreachable(peer, why.clone()).to_string(),
+        WireError::Unknown(why) => format!(
+            "the cluster could not accept the node: {why}. Repeat the command with a new token. If `bramble status` there \
+             lists this node, the next join with the same name replaces that entry"
+        ),
+        error => format!("the cluster refuses: {error}"),
+    }
+}
+
+/// Checks that the device has space for a store. Returns that space, or `None` if the device does not report
+/// it.
+fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateError> {
+    // `NewStore::prepare` reports a missing parent directory.
+    let Ok(space) = disk.space(files::parent(store)) else {
+        return Ok(None);
+    };
+    if space.available_bytes < STORE_BYTES_MIN {
+        return Err(CreateError::Full {
+            path: store.to_owned(),
+            available_bytes: space.available_bytes,
+        });
+    }
+    Ok(Some(space))
+}
+
+/// Space for chunks, for the join request. There 0 means unknown, so a full device reports one byte.
+fn room_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
+    space.map_or(0, |space| {
+        let reserve = space.capacity_bytes / 100 * u64::from(reserve_percent);
+        space.available_bytes.saturating_sub(reserve).max(1)
+    })
+}
+
+fn random_hex() -> Result<String, CreateError> {
+    let mut bytes = [0; 16];
+    rand::rngs::OsRng
+        .try_fill_bytes(&mut bytes)
+        .map_err(|error| CreateError::Random(error.to_string()))?;
+    Ok(hex(&bytes))
+}

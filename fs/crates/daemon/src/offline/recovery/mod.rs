@@ -1,0 +1,253 @@
+//! Works on a store whose daemon does not run: reports what it holds and what is missing, copies its files
+//! out, and restarts a cluster from it.
+
+mod export;
+mod overlay;
+mod survey;
+mod takeover;
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raftstore::clock::SystemClock;
+use raftstore::disk::Disk;
+use raftstore::journal::{Journal, JournalError, JournalOptions, Salvage, StoreIdentity};
+use raftstore::kv::KvError;
+use raftstore::meta::{ChunkId, MetaStore, OpenedStore, Reader};
+
+pub use self::export::export;
+use self::overlay::OverlayDisk;
+pub use self::survey::Survey;
+pub use self::takeover::{append_takeover, registered_members, running_members, take_over};
+use crate::upkeep::storage;
+use bramble_chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
+use bramble_data_dir::layout::{Store, StoreError};
+
+/// Log entries are read in pieces of about this size.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// Why a store cannot be used without its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("{0}")]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    #[error(
+        "the metadata is damaged ({0}), and the log does not go back far enough to rebuild it: use the store of another node"
+    )]
+    MetadataDamaged(String),
+    #[error(
+        "the metadata ends at entry {applied}, but the log begins at entry {first}: use the store of another node"
+    )]
+    Gap { applied: u64, first: u64 },
+    #[error("the chunk store: {0}")]
+    Chunks(String),
+    #[error("{0}: {1}")]
+    Io(PathBuf, std::io::Error),
+}
+
+/// The parts of a store whose daemon does not run.
+pub struct ClosedStore {
+    store: Store,
+    /// `None` if it is damaged.
+    journal: Option<Arc<Journal>>,
+    /// The intact entries of a damaged journal.
+    salvage: Salvage,
+    meta: MetaStore,
+    chunks: ChunkStore,
+    /// Messages about parts that could not be used.
+    warnings: Vec<String>,
+    /// The last entry that the metadata contained before this process applied more.
+    applied_before: u64,
+    last_payload: Mutex<Option<(u64, Bytes)>>,
+}
+
+impl ClosedStore {
+    /// Opens a store in place, just as its daemon does at its next start.
+    pub async fn open(store: Store) -> Result<Self, RecoveryError> {
+        let disk = Arc::clone(store.layout.disk());
+        let meta = store.layout.meta();
+        // Only committed entries may be applied, because this node may still start as usual.
+        Self::open_parts(store, disk, &meta, false).await
+    }
+
+    /// Opens a store without changing anything in it. `scratch` is a directory for a copy of its metadata.
+    pub async fn open_read_only(store: Store, scratch: &Path) -> Result<Self, RecoveryError> {
+        let base = Arc::clone(store.layout.disk());
+        let meta = scratch.join("meta");
+        export::copy_metadata(&*base, &store.layout.meta(), &meta)?;
+        Self::open_parts(store, Arc::new(OverlayDisk::new(base)), &meta, true).await
+    }
+
+    async fn open_parts(
+        store: Store,
+        disk: Arc<dyn Disk>,
+        meta: &Path,
+        whole_log: bool,
+    ) -> Result<Self, RecoveryError> {
+        let (layout, mut warnings, mut salvage) = (&store.layout, Vec::new(), Salvage::default());
+        let journal = match open_journal(&disk, &store) {
+            Err(
+                error @ (JournalError::Damaged { .. } | JournalError::Missing(_) | JournalError::Io { .. }),
+            ) if whole_log => {
+                warnings.push(format!(
+                    "the log is damaged, so some of the newest changes and small files may be missing: {error}"
+                ));
+                let found = Salvage::open(&*disk, &layout.journal(), &owner(&store));
+                salvage = found.map_err(|error| RecoveryError::Io(layout.journal(), error))?;
+                None
+            }
+            opened => Some(opened?),
+        };
+        let options = storage::meta_options(&store.config, meta.to_owned());
+        let opened = MetaStore::open_or_damaged(Arc::clone(layout.disk()), options)?;
+        let log_is_whole = journal.as_ref().is_some_and(|journal| journal.ends().0.is_none());
+        let meta = match opened {
+            OpenedStore::Ready(meta) => meta,
+            // The log still has every entry since the first.
+            OpenedStore::Damaged(_) if log_is_whole => MetaStore::in_memory()?,
+            OpenedStore::Damaged(damaged) => {
+                return Err(RecoveryError::MetadataDamaged(damaged.why().to_string()));
+            }
+        };
+        let applied_before = *meta.applied().borrow();
+        if let Some(journal) = &journal {
+            let (_, last) = journal.ends();
+            let end = if whole_log { last } else { journal.committed() };
+            if let Some(end) = end {
+                apply_log(journal, &meta, end.index).await?;
+                journal.note_committed(end);
+            }
+        }
+        while let Some(entry) = salvage.entry(next_index(&meta)) {
+            meta.apply(&[entry])?;
+        }
+        let chunks = ChunkStore::open(
+            disk,
+            &layout.chunks(),
+            ChunkStoreIdentity::of_cluster(&store.identity.cluster_id),
+            StoreOptions::default(),
+        );
+        let chunks = chunks.map_err(|error| RecoveryError::Chunks(error.to_string()))?;
+        Ok(Self {
+            store,
+            journal,
+            salvage,
+            meta,
+            chunks,
+            warnings,
+            applied_before,
+            last_payload: Mutex::default(),
+        })
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Messages about parts that could not be used.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    fn reader(&self) -> Reader {
+        self.meta.reader()
+    }
+
+    /// Whether the store has the bytes of a chunk or log payload, according to its indexes.
+    fn has(&self, id: ChunkId) -> bool {
+        let in_log =
+            |journal: &Arc<Journal>| id.payload_index().is_some_and(|index| journal.has_payload(index));
+        let is_salvaged = id
+            .payload_index()
+            .is_some_and(|index| self.salvage.contains(index));
+        self.journal.as_ref().is_some_and(in_log) || is_salvaged || self.chunks.is_good(id)
+    }
+
+    /// Verified bytes of a chunk or log payload; `None` if there is no good copy here.
+    fn read(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
+        if let Some(payload) = id.payload_index().and_then(|index| self.payload(index)) {
+            let (start, end) = (offset as usize, offset as usize + len as usize);
+            return (end <= payload.len()).then(|| payload.slice(start..end));
+        }
+        self.chunks.read(id, offset, len).ok()
+    }
+
+    /// The payload of a log entry. The last one is cached, because it may hold the bytes of many small files.
+    fn payload(&self, index: u64) -> Option<Bytes> {
+        let mut last = self.last_payload.lock();
+        if let Some((_, payload)) = last.as_ref().filter(|(known, _)| *known == index) {
+            return Some(payload.clone());
+        }
+        let payload = match &self.journal {
+            Some(journal) => journal.payload(index).ok().flatten(),
+            None => self.salvage.payload(index),
+        };
+        let payload = payload.filter(|payload| !payload.is_empty())?;
+        *last = Some((index, payload.clone()));
+        Some(payload)
+    }
+}
+
+/// Converts the name of a file to a path component.
+fn path_of_name(name: &[u8]) -> &OsStr {
+    OsStr::from_bytes(name)
+}
+
+fn open_journal(disk: &Arc<dyn Disk>, store: &Store) -> Result<Arc<Journal>, JournalError> {
+    let (config, layout) = (&store.config, &store.layout);
+    let options = JournalOptions {
+        segment_bytes: config.limits.journal_segment_bytes,
+        // Keep them all: the daemon decides how many it needs.
+        free_segments_max: usize::MAX,
+        must_exist: true,
+        cache_bytes_max: 2 << 20,
+        ..JournalOptions::default()
+    };
+    let opened = Journal::open(
+        Arc::clone(disk),
+        Arc::new(SystemClock),
+        layout.journal(),
+        owner(store),
+        options,
+    );
+    opened.map(|(journal, _)| journal)
+}
+
+/// The identity that the store's journal must have.
+fn owner(store: &Store) -> StoreIdentity {
+    StoreIdentity {
+        cluster_id: store.identity.cluster_id.clone(),
+        node_id: store.identity.node_id,
+    }
+}
+
+/// The entry that `meta` needs next.
+fn next_index(meta: &MetaStore) -> u64 {
+    meta.applied_state().last.map_or(0, |id| id.index + 1)
+}
+
+/// Applies the log up to `end`.
+async fn apply_log(journal: &Journal, meta: &MetaStore, end: u64) -> Result<(), RecoveryError> {
+    let mut next = next_index(meta);
+    while next <= end {
+        let entries = journal.read(next..end + 1, READ_BYTES_MAX).await?;
+        let first = entries.first().map_or(end + 1, |entry| entry.log_id.index);
+        if first != next {
+            let applied = next.saturating_sub(1);
+            return Err(RecoveryError::Gap { applied, first });
+        }
+        next += entries.len() as u64;
+        meta.apply(&entries)?;
+    }
+    Ok(())
+}

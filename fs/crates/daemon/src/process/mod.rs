@@ -1,0 +1,12 @@
+//! The daemon as a process: its signals, log, locks and service manager. Nothing here starts or stops a node.
+
+pub mod failed_starts;
+pub mod fd_store;
+pub mod instance_locks;
+pub(crate) mod logging;
+pub(crate) mod malloc;
+pub(crate) mod panics;
+pub(crate) mod pid_file;
+pub(crate) mod program;
+pub(crate) mod signals;
+pub(crate) mod systemd;

@@ -1,0 +1,125 @@
+//! Notifies systemd that the daemon is ready, what it waits for, and that it has not hung.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
+use bramble_base::task;
+use sd_notify::NotifyState;
+use tokio::task::JoinHandle;
+
+/// Notifications that are sent within systemd's watchdog timeout, so that a late one does no harm.
+const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
+
+/// How long the daemon waits for the list of jobs.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends `state` to systemd. Does nothing if systemd did not start this process.
+pub(crate) fn notify(state: &[NotifyState]) {
+    if let Err(error) = sd_notify::notify(state) {
+        tracing::debug!(%error, "cannot notify systemd");
+    }
+}
+
+/// Sets the text that `systemctl status` shows.
+pub(crate) fn set_status(what: &str) {
+    // In this protocol, a line feed ends the value.
+    notify(&[NotifyState::Status(&what.replace('\n', " "))]);
+}
+
+/// Whether systemd stops this service only to start it again. Also true without an answer: an unmount would take the
+/// files away from all programs, and bramble.service sends another signal for a stop.
+pub(crate) async fn may_be_restarting() -> bool {
+    let Some(unit) = own_unit() else { return false };
+    let mut command = tokio::process::Command::new("systemctl");
+    command
+        .args(["list-jobs", "--no-legend", "--plain"])
+        .kill_on_drop(true);
+    match tokio::time::timeout(JOBS_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => {
+            has_restart(&String::from_utf8_lossy(&output.stdout), &unit)
+        }
+        answer => {
+            tracing::warn!(?answer, "systemd does not say whether it restarts this service");
+            // A container may show the service of its host, and have no systemd itself.
+            sd_notify::booted().unwrap_or(true)
+        }
+    }
+}
+
+/// The unit of this process.
+fn own_unit() -> Option<String> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let last = groups.lines().filter_map(|line| line.rsplit('/').next());
+    last.filter(|name| name.ends_with(".service"))
+        .map(str::to_owned)
+        .next()
+}
+
+/// Whether this list of jobs has a restart of `unit`.
+fn has_restart(jobs: &str, unit: &str) -> bool {
+    let mut jobs = jobs.lines().map(|line| line.split_whitespace().skip(1));
+    jobs.any(|mut job| job.next() == Some(unit) && job.next() == Some("restart"))
+}
+
+/// Notifies systemd's watchdog while the daemon works: its tasks are scheduled, and the threads that serve
+/// the mount answer. A daemon that waits for a quorum or for a slow device has not hung, so neither is
+/// checked.
+pub(crate) struct Watchdog {
+    every: Duration,
+    task: JoinHandle<()>,
+}
+
+impl Watchdog {
+    /// Notifies as long as the daemon's tasks are scheduled. Returns `None` if systemd has set no watchdog.
+    pub(crate) fn start() -> Option<Self> {
+        let every = sd_notify::watchdog_enabled()? / NOTIFICATIONS_PER_TIMEOUT;
+        let notifications = async move {
+            loop {
+                notify(&[NotifyState::Watchdog]);
+                tokio::time::sleep(every).await;
+            }
+        };
+        Some(Self {
+            every,
+            task: task::spawn(notifications),
+        })
+    }
+
+    /// From now on, notifies only if the threads that serve the mount answer, too.
+    pub(crate) fn watch_mount(&mut self, mount: &Path) {
+        let (every, probe) = (self.every, MountProbe::new(mount, ProbeTarget::Threads));
+        let notifications = async move {
+            loop {
+                match probe.ask(every).await {
+                    Err(ProbeError::Late) => {
+                        tracing::error!("the threads that serve the mount do not respond")
+                    }
+                    // `Broken` means that the probe's process failed. The mount itself can still work.
+                    Ok(()) | Err(ProbeError::Broken(_)) => notify(&[NotifyState::Watchdog]),
+                }
+                tokio::time::sleep(every).await;
+            }
+        };
+        self.task.abort();
+        self.task = task::spawn(notifications);
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_restart;
+
+    #[test]
+    fn a_restart_is_told_from_a_stop() {
+        let jobs = "  12 bramble.service restart running\n 14 docker.service stop waiting\n";
+        assert!(has_restart(jobs, "bramble.service"));
+        assert!(!has_restart(jobs, "docker.service") && !has_restart("", "bramble.service"));
+    }
+}

@@ -1,0 +1,385 @@
+//! A node whose device has failed continues its mount with a temporary node: its store is in memory, and files come
+//! from the other nodes. It ends when the device can be used again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_cluster::client::peers::Peers;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::session::EarlierSession;
+use bramble_data_dir::config::{Config, ResourceLimits, SEGMENT_BYTES_MIN};
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{self, Identity, NewStore, Store, StoreError};
+use bramble_data_dir::memory_dir::{DeviceFailure, MemoryDir};
+use bramble_data_dir::tls::Credentials;
+use bramble_proto::AddTemporaryNodeRequest;
+use bramble_proto::cluster_client::ClusterClient;
+use raftstore::meta::NodeId;
+use raftstore::raft::Member;
+use rustix::mount::{MountFlags, UnmountFlags};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::device_check::{check_device, device_failure, unmount_if_gone};
+use super::node::RunningNode;
+use super::predecessor;
+use super::process::{failed_starts, fd_store};
+use super::run_error::{RunError, TemporaryError};
+
+/// The store may take this part of the machine's memory: 1/4.
+const MEMORY_PART: u64 = 4;
+/// Journal segments that are ready for use, bytes.
+const JOURNAL_READY_BYTES: u64 = 8 << 20;
+/// Log that is kept although nobody needs it, bytes.
+const JOURNAL_BYTES_MAX: u64 = 32 << 20;
+/// How long the node asks the others to add it.
+const ADD_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node that does not answer within this time is skipped.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+const ADD_INTERVAL: Duration = Duration::from_millis(500);
+/// Between two updates of the files that a temporary node would need.
+const COPY_INTERVAL: Duration = Duration::from_secs(2);
+/// Between two checks of the device.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How many checks in a row must succeed. A plug may have a bad contact.
+const GOOD_CHECKS_MIN: u32 = 2;
+/// How many checks in a row must find the memory full.
+const FULL_CHECKS_MIN: u32 = 3;
+
+/// Why a temporary node ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TemporaryEnd {
+    /// The node can use its device again, or has a new one.
+    DeviceReady,
+    /// The metadata does not fit into the memory.
+    MemoryFull,
+}
+
+/// The device of this node's own store.
+#[derive(Debug)]
+pub(super) struct OwnDevice {
+    memory: MemoryDir,
+    /// Why this daemon must continue the mount without the device.
+    failure: Option<DeviceFailure>,
+}
+
+impl OwnDevice {
+    /// `kept` are the descriptors that the last daemon has left.
+    pub(super) fn new(store: &Path, kept: &BTreeMap<String, OwnedFd>) -> Self {
+        let memory = MemoryDir::of(store);
+        let mut names = [fd_store::CONNECTION, fd_store::LOG].into_iter();
+        let has_mount = names.all(|name| kept.contains_key(name));
+        let failure = memory.failure().filter(|_| has_mount);
+        if failure.is_none() && discard_store(&memory) {
+            memory.clear_failure();
+        }
+        Self { memory, failure }
+    }
+
+    /// The node's configuration, if the device has failed.
+    pub(super) fn kept_config(&self) -> Result<Option<Config>, TemporaryError> {
+        let config = self.failure.as_ref().map(|_| Config::load(self.memory.copies()));
+        Ok(config.transpose()?)
+    }
+
+    pub(super) fn memory(&self) -> &MemoryDir {
+        &self.memory
+    }
+
+    /// Copies the files that a temporary node needs, and notes that this daemon works, until the result is dropped.
+    pub(super) fn keep_copies(&self) -> AbortOnDropHandle<()> {
+        let (memory, is_temporary) = (self.memory.clone(), self.failure.is_some());
+        AbortOnDropHandle::new(task::spawn(async move {
+            loop {
+                let copying = memory.clone();
+                let copy = move || {
+                    failed_starts::note_working(&copying);
+                    if is_temporary {
+                        Ok(())
+                    } else {
+                        copying.update_copies()
+                    }
+                };
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(copy).await {
+                    tracing::debug!(%error, "cannot copy the store's small files to memory");
+                }
+                task::next_round(COPY_INTERVAL).await;
+            }
+        }))
+    }
+
+    /// Called after a daemon could not start. If its device is the reason, the next daemon is a temporary node.
+    /// Returns false if there is another reason, or no other node.
+    pub(super) fn can_go_on_without(&self, error: &RunError) -> bool {
+        if self.failure.is_some() {
+            // The store in memory may be the reason. Tasks of this daemon may still hold its lock.
+            unmount_store(&self.memory);
+            return false;
+        }
+        let what = device_failure(error);
+        (what.is_some() || matches!(error, RunError::LeftQuorum(_))) && note_failure(&self.memory, what)
+    }
+
+    /// As [`OwnDevice::can_go_on_without`], after a failure of a daemon that serves the mount. `error` may say that
+    /// the device must be replaced.
+    pub(super) async fn has_failed(&self, error: Option<&RunError>) -> bool {
+        if self.failure.is_some() {
+            return false;
+        }
+        let (memory, what) = (self.memory.clone(), error.and_then(device_failure));
+        let noted = tokio::task::spawn_blocking(move || note_failure(&memory, what)).await;
+        noted.unwrap_or(false)
+    }
+
+    /// No other daemon can continue the mount.
+    pub(super) fn forget(&self) {
+        discard_store(&self.memory);
+        if let Err(error) = self.memory.remove() {
+            tracing::debug!(%error, "cannot remove the copies of the store's files");
+        }
+    }
+
+    /// Opens the store in memory. If there is none, makes one, and adds a temporary node to the cluster. `session`
+    /// stays open meanwhile.
+    pub(super) async fn open_temporary(
+        &self,
+        session: Option<EarlierSession>,
+    ) -> Result<Store, TemporaryError> {
+        let store = self.memory.temporary_store();
+        if Identity::load(&store).is_ok() {
+            return Ok(Store::open(Arc::clone(store.disk()), store.root())?);
+        }
+        let copies = self.memory.copies();
+        let (owner, credentials) = (Identity::load(copies)?, Credentials::load(copies)?);
+        let others: Vec<(NodeId, Member)> = layout::load_members(copies)
+            .into_iter()
+            .filter(|(id, _)| *id != owner.node_id)
+            .collect();
+        let keep_alives =
+            session.and_then(|session| predecessor::keep_session(copies, owner.node_id, session));
+        let node_id = self.add_node(&owner, &credentials, &others).await?;
+        drop(keep_alives);
+        self.mount_memory().map_err(TemporaryError::Mount)?;
+        self.make_store(node_id, &owner, &credentials, &others)?;
+        tracing::warn!(
+            node_id,
+            owner = owner.node_id,
+            "this is a temporary node, because the device has failed"
+        );
+        Ok(Store::open(Arc::clone(store.disk()), store.root())?)
+    }
+
+    fn make_store(
+        &self,
+        node_id: NodeId,
+        owner: &Identity,
+        credentials: &Credentials,
+        others: &[(NodeId, Member)],
+    ) -> Result<(), TemporaryError> {
+        let (copies, store) = (self.memory.copies(), self.memory.temporary_store());
+        let config = Config::load(copies)?;
+        let new = NewStore::prepare(Arc::clone(store.disk()), store.root())?;
+        Credentials::issue(&credentials.authority, &config.name, node_id)?.save(new.layout())?;
+        for (copy, file) in [
+            (copies.addresses(), new.layout().addresses()),
+            // So that the memory is not measured.
+            (copies.device(), new.layout().device()),
+        ] {
+            if let Ok(bytes) = files::read(&**copies.disk(), &copy) {
+                files::replace_file(&**store.disk(), &file, &bytes, 0o600)
+                    .map_err(|error| StoreError::io(&file, error))?;
+            }
+        }
+        let limits = ResourceLimits {
+            journal_bytes_max: JOURNAL_BYTES_MAX.min(config.limits.journal_bytes_max),
+            journal_segment_bytes: SEGMENT_BYTES_MIN,
+            journal_ready_bytes: JOURNAL_READY_BYTES,
+            ..config.limits
+        };
+        let identity = Identity {
+            node_id,
+            founder: false,
+            first_token: None,
+            started: false,
+            takeover: None,
+            is_temporary: true,
+            ..owner.clone()
+        };
+        Ok(new.commit(&Config { limits, ..config }, &identity, others)?)
+    }
+
+    /// Mounts the filesystem for the store.
+    fn mount_memory(&self) -> io::Result<()> {
+        discard_store(&self.memory);
+        let machine = rustix::system::sysinfo();
+        let bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit)) / MEMORY_PART;
+        let (at, options) = (self.memory.tmpfs(), format!("size={bytes},mode=0700\0"));
+        let options = std::ffi::CStr::from_bytes_with_nul(options.as_bytes()).map_err(io::Error::other)?;
+        std::fs::create_dir_all(&at)?;
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+        Ok(rustix::mount::mount("bramble", &at, "tmpfs", flags, options)?)
+    }
+
+    /// Adds a temporary node to the cluster. Returns its id.
+    async fn add_node(
+        &self,
+        owner: &Identity,
+        credentials: &Credentials,
+        others: &[(NodeId, Member)],
+    ) -> Result<NodeId, TemporaryError> {
+        let peers = Peers::new(credentials.client_config());
+        let request = AddTemporaryNodeRequest {
+            owner: owner.node_id,
+            reason: self.failure_text().to_owned(),
+        };
+        let mut last_error = String::from("this node knows no other");
+        let ask = async {
+            loop {
+                for (_, member) in others {
+                    let asked = peers.ask_leader(&member.listen, |channel| async {
+                        ClusterClient::new(channel)
+                            .add_temporary_node(request.clone())
+                            .await
+                    });
+                    last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
+                        Ok(Ok(response)) => return Ok(response.node_id),
+                        Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => {
+                            return Err(TemporaryError::Refused(error.to_string()));
+                        }
+                        Ok(Err(error)) => format!("{}: {error}", member.name),
+                        Err(_) => format!("{}: no answer in time", member.name),
+                    };
+                }
+                tokio::time::sleep(ADD_INTERVAL).await;
+            }
+        };
+        let asked = tokio::time::timeout(ADD_TIMEOUT, ask).await;
+        asked.unwrap_or(Err(TemporaryError::Refused(last_error)))
+    }
+
+    fn failure_text(&self) -> &str {
+        self.failure.as_ref().map_or("", |failure| &failure.what)
+    }
+
+    /// What an administrator should know, if the device has failed.
+    pub(super) fn warning(&self) -> Option<String> {
+        let store = self.memory.device_store();
+        self.failure.as_ref().map(|failure| {
+            format!(
+                "the device of the store {} has failed ({}). Programs on this node go on with the files of the other \
+                 nodes. Plug the device in again, or replace it",
+                store.root().display(),
+                failure.what
+            )
+        })
+    }
+
+    /// Returns once this temporary node must end. Waits forever if it is not one.
+    pub(super) async fn ready(&self, node: &RunningNode) -> TemporaryEnd {
+        let Some(failure) = &self.failure else {
+            return std::future::pending().await;
+        };
+        let (mut was_away, mut good, mut full) = (!failure.answers, 0, 0);
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            full = if node.lacks_space() { full + 1 } else { 0 };
+            if full >= FULL_CHECKS_MIN {
+                return TemporaryEnd::MemoryFull;
+            }
+            match self.check().await {
+                Some(is_new) if was_away || is_new => good += 1,
+                // Whatever made the device fail is still there.
+                Some(_) => {}
+                None => (was_away, good) = (true, 0),
+            }
+            if good >= GOOD_CHECKS_MIN {
+                return TemporaryEnd::DeviceReady;
+            }
+        }
+    }
+
+    /// Whether the device can be used, and has a store of this cluster. If so, returns whether that store is a new
+    /// one.
+    async fn check(&self) -> Option<bool> {
+        let memory = self.memory.clone();
+        let check = move || {
+            let store = memory.device_store();
+            let owner = Identity::load(memory.copies()).ok()?;
+            let found = check_device(&store);
+            if found.is_err() {
+                unmount_if_gone(store.root());
+            }
+            let found = found.ok().filter(|found| found.cluster_id == owner.cluster_id);
+            found.map(|found| found.node_id != owner.node_id)
+        };
+        tokio::task::spawn_blocking(check).await.ok()?
+    }
+
+    /// If this is a temporary node whose device can be used again, gives the mount back to its owner, which the next
+    /// daemon will be.
+    pub(super) async fn give_back(&self, node: &RunningNode) {
+        if self.failure.is_none() || self.check().await.is_none() {
+            return;
+        }
+        match node.commands().remove_temporary().await {
+            Ok(()) => {
+                tracing::info!("the next daemon uses the device again");
+                self.memory.clear_failure();
+            }
+            Err(error) => tracing::warn!(%error, "the next daemon is a temporary node again"),
+        }
+    }
+}
+
+/// Records that the device has failed, if it has, and if other nodes have the files. `what` says why a daemon could
+/// not use the device. Returns whether that was recorded.
+fn note_failure(memory: &MemoryDir, what: Option<String>) -> bool {
+    let checked = check_device(&memory.device_store());
+    let failure = DeviceFailure {
+        answers: checked.is_ok(),
+        what: match what.or(checked.err()) {
+            Some(what) => what,
+            None => return false,
+        },
+    };
+    if !has_other_nodes(memory) {
+        return false;
+    }
+    let noted = memory.note_failure(&failure);
+    match &noted {
+        Ok(()) => tracing::error!(
+            error = failure.what,
+            "the device has failed; the next daemon goes on without it"
+        ),
+        Err(error) => tracing::warn!(%error, "cannot record that the device has failed"),
+    }
+    noted.is_ok()
+}
+
+/// Whether other nodes could continue the mount of a node without a device.
+fn has_other_nodes(memory: &MemoryDir) -> bool {
+    let Ok(own) = Identity::load(memory.copies()) else {
+        return false;
+    };
+    let members = layout::load_members(memory.copies());
+    members.iter().any(|(id, _)| *id != own.node_id)
+}
+
+/// Loses the store in memory. The next temporary node begins with an empty one. Returns false if another daemon uses
+/// it.
+fn discard_store(memory: &MemoryDir) -> bool {
+    if memory.is_in_use() {
+        return false;
+    }
+    unmount_store(memory);
+    true
+}
+
+fn unmount_store(memory: &MemoryDir) {
+    // There may be several if daemons were killed.
+    while rustix::mount::unmount(memory.tmpfs(), UnmountFlags::DETACH).is_ok() {}
+}

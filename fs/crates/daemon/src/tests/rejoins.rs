@@ -1,0 +1,66 @@
+//! A removed id can repeat its own rejoin, and cannot take the place of another machine.
+
+use std::sync::Arc;
+
+use bramble_cluster::client::peers::Peers;
+use bramble_cluster::client::wire::WireError;
+use bramble_data_dir::tls::Credentials;
+use bramble_proto::RejoinRequest;
+use bramble_proto::cluster_client::ClusterClient;
+use raftstore::disk::RealDisk;
+use raftstore::meta::FEATURE_LEVEL;
+
+use super::{Lab, until};
+use crate::offline::create::join;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_id_can_only_repeat_its_own_rejoin() {
+    let mut lab = Lab::new();
+    let [first, second, lost] = lab.start_three().await;
+    until("the feature level", async || {
+        first.meta().reader().feature_level().unwrap() == FEATURE_LEVEL
+    })
+    .await;
+    let peers = Peers::new(Credentials::load(&lost.store().layout).unwrap().client_config());
+    let request = RejoinRequest {
+        node_id: lost.id(),
+        name: "n2".into(),
+        reason: String::new(),
+    };
+    lost.abort().await;
+    let peer = &lab.configs[0].listen;
+    let rejoin = async || {
+        let mut answer = Ok(0);
+        until("a final answer", async || {
+            let call = |channel| async { ClusterClient::new(channel).rejoin(request.clone()).await };
+            answer = peers
+                .ask_leader(&peer.to_string(), call)
+                .await
+                .map(|answer| answer.node_id);
+            matches!(answer, Ok(_) | Err(WireError::Removed | WireError::Refused(_)))
+        })
+        .await;
+        answer
+    };
+    let unanswered = rejoin().await.unwrap();
+
+    // The leader that gets the repeat has not seen the first request.
+    for node in [first, second] {
+        node.abort().await;
+    }
+    let (first, second) = tokio::join!(lab.start(0), lab.start(1));
+    assert!(rejoin().await.unwrap() > unanswered);
+
+    let token = first.commands().create_token(600).await.unwrap();
+    until("the replacement", async || {
+        join(Arc::new(RealDisk), &lab.store(3), &lab.config("n2"), peer, &token)
+            .await
+            .is_ok()
+    })
+    .await;
+    let answer = rejoin().await;
+    assert!(matches!(answer, Err(WireError::Removed)), "{answer:?}");
+    for node in [lab.start(3).await, first, second] {
+        node.abort().await;
+    }
+}

@@ -1,0 +1,282 @@
+//! Keeps the journal within its limits: purges old entries from Raft's log.
+//!
+//! An entry may be purged once the key-value engine has its changes on the device, and no file uses payload
+//! at or below it. So a node that installs a snapshot finds the data of that snapshot's files either in
+//! chunks, which are replicated and repaired, or in the log that follows the snapshot.
+//!
+//! The leader purges earlier for a node that has missed many changes ([`super::absences`]). The journal then keeps the
+//! payload of purged entries, and that node fetches it as it fetches missing chunks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::device::DeviceSpeed;
+use bramble_base::task;
+use bramble_cluster::checksums::MetaChecksums;
+use bramble_cluster::client::transfers::Transfers;
+use bramble_cluster::leader::reconcile::FOLLOWS_WITHIN;
+use bramble_cluster::raft::Raft;
+use bramble_data_dir::config::ResourceLimits;
+use bramble_data_dir::layout::Layout;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use raftstore::journal::{Journal, JournalStats};
+use raftstore::kv::KvError;
+use raftstore::meta::MetaStore;
+
+use super::absences::{Absences, ChangeCounter, LogProgress};
+use super::leftovers::bytes_of;
+
+/// How often a node checks its journal.
+pub const INTERVAL: Duration = Duration::from_secs(2);
+/// Purging fewer entries is not worth a flush of the engine.
+const PURGE_ENTRIES_MIN: u64 = 64;
+
+pub struct Housekeeping {
+    pub raft: Raft,
+    pub meta: Arc<MetaStore>,
+    pub journal: Arc<Journal>,
+    /// For a while, the log keeps the entries that a node needs after one of these snapshots.
+    pub transfers: Arc<Transfers>,
+    pub checksums: Arc<MetaChecksums>,
+    pub layout: Layout,
+    pub device: Option<DeviceSpeed>,
+    pub limits: ResourceLimits,
+    pub interval: Duration,
+}
+
+impl Housekeeping {
+    /// Runs until it is dropped.
+    pub async fn run(self) {
+        let changes = Arc::new(ChangeCounter::default());
+        self.meta.observe(changes.clone());
+        let (mut absences, mut floor) = (Absences::default(), 0);
+        loop {
+            task::next_round(self.interval).await;
+            if let Err(error) = self.check(&mut floor).await {
+                tracing::warn!(%error, "journal housekeeping failed; it will be retried");
+            }
+            self.purge_for_absent(&mut absences, changes.get()).await;
+        }
+    }
+
+    /// Purges an entry that an absent node lacks, if a snapshot is faster for that node than the log.
+    async fn purge_for_absent(&self, absences: &mut Absences, changes: u64) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        // Only a leader has these times.
+        let answers = metrics.heartbeat.iter().flatten();
+        let away = answers
+            .filter(|(id, at)| **id != metrics.id && at.is_none_or(|at| at.elapsed() >= FOLLOWS_WITHIN))
+            .map(|(id, _)| *id)
+            .collect();
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        let purged = metrics.purged.map_or(0, |id| id.index);
+        let Some(missed) = absences.update(&away, LogProgress { last_index, changes }, purged) else {
+            return;
+        };
+        let present = metrics
+            .replication
+            .iter()
+            .flatten()
+            .filter(|(id, _)| !away.contains(id));
+        let received = present.map(|(_, last)| last.map_or(0, |id| id.index));
+        if received
+            .chain(self.transfers.purge_limit())
+            .any(|last| last < missed.index)
+        {
+            // Another node would need a snapshot, too.
+            return;
+        }
+        let layout = self.layout.clone();
+        let state_bytes = tokio::task::spawn_blocking(move || bytes_of(&**layout.disk(), &layout.meta()));
+        if let Ok(state_bytes) = state_bytes.await
+            && missed.is_snapshot_faster(state_bytes, self.device.as_ref())
+            && self.purge(missed.index).await
+        {
+            tracing::info!(
+                node = missed.node,
+                state_bytes,
+                "a node has missed many changes: it will get a snapshot"
+            );
+        }
+    }
+
+    async fn check(&self, floor: &mut u64) -> Result<(), KvError> {
+        *floor = payload_floor(&self.meta, *floor)?;
+        self.journal.set_payload_floor(*floor);
+        let stats = self.journal.stats();
+        let Some(wanted) = purge_target(&stats, &self.limits) else {
+            return Ok(());
+        };
+        let held = self.transfers.purge_limit();
+        let target = wanted
+            .min(floor.saturating_sub(1))
+            .min(transfer_limit(held, &stats, &self.limits));
+        let purged = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .purged
+            .map_or(0, |id| id.index);
+        if target >= purged + PURGE_ENTRIES_MIN && self.purge(target).await {
+            self.checksums.log_is_cut();
+        }
+        Ok(())
+    }
+
+    /// Purges the log up to `target`. Returns false if the engine has to be flushed first.
+    async fn purge(&self, target: u64) -> bool {
+        let snapshot = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .snapshot
+            .map_or(0, |id| id.index);
+        let trigger = self.raft.trigger();
+        let done = if snapshot < target {
+            // This flushes the engine. A later check purges the log.
+            trigger.snapshot().await
+        } else {
+            trigger.purge_log(target).await
+        };
+        if let Err(error) = done {
+            tracing::debug!(%error, "Raft has stopped");
+        }
+        snapshot >= target
+    }
+}
+
+/// The log index below which no file uses payload. It never falls, so the search begins at the `last` result. Below that,
+/// the engine may have a deleted row for each synced write.
+fn payload_floor(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
+    // Read before the payloads: one that is applied in between has a higher index.
+    let applied = *meta.applied().borrow();
+    let oldest = meta
+        .reader()
+        .live_payloads(last, 1)?
+        .first()
+        .map(|payload| payload.log_index);
+    Ok(oldest.unwrap_or(applied + 1))
+}
+
+/// The last entry to purge so that the journal keeps within its limits; `None` if it does already. Leaves
+/// half of what is allowed, so that the engine is flushed rarely.
+#[must_use]
+pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {
+    let (first, last) = (stats.first_index?, stats.last_index?);
+    let entries = last.saturating_sub(first) + 1;
+    let over_entries = entries > limits.journal_entries_max;
+    let over_bytes = stats.live_bytes > limits.journal_bytes_max / 4 * 3;
+    let keep_entries = limits.journal_entries_max / 2;
+    let mut keep = entries;
+    if over_entries {
+        keep = keep.min(keep_entries);
+    }
+    if over_bytes {
+        let half = u128::from(limits.journal_bytes_max / 2);
+        let share = u128::from(entries) * half / u128::from(stats.live_bytes.max(1));
+        keep = keep.min(u64::try_from(share).unwrap_or(u64::MAX));
+    }
+    (keep < entries).then(|| last.saturating_sub(keep))
+}
+
+/// The last entry that may be purged while another node receives a snapshot that ends at entry `held`. A log
+/// that has grown to twice its limit is purged all the same; the other node then needs another snapshot.
+fn transfer_limit(held: Option<u64>, stats: &JournalStats, limits: &ResourceLimits) -> u64 {
+    held.filter(|_| stats.live_bytes <= limits.journal_bytes_max.saturating_mul(2))
+        .unwrap_or(u64::MAX)
+}
+
+/// [`idle_merge_target`] leaves 1/32 of the journal's limit, and does nothing while the journal holds less
+/// than 1/16 of it.
+const IDLE_KEEP_PART: u64 = 32;
+const IDLE_MIN_PART: u64 = 16;
+
+/// The last entry whose payload should move into chunks while programs do not need the device. This makes
+/// space in the journal for when they do. `None` if the journal holds little.
+#[must_use]
+pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {
+    let (first, last) = (stats.first_index?, stats.last_index?);
+    if stats.live_bytes <= limits.journal_bytes_max / IDLE_MIN_PART {
+        return None;
+    }
+    let entries = u128::from(last.saturating_sub(first) + 1);
+    let keep = entries * u128::from(limits.journal_bytes_max / IDLE_KEEP_PART) / u128::from(stats.live_bytes);
+    last.checked_sub(u64::try_from(keep).ok()?)
+        .filter(|cut| *cut >= first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftstore::journal::SpaceCondition;
+
+    fn stats(first: u64, last: u64, live_bytes: u64) -> JournalStats {
+        JournalStats {
+            live_segments: 1,
+            free_segments: 0,
+            live_bytes,
+            total_bytes: live_bytes,
+            oldest_retained_index: Some(first),
+            oldest_segment_last_index: None,
+            first_index: Some(first),
+            last_index: Some(last),
+            pending_bytes: 0,
+            cache_bytes: 0,
+            written_bytes: 0,
+            writes: 0,
+            syncs: 0,
+            sync_latency: Duration::ZERO,
+            damaged_reads: 0,
+            space: SpaceCondition::Ok,
+        }
+    }
+
+    #[test]
+    fn an_idle_log_keeps_a_thirty_second_part() {
+        let limits = ResourceLimits {
+            journal_bytes_max: 128 << 20,
+            ..ResourceLimits::default()
+        };
+        assert_eq!(idle_merge_target(&stats(1, 1000, 8 << 20), &limits), None);
+        assert_eq!(idle_merge_target(&stats(1, 1000, 16 << 20), &limits), Some(750));
+        assert_eq!(idle_merge_target(&stats(1, 1000, 64 << 20), &limits), Some(938));
+        assert_eq!(
+            idle_merge_target(&stats(1000, 1001, 1 << 30), &limits),
+            Some(1001)
+        );
+    }
+
+    #[test]
+    fn a_log_is_held_for_a_snapshots_receiver_up_to_twice_its_limit() {
+        let limits = ResourceLimits {
+            journal_bytes_max: 100 << 20,
+            ..ResourceLimits::default()
+        };
+        assert_eq!(transfer_limit(Some(70), &stats(1, 1000, 200 << 20), &limits), 70);
+        assert_eq!(
+            transfer_limit(Some(70), &stats(1, 1000, 201 << 20), &limits),
+            u64::MAX
+        );
+        assert_eq!(transfer_limit(None, &stats(1, 1000, 1 << 20), &limits), u64::MAX);
+    }
+
+    #[test]
+    fn the_log_is_cut_by_entries_and_by_bytes() {
+        let limits = ResourceLimits {
+            journal_entries_max: 1000,
+            journal_bytes_max: 100 << 20,
+            ..ResourceLimits::default()
+        };
+        assert_eq!(purge_target(&stats(1, 1000, 1 << 20), &limits), None);
+        assert_eq!(purge_target(&stats(1, 1001, 1 << 20), &limits), Some(501));
+        assert_eq!(purge_target(&stats(101, 200, 100 << 20), &limits), Some(150));
+        assert_eq!(purge_target(&stats(101, 200, 60 << 20), &limits), None);
+        let blank = JournalStats {
+            first_index: None,
+            last_index: None,
+            ..stats(0, 0, 0)
+        };
+        assert_eq!(purge_target(&blank, &limits), None);
+    }
+}

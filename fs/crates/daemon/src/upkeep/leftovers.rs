@@ -1,0 +1,250 @@
+//! Damaged data that a repair or a start has moved aside, so that it can be examined. `status` shows it. It
+//! is deleted after a month, or as soon as the device is full.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_chunk::store::ChunkStore;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_status::Leftover;
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::disk::Disk;
+
+/// A leftover is kept while the daemon runs for 30 days. The wall clock is not used, because it may be wrong
+/// after a start.
+const KEPT_HOURS: u32 = 30 * 24;
+/// How often the device's space is checked.
+const ROOM_INTERVAL: Duration = Duration::from_secs(60);
+/// Checks of the space in an hour.
+const ROOM_CHECKS: u32 = 60;
+/// The size of a leftover includes directories down to this depth.
+const DEPTH_MAX: u32 = 8;
+
+/// Directories with leftovers, the prefix of their names, and whether they stay.
+const PLACES: [(&str, &str, bool); 3] = [
+    ("", "damaged-", false),
+    ("chunks", "damaged-", false),
+    ("journal", "unreadable-", true),
+];
+
+pub struct Leftovers {
+    layout: Layout,
+    found: Mutex<Vec<Leftover>>,
+}
+
+impl Leftovers {
+    /// The list is empty until the first scan.
+    #[must_use]
+    pub fn new(layout: &Layout) -> Self {
+        Self {
+            layout: layout.clone(),
+            found: Mutex::default(),
+        }
+    }
+
+    fn found(&self) -> MutexGuard<'_, Vec<Leftover>> {
+        self.found.lock()
+    }
+
+    #[must_use]
+    pub fn list(&self) -> Vec<Leftover> {
+        self.found().clone()
+    }
+
+    /// Scans for leftovers every hour, and deletes the expired ones. If the device is full, it deletes all
+    /// that need not stay.
+    pub async fn watch(self: Arc<Self>, chunks: Arc<ChunkStore>) {
+        // Zero for the first scan: a daemon that restarts often must not add an hour each time.
+        let mut hours = 0;
+        loop {
+            let leftovers = Arc::clone(&self);
+            let _ = tokio::task::spawn_blocking(move || leftovers.scan(hours)).await;
+            hours = 1;
+            for _ in 0..ROOM_CHECKS {
+                tokio::time::sleep(ROOM_INTERVAL).await;
+                let (leftovers, chunks) = (Arc::clone(&self), Arc::clone(&chunks));
+                let check = move || {
+                    if leftovers.can_make_room() && chunks.is_full() {
+                        leftovers.remove(|_| true);
+                    }
+                };
+                let _ = tokio::task::spawn_blocking(check).await;
+            }
+        }
+    }
+
+    fn can_make_room(&self) -> bool {
+        self.found().iter().any(|leftover| !leftover.stays)
+    }
+
+    /// Scans for leftovers, `hours` after the last scan.
+    fn scan(&self, hours: u32) {
+        let known = self.load();
+        let mut found = Vec::new();
+        for (dir, prefix, stays) in PLACES {
+            let place = self.layout.root().join(dir);
+            let names = self.layout.disk().list(&place).unwrap_or_default();
+            for name in names.iter().filter(|name| is_leftover(name, prefix)) {
+                let path = place.join(name);
+                let name = Path::new(dir).join(name).display().to_string();
+                let before = known.iter().find(|leftover| leftover.name == name);
+                found.push(Leftover {
+                    bytes: bytes_of(&**self.layout.disk(), &path),
+                    hours: before.map_or(0, |leftover| leftover.hours.saturating_add(hours)),
+                    stays,
+                    name,
+                });
+            }
+        }
+        let is_news = found != known;
+        *self.found() = found;
+        if is_news {
+            self.save();
+        }
+        self.remove(|leftover| leftover.hours >= KEPT_HOURS);
+    }
+
+    /// Deletes the leftovers for which `is_over` holds, except those that must stay.
+    fn remove(&self, is_over: impl Fn(&Leftover) -> bool) {
+        let mut kept = self.list();
+        let before = kept.len();
+        kept.retain(|leftover| leftover.stays || !is_over(leftover) || !self.try_remove(leftover));
+        if kept.len() < before {
+            *self.found() = kept;
+            self.save();
+        }
+    }
+
+    /// Deletes a leftover. Returns whether that succeeded.
+    fn try_remove(&self, Leftover { name, bytes, .. }: &Leftover) -> bool {
+        let (disk, path) = (self.layout.disk(), self.layout.root().join(name));
+        let removed = match disk.list(&path) {
+            Ok(_) => disk.remove_dir_all(&path),
+            Err(_) => disk.remove(&path),
+        };
+        match &removed {
+            Ok(()) => tracing::warn!(name, bytes, "removed damaged data that a repair had moved aside"),
+            Err(error) => {
+                tracing::warn!(name, %error, "cannot remove damaged data that a repair had moved aside")
+            }
+        }
+        removed.is_ok()
+    }
+
+    /// The result of the last scan; empty if its file is missing or damaged.
+    fn load(&self) -> Vec<Leftover> {
+        files::read(&**self.layout.disk(), &self.layout.leftovers())
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .unwrap_or_default()
+    }
+
+    fn save(&self) {
+        let text = serde_json::to_vec_pretty(&self.list()).unwrap_or_default();
+        let path = self.layout.leftovers();
+        if let Err(error) = files::replace_file(&**self.layout.disk(), &path, &text, 0o600) {
+            tracing::debug!(%error, "cannot record the age of damaged data");
+        }
+    }
+}
+
+/// Whether a name is `prefix` and a number, decimal or hexadecimal.
+fn is_leftover(name: &str, prefix: &str) -> bool {
+    let number = name.strip_prefix(prefix).unwrap_or_default();
+    !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// Bytes of a file, or of all files in a directory.
+pub(super) fn bytes_of(disk: &dyn Disk, path: &Path) -> u64 {
+    let mut bytes = 0;
+    files::visit(disk, path, DEPTH_MAX, &mut |file| {
+        bytes += file.len().unwrap_or(0)
+    });
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use raftstore::disk::{Open, SimDisk};
+
+    use super::*;
+
+    fn store() -> (SimDisk, Layout) {
+        let disk = SimDisk::new();
+        for (file, bytes) in [
+            ("/store/damaged-1/meta/gen-1/table", 3000),
+            ("/store/damaged-1/meta/damaged-1", 10),
+            ("/store/chunks/damaged-0000000a", 5000),
+            ("/store/chunks/pack-0000000b", 7000),
+            ("/store/journal/unreadable-00000003", 400),
+            ("/store/meta/damaged-7", 20),
+        ] {
+            let file = Path::new(file);
+            disk.create_dir_all(file.parent().unwrap()).unwrap();
+            disk.open(file, Open::New).unwrap().set_len(bytes).unwrap();
+        }
+        let layout = Layout::new(Arc::new(disk.clone()), Path::new("/store"));
+        (disk, layout)
+    }
+
+    fn names(leftovers: &Leftovers) -> Vec<(String, u64)> {
+        let found = leftovers.list().into_iter();
+        found.map(|leftover| (leftover.name, leftover.bytes)).collect()
+    }
+
+    #[test]
+    fn leftovers_are_counted_and_go_after_a_month_of_running() {
+        let (disk, layout) = store();
+        // The node restarts once a day, and 2,000 times at first.
+        for _ in 0..2000 {
+            Leftovers::new(&layout).scan(0);
+        }
+        for _ in 0..30 {
+            let leftovers = Leftovers::new(&layout);
+            leftovers.scan(0);
+            let all = [
+                ("damaged-1".to_owned(), 3010),
+                ("chunks/damaged-0000000a".to_owned(), 5000),
+                ("journal/unreadable-00000003".to_owned(), 400),
+            ];
+            assert_eq!(names(&leftovers), all);
+            for _ in 0..24 {
+                leftovers.scan(1);
+            }
+        }
+        let leftovers = Leftovers::new(&layout);
+        leftovers.scan(0);
+        assert_eq!(
+            names(&leftovers),
+            [("journal/unreadable-00000003".to_owned(), 400)]
+        );
+        assert!(disk.list(Path::new("/store/damaged-1")).is_err());
+        let others = ["/store/meta/damaged-7", "/store/chunks/pack-0000000b"];
+        assert!(others.iter().all(|file| disk.contents(Path::new(file)).is_ok()));
+    }
+
+    #[test]
+    fn a_damaged_record_and_a_full_device_do_no_harm() {
+        let (disk, layout) = store();
+        let leftovers = Leftovers::new(&layout);
+        leftovers.scan(0);
+        assert!(leftovers.can_make_room());
+        disk.corrupt(&layout.leftovers(), 0, b"garbage").unwrap();
+        leftovers.scan(1);
+        assert_eq!(leftovers.list().len(), 3);
+        leftovers.remove(|_| true);
+        assert_eq!(leftovers.list().len(), 1);
+        assert!(!leftovers.can_make_room());
+        assert!(
+            disk.contents(Path::new("/store/chunks/damaged-0000000a"))
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn fuzz_the_file() {
+        bramble_fuzz::json::<Vec<Leftover>>(r#"[{"name": "a", "bytes": 1, "hours": 2, "stays": false}]"#);
+    }
+}

@@ -1,0 +1,150 @@
+//! Detects a device that does not respond.
+//!
+//! A card that is about to fail, or that another program keeps busy, may block a call for minutes. The other
+//! nodes can commit without it, because a majority of devices is enough. But a node that cannot apply entries
+//! answers nobody if it leads, and returns no leases. So it first gives leadership away. Then it stops its
+//! heartbeats, and its session ends, which frees its leases. When the device responds again, the node opens a
+//! new session.
+//!
+//! A full device has the same effect once the metadata that waits for it has filled its space in memory. A
+//! leader gives leadership away before that, and also if its journal waits for space.
+//!
+//! While a node leads, its device counts as stalled only if both the journal and the applying of entries
+//! stand still. A single batch may take long because it is large, and nobody waits for the leader's own
+//! journal. But Raft stands still on this node once the journal accepts no more entries. So a leader also gives
+//! leadership away if half of what may wait for its journal is waiting.
+//!
+//! A follower gets no more entries to apply once its journal stands still, because the leader limits what it
+//! sends without an acknowledgement. So for a follower the journal alone counts, too, also if it waits for space.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_cluster::leader::transfer::LeadershipTransfer;
+use bramble_cluster::raft::Raft;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use raftstore::clock::Clock;
+use raftstore::journal::Journal;
+use raftstore::meta::MetaStore;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After this time without a response from its device, a leader gives leadership away.
+const LEADER_STALL_MAX: Duration = Duration::from_secs(4);
+/// After this time, a node stops its heartbeats if applying stands still, too.
+const APPLYING_STALL_MAX: Duration = Duration::from_secs(8);
+/// After this time, a follower stops its heartbeats even if only its journal stands still. It waits longer
+/// because perhaps nobody needs its leases, and its uncommitted changes are lost with its session.
+const JOURNAL_STALL_MAX: Duration = Duration::from_secs(15);
+
+/// Measures for how long the node's device has not responded.
+pub struct StallDetector {
+    journal: Arc<Journal>,
+    meta: Arc<MetaStore>,
+    raft: Raft,
+    clock: Arc<dyn Clock>,
+    /// The last applied entry, and since when it has been the last one. `None` if the last check found all
+    /// entries applied.
+    behind: Mutex<Option<(u64, Duration)>>,
+    /// Since when the device has been too full for metadata or for the journal.
+    full_since: Mutex<Option<Duration>>,
+    /// The result of the last check.
+    stalled: AtomicBool,
+}
+
+/// For how long each part has been waiting for the device.
+struct StallTimes {
+    /// The journal's current write or sync.
+    journal: Duration,
+    /// Metadata or the journal, because the device has no space for them.
+    full: Duration,
+    /// The applying of entries, if one of these also waits.
+    applying: Duration,
+}
+
+impl StallDetector {
+    /// Finds nothing unless [`watch`] runs.
+    #[must_use]
+    pub fn new(journal: Arc<Journal>, meta: Arc<MetaStore>, raft: Raft, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            journal,
+            meta,
+            raft,
+            clock,
+            behind: Mutex::new(None),
+            full_since: Mutex::new(None),
+            stalled: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether this node should stop its heartbeats, so that its session ends.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
+    /// Whether the device is too full for metadata or for the journal.
+    #[must_use]
+    pub fn lacks_space(&self) -> bool {
+        self.meta.lacks_space() || !self.journal.waited_for_room().is_zero()
+    }
+
+    /// For how long the device has lacked space.
+    fn full(&self, now: Duration) -> Duration {
+        let mut since = self.full_since.lock();
+        *since = self.lacks_space().then(|| since.unwrap_or(now));
+        since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+
+    fn check(&self, leads: bool) -> StallTimes {
+        let now = self.clock.monotonic();
+        let applied = *self.meta.applied().borrow();
+        let is_behind = self.raft.metrics().borrow_watched().last_log_index > Some(applied);
+        let mut behind = self.behind.lock();
+        let since = behind
+            .filter(|(seen, _)| *seen == applied)
+            .map_or(now, |(_, since)| since);
+        *behind = is_behind.then_some((applied, since));
+        let (journal, full) = (self.journal.waited(), self.full(now));
+        let applying = now.saturating_sub(since).min(journal.max(full));
+        let appending = journal.max(self.journal.waited_for_room());
+        let stalled = applying >= APPLYING_STALL_MAX || (appending >= JOURNAL_STALL_MAX && !leads);
+        if !self.stalled.swap(stalled, Ordering::Relaxed) && stalled {
+            tracing::error!(
+                "this node stops its heartbeats, so that other nodes get its files: its device hangs or is full"
+            );
+        }
+        StallTimes {
+            journal,
+            full,
+            applying,
+        }
+    }
+}
+
+/// Checks the device regularly, and gives leadership away if necessary.
+pub async fn watch(stall: Arc<StallDetector>, transfer: LeadershipTransfer) {
+    let mut warned = false;
+    loop {
+        task::next_round(CHECK_INTERVAL).await;
+        let waited = stall.check(transfer.leads());
+        let hangs = waited.journal >= LEADER_STALL_MAX;
+        if hangs && !warned {
+            tracing::error!(
+                seconds = waited.journal.as_secs(),
+                "the device does not respond; it may be about to fail"
+            );
+        } else if warned && !hangs {
+            tracing::warn!("the device responds again");
+        }
+        warned = hangs;
+        let may_block_raft = hangs && stall.journal.has_backlog();
+        if (may_block_raft || waited.applying.max(waited.full) >= LEADER_STALL_MAX)
+            && let Some(target) = transfer.target()
+        {
+            transfer.transfer_to(target).await;
+        }
+    }
+}

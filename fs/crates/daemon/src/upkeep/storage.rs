@@ -1,0 +1,431 @@
+//! Opens and checks what a node keeps on its device. Repairs damage with the help of the other nodes.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
+use bramble_cluster::client::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
+use bramble_cluster::client::snapshot_frames;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::journal_check;
+use bramble_data_dir::config::Config;
+use bramble_data_dir::layout::{self, Store, StoreError};
+use bramble_data_dir::tls::{Credentials, TlsError};
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::raft_client::RaftClient;
+use bramble_proto::{FetchSnapshotRequest, RejoinRequest};
+use raftstore::clock::Clock;
+use raftstore::journal::{Journal, JournalError, JournalOptions, Recovery, StoreIdentity};
+use raftstore::kv::{EngineOptions, KvError, StoreOptions as MetaOptions};
+use raftstore::meta::{DamagedStore, MetaStore, NodeId, OpenedStore};
+use raftstore::raft::Member;
+use raftstore::snapshot;
+use tokio_stream::StreamExt as _;
+
+use super::failed_writes;
+use super::repairs::{RepairError, Repairs};
+use super::reserve::SpaceReserve;
+
+/// How long a node asks the others for help with a repair.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
+/// Pause between two attempts.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+/// A peer that is silent for this time is skipped.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a store cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    #[error("the chunk store: {0}")]
+    Chunks(String),
+    #[error(transparent)]
+    Repair(#[from] RepairError),
+    #[error("the store in memory cannot be used: {0}")]
+    TemporaryLost(String),
+    #[error(
+        "{0}. This is the only node of its cluster, so there is no other to rebuild it from: copy the files out with \
+         `bramble export`, and make a new cluster with `bramble init`"
+    )]
+    NoPeers(String),
+    #[error(
+        "{0}. This node was removed from the cluster, or another machine has replaced it: to use this machine again, move \
+         its store away and let it join"
+    )]
+    Removed(String),
+    #[error(
+        "{damage}. It can be rebuilt from the other nodes, but none of them could do that yet ({why}): start them, \
+         then start this one again. If they have no majority without this one, and cannot be repaired, restart the cluster \
+         from the best store that is left: `bramble recover`"
+    )]
+    NoHelp {
+        damage: String,
+        /// Why the other nodes could not help.
+        why: String,
+    },
+}
+
+/// The open parts of a store.
+pub struct Storage {
+    pub journal: Arc<Journal>,
+    pub meta: Arc<MetaStore>,
+    pub chunks: Arc<ChunkStore>,
+    /// Describes the repairs, for `status`.
+    pub warnings: Vec<String>,
+}
+
+impl Storage {
+    /// Opens all parts of `store`. If one is damaged, the repair may take a while.
+    pub async fn open(store: &mut Store, clock: &Arc<dyn Clock>) -> Result<Self, StorageError> {
+        let mut warnings = Vec::new();
+        SpaceReserve::new(&store.layout).release_if_full();
+        if let Some(why) = journal_check::outdated(&store.layout) {
+            tracing::error!(
+                why,
+                "this node discards its journal and metadata, and rejoins the cluster"
+            );
+            rejoin(store, &why).await?;
+            warnings.push(format!("the journal was replaced: {why}"));
+        }
+        if let Some(why) = failed_writes::repeated_in_journal(&store.layout) {
+            warnings.extend(replace_unwritable(store, clock, &why).await?);
+        }
+        let (journal, recovery) = match open_journal(store, clock) {
+            Ok(opened) => opened,
+            Err(error @ (JournalError::Damaged { .. } | JournalError::Missing(_))) => {
+                tracing::error!(%error, "cannot use the journal; this node discards it and rejoins the cluster");
+                // This comes before the rejoin: a device that refuses all writes must not cost the node its
+                // id.
+                let damage = format!("the journal: {error}");
+                Repairs::new(&store.layout, &**clock).begin(&damage)?;
+                rejoin(store, &error.to_string()).await?;
+                Repairs::new(&store.layout, &**clock).finish()?;
+                warnings.push(format!("the journal was rebuilt: {error}"));
+                open_journal(store, clock)?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if !store.identity.started {
+            store.identity.started = true;
+            store.identity.save(&store.layout)?;
+        }
+        let purged = recovery.last_purged.as_ref().map_or(0, |id| id.index);
+        let meta = match open_meta(store, purged)? {
+            OpenedStore::Ready(meta) => meta,
+            OpenedStore::Damaged(damaged) => {
+                let why = damaged.why().to_string();
+                tracing::error!(why, "the metadata is damaged; rebuilding it from other nodes");
+                warnings.push(format!("the metadata was rebuilt: {why}"));
+                let repairs = Repairs::new(&store.layout, &**clock);
+                repairs.begin(&format!("the metadata: {why}"))?;
+                let meta = rebuild_meta(store, damaged, purged).await?;
+                repairs.finish()?;
+                drop_conflicting_tail(&journal, &meta).await?;
+                meta
+            }
+        };
+        let chunks = ChunkStore::open(
+            Arc::clone(store.layout.disk()),
+            &store.layout.chunks(),
+            ChunkStoreIdentity::of_cluster(&store.identity.cluster_id),
+            StoreOptions {
+                pending_bytes_max: 8 << 20,
+                reserve_percent: store.config.limits.reserve_percent,
+                ..StoreOptions::default()
+            },
+        );
+        let chunks = chunks.map_err(|error| StorageError::Chunks(error.to_string()))?;
+        Ok(Self {
+            journal,
+            meta: Arc::new(meta),
+            chunks: Arc::new(chunks),
+            warnings,
+        })
+    }
+}
+
+/// Replaces a journal that can be read but not written. Returns a warning that says so. If no other node can
+/// help, this node continues with the old journal, because the others may need its vote for a majority.
+async fn replace_unwritable(
+    store: &mut Store,
+    clock: &Arc<dyn Clock>,
+    why: &str,
+) -> Result<Option<String>, StorageError> {
+    let damage = format!("the device failed twice to {why}");
+    tracing::error!(
+        damage,
+        "this node discards its journal and metadata, and rejoins the cluster"
+    );
+    let layout = store.layout.clone();
+    let repairs = Repairs::new(&layout, &**clock);
+    repairs.begin(&format!("the journal: {damage}"))?;
+    match rejoin(store, &damage).await {
+        Ok(()) => {
+            repairs.finish()?;
+            Ok(Some(format!("the journal was replaced: {damage}")))
+        }
+        Err(error @ (StorageError::NoPeers(_) | StorageError::Removed(_) | StorageError::NoHelp { .. })) => {
+            tracing::warn!(%error, "no other node can help; continuing with the old journal");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, Recovery), JournalError> {
+    let (identity, limits) = (&store.identity, &store.config.limits);
+    let ready =
+        limits.journal_ready_bytes.min(limits.journal_bytes_max) / limits.journal_segment_bytes.max(1);
+    let ready = usize::try_from(ready).unwrap_or(usize::MAX);
+    let defaults = JournalOptions::default();
+    let options = JournalOptions {
+        segment_bytes: limits.journal_segment_bytes,
+        segments_min: ready,
+        free_segments_max: ready.max(defaults.free_segments_max),
+        must_exist: identity.started,
+        cache_bytes_max: 2 << 20,
+        ..defaults
+    };
+    let owner = StoreIdentity {
+        cluster_id: identity.cluster_id.clone(),
+        node_id: identity.node_id,
+    };
+    let (disk, clock) = (Arc::clone(store.layout.disk()), Arc::clone(clock));
+    Journal::open(disk, clock, store.layout.journal(), owner, options)
+}
+
+/// Options for the metadata store in `root`.
+pub fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
+    let limits = &config.limits;
+    MetaOptions {
+        kind: config.engine,
+        engine: EngineOptions {
+            write_buffer_bytes_max: limits.engine_buffer_bytes_max,
+            cache_bytes_max: limits.engine_cache_bytes_max,
+            ..EngineOptions::default()
+        },
+        ..MetaOptions::new(root)
+    }
+}
+
+fn open_meta(store: &Store, purged: u64) -> Result<OpenedStore, StorageError> {
+    let open = || {
+        MetaStore::open_or_damaged(
+            Arc::clone(store.layout.disk()),
+            meta_options(&store.config, store.layout.meta()),
+        )
+    };
+    let opened = match open() {
+        // The store's directory itself is damaged.
+        Err(error @ KvError::Damaged(_)) => {
+            tracing::error!(%error, "cannot open the metadata");
+            set_aside(store, &[store.layout.meta()])?;
+            open()?
+        }
+        opened => opened?,
+    };
+    Ok(match opened {
+        OpenedStore::Ready(meta) => meta.require_applied(purged),
+        damaged @ OpenedStore::Damaged(_) => damaged,
+    })
+}
+
+/// Rebuilds the metadata: from this node's journal if that is complete, and otherwise from another node's
+/// snapshot.
+async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Result<MetaStore, StorageError> {
+    let why = damaged.why().to_string();
+    if purged == 0 {
+        drop(damaged);
+        set_aside(store, &[store.layout.meta()])?;
+        return Ok(MetaStore::open(
+            Arc::clone(store.layout.disk()),
+            meta_options(&store.config, store.layout.meta()),
+        )?);
+    }
+    let (peers, others) = other_members(store)?;
+    if others.is_empty() {
+        return use_readable(damaged, purged).ok_or(StorageError::NoPeers(why));
+    }
+    let mut last_error = String::new();
+    let pull = async {
+        loop {
+            for Member { name, listen } in &others {
+                match pull_snapshot(&peers, listen, &damaged, purged).await {
+                    Ok(received) => return received,
+                    Err(error) => last_error = format!("{name}: {error}"),
+                }
+            }
+            tracing::warn!(last_error, "waiting for another node to send its metadata");
+            tokio::time::sleep(REPAIR_INTERVAL).await;
+        }
+    };
+    match tokio::time::timeout(REPAIR_TIMEOUT, pull).await {
+        Ok(received) => Ok(damaged.replace_with(received)?),
+        Err(_) => use_readable(damaged, purged).ok_or(StorageError::NoHelp {
+            damage: why,
+            why: last_error,
+        }),
+    }
+}
+
+/// Uses the metadata as it is, if all of it can be read. No other node has sent a better copy, and possibly
+/// they all wait for one.
+fn use_readable(damaged: DamagedStore, purged: u64) -> Option<MetaStore> {
+    match damaged.use_if_readable(purged) {
+        Ok(meta) => {
+            tracing::warn!("no other node can help, but the metadata is readable; using it");
+            Some(meta)
+        }
+        Err(error) => {
+            tracing::error!(%error, "cannot read the metadata");
+            None
+        }
+    }
+}
+
+/// Drops the end of the log if it conflicts with the rebuilt metadata. Such entries come from an earlier
+/// leader and were never committed, and the metadata contains other entries at their indexes.
+async fn drop_conflicting_tail(journal: &Journal, meta: &MetaStore) -> Result<(), StorageError> {
+    let Some(reached) = meta.applied_state().last else {
+        return Ok(());
+    };
+    let index = reached.index;
+    let here = journal.read(index..index + 1, usize::MAX).await?;
+    if here
+        .first()
+        .is_some_and(|entry| entry.log_id.index == index && entry.log_id != reached)
+    {
+        tracing::warn!(index, "dropping log entries that the cluster did not commit");
+        journal.truncate_after(index.checked_sub(1)).await?;
+    }
+    Ok(())
+}
+
+async fn pull_snapshot(
+    peers: &Peers,
+    listen: &str,
+    damaged: &DamagedStore,
+    purged: u64,
+) -> Result<snapshot::ReceivedSnapshot, String> {
+    let channel = peers
+        .channel(listen, Lane::Bulk)
+        .map_err(|error| error.to_string())?;
+    let mut client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let call = client.fetch_snapshot(FetchSnapshotRequest {});
+    let response = tokio::time::timeout(PEER_TIMEOUT, call)
+        .await
+        .map_err(|_| "no answer in time".to_owned())?;
+    let frames = snapshot_frames::served(response.map_err(|s| WireError::from(s).to_string())?.into_inner());
+    let frames = frames.timeout(PEER_TIMEOUT).map(|frame| match frame {
+        Ok(frame) => frame.map_err(|error| error.to_string()),
+        Err(_) => Err("it stopped sending its metadata".to_owned()),
+    });
+    let receiver = damaged.receiver().map_err(|error| error.to_string())?;
+    let received = snapshot::receive(receiver, frames)
+        .await
+        .map_err(|error| error.to_string())?;
+    let reaches = received.meta().last_log_id.as_ref().map_or(0, |id| id.index);
+    if reaches < purged {
+        return Err(format!(
+            "its state ends at entry {reaches}, before this node's log begins"
+        ));
+    }
+    Ok(received)
+}
+
+/// Lets this node rejoin under a new id, with an empty journal. The old journal held the votes and
+/// acknowledgements of the old id, so nobody may use that id again. The chunks stay, because they belong to
+/// the cluster.
+async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
+    if store.identity.is_temporary {
+        // It would take the name and the place of its owner.
+        return Err(StorageError::TemporaryLost(damage.to_owned()));
+    }
+    let (peers, others) = other_members(store)?;
+    if others.is_empty() {
+        return Err(StorageError::NoPeers(damage.to_owned()));
+    }
+    let request = RejoinRequest {
+        node_id: store.identity.node_id,
+        reason: damage.to_owned(),
+        name: store.config.name.clone(),
+    };
+    let mut last_error = String::new();
+    let ask = async {
+        loop {
+            for Member { name, listen } in &others {
+                let asked = peers.ask_leader(listen, |channel| async {
+                    ClusterClient::new(channel).rejoin(request.clone()).await
+                });
+                last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
+                    Ok(Ok(response)) => return Ok(response.node_id),
+                    Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => return Err(error),
+                    Ok(Err(error)) => format!("{name}: {error}"),
+                    Err(_) => format!("{name}: no answer in time"),
+                };
+            }
+            tracing::warn!(last_error, "waiting for the cluster to take this node back");
+            tokio::time::sleep(REPAIR_INTERVAL).await;
+        }
+    };
+    let no_help = |why: String| StorageError::NoHelp {
+        damage: damage.to_owned(),
+        why,
+    };
+    let node_id: NodeId = match tokio::time::timeout(REPAIR_TIMEOUT, ask).await {
+        Ok(Ok(node_id)) => node_id,
+        Ok(Err(WireError::Removed)) => return Err(StorageError::Removed(damage.to_owned())),
+        Ok(Err(error)) => return Err(no_help(error.to_string())),
+        Err(_) => return Err(no_help(last_error)),
+    };
+    let old = Credentials::load(&store.layout)?;
+    set_aside(store, &[store.layout.journal(), store.layout.meta()])?;
+    Credentials::issue(&old.authority, &store.config.name, node_id)?.save(&store.layout)?;
+    store.identity.node_id = node_id;
+    store.identity.started = false;
+    store.identity.save(&store.layout)?;
+    tracing::warn!(
+        node_id,
+        "this node has rejoined under a new id; copying the metadata from other nodes"
+    );
+    Ok(())
+}
+
+/// The other members from the last saved list, and connections to them.
+fn other_members(store: &Store) -> Result<(Peers, Vec<Member>), StorageError> {
+    let peers = Peers::new(Credentials::load(&store.layout)?.client_config());
+    let members = layout::load_members(&store.layout);
+    let others = members
+        .into_iter()
+        .filter(|(id, _)| *id != store.identity.node_id);
+    Ok((peers, others.map(|(_, member)| member).collect()))
+}
+
+/// Moves damaged directories to `damaged-N`, so that they can be examined.
+fn set_aside(store: &Store, dirs: &[PathBuf]) -> Result<(), StoreError> {
+    let (disk, root) = (store.layout.disk(), store.layout.root());
+    let names = disk.list(root).map_err(|error| StoreError::io(root, error))?;
+    let free = (1_u32..)
+        .map(|n| format!("damaged-{n}"))
+        .find(|name| !names.contains(name));
+    let Some(place) = free.map(|name| root.join(name)) else {
+        return Ok(());
+    };
+    disk.create_dir_all(&place)
+        .map_err(|error| StoreError::io(&place, error))?;
+    for dir in dirs.iter().filter(|dir| disk.list(dir).is_ok()) {
+        let target = place.join(dir.file_name().unwrap_or_default());
+        disk.rename(dir, &target)
+            .map_err(|error| StoreError::io(dir, error))?;
+    }
+    tracing::warn!(place = %place.display(), "moved damaged data aside; delete it once you no longer need it");
+    disk.sync_dir(root).map_err(|error| StoreError::io(root, error))
+}

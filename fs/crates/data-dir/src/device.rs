@@ -1,0 +1,81 @@
+//! The speed of a store's device: measured once, and saved in the store.
+
+use bramble_base::device::{DeviceSpeed, measure};
+use raftstore::clock::Clock;
+
+use super::files;
+use super::layout::Layout;
+
+/// Returns the saved speed of the store's device, or else measures and saves it. `None` if that fails; the
+/// next start then tries again. Blocks. Must be called before anything else uses the device.
+#[must_use]
+pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
+    let disk = &**layout.disk();
+    let path = layout.device();
+    if let Some(known) = files::read(disk, &path)
+        .ok()
+        .and_then(|bytes| DeviceSpeed::decode(&bytes))
+    {
+        return Some(known);
+    }
+    let device = match measure(disk, clock, &layout.device_trial()) {
+        Ok(device) => device,
+        Err(error) => {
+            tracing::warn!(%error, "cannot measure the device; using default batch sizes");
+            return None;
+        }
+    };
+    tracing::info!(
+        sync_ms = device.sync_latency.as_secs_f64() * 1000.0,
+        write_bytes_per_s = device.write_bytes_per_s,
+        "measured the device"
+    );
+    if let Err(error) = files::replace_file(disk, &path, device.encode().as_bytes(), 0o600) {
+        tracing::warn!(%error, "cannot save the device's measurements; the next start measures again");
+    }
+    Some(device)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use raftstore::disk::Disk;
+
+    use bramble_base::device::testing::SlowDisk;
+
+    #[test]
+    fn it_is_measured_once_and_again_if_that_was_lost() {
+        let disk = Arc::new(SlowDisk::new(Duration::from_millis(20), 8 << 20));
+        let root = Path::new("/store");
+        disk.create_dir_all(root).unwrap();
+        let layout = Layout::new(Arc::clone(&disk) as Arc<dyn Disk>, root);
+        let measured = || device_of(&layout, &*disk.clock());
+        let syncs = || disk.sim().counters().syncs;
+
+        disk.sim().fail_sync_at(3);
+        assert_eq!(measured(), None);
+        assert!(disk.list(root).unwrap().is_empty());
+
+        let first = measured().unwrap();
+        assert!(first.sync_latency >= Duration::from_millis(20) && first.write_bytes_per_s > 7 << 20);
+        assert_eq!(disk.list(root).unwrap(), ["medium"]);
+        let so_far = syncs();
+        assert_eq!(measured(), Some(first));
+        assert_eq!(syncs(), so_far, "it was known");
+        let after_power_cut = disk.sim().crash(1);
+        let kept = after_power_cut.contents(&layout.device()).unwrap();
+        assert_eq!(DeviceSpeed::decode(&kept), Some(first));
+
+        disk.sim().flip_bits(&layout.device(), 30, 1).unwrap();
+        assert!(measured().is_some());
+        assert!(syncs() > so_far, "it was damaged");
+        let so_far = syncs();
+        disk.remove(&layout.device()).unwrap();
+        assert!(measured().is_some());
+        assert!(syncs() > so_far, "it was gone");
+    }
+}

@@ -1,0 +1,101 @@
+//! Small files of the store: configuration, identity, certificates. Each is replaced as a whole, durably.
+
+use std::io;
+use std::path::Path;
+
+use bramble_base::human::human_bytes;
+use raftstore::disk::{Disk, DiskFile, Open};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Longer files were not written by this program.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Creates a directory that only its owner can enter, durably; its parent must exist.
+pub fn create_private_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.create_dir_all(path)?;
+    disk.set_mode(path, 0o700)
+}
+
+/// Reads a whole file.
+///
+/// # Errors
+/// Those of open and read; `InvalidData` if it is too long.
+pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
+    let file = disk.open(path, Open::Read)?;
+    let len = file.len()?;
+    if len > FILE_BYTES_MAX {
+        let text = format!(
+            "it has {}: this program never writes such a long file",
+            human_bytes(len)
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+    let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// As [`read`], for text.
+///
+/// # Errors
+/// As [`read`]; `InvalidData` if it is no UTF-8.
+pub fn read_text(disk: &dyn Disk, path: &Path) -> io::Result<String> {
+    String::from_utf8(read(disk, path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Replaces the contents of `path`. After a power cut, the file has either the old or the new contents.
+pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    let file = disk.open(&draft, Open::Any)?;
+    // Set the mode before writing: other users must never be able to read a key.
+    disk.set_mode(&draft, mode)?;
+    file.set_len(0)?;
+    file.write_all_at(bytes, 0)?;
+    file.sync_data()?;
+    drop(file);
+    disk.rename(&draft, path)?;
+    sync_parent(disk, path)
+}
+
+/// Reads a JSON file. `None` if it is missing or damaged.
+pub fn read_json<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Option<T> {
+    serde_json::from_slice(&read(disk, path).ok()?).ok()
+}
+
+/// As [`replace_file`], for a JSON file that only root may read.
+pub fn replace_json(disk: &dyn Disk, path: &Path, value: &impl Serialize) -> io::Result<()> {
+    replace_file(disk, path, &serde_json::to_vec(value)?, 0o600)
+}
+
+/// Opens the file at `path`, or each file in that directory down to `depth_max`, and passes it to
+/// `visit_file`. Skips files that cannot be opened, for example since they were removed meanwhile.
+pub fn visit(disk: &dyn Disk, path: &Path, depth_max: u32, visit_file: &mut dyn FnMut(&dyn DiskFile)) {
+    match disk.list(path) {
+        Ok(names) if depth_max > 0 => {
+            for name in names {
+                visit(disk, &path.join(name), depth_max - 1, visit_file);
+            }
+        }
+        Ok(_) => {}
+        Err(_) => {
+            if let Ok(file) = disk.open(path, Open::Read) {
+                visit_file(&*file);
+            }
+        }
+    }
+}
+
+/// The directory that `path` is in.
+#[must_use]
+pub fn parent(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
+}
+
+/// Makes the name of `path` durable.
+pub fn sync_parent(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.sync_dir(parent(path))
+}

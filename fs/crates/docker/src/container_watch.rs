@@ -1,0 +1,177 @@
+//! Compares Docker's containers with the volumes, and mends what Docker never reports to a plugin.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::human::human_bytes;
+use bramble_base::task;
+use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket};
+use bramble_volumes::{Volumes, VolumesError, parse_options};
+use raftstore::meta::VolumeHold;
+
+use super::cut_off::CutOffContainers;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Attempts to start a container. After them, `status` names it.
+const STARTS_MAX: u32 = 3;
+
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    Volumes(#[from] VolumesError),
+}
+
+pub(super) struct ContainerWatch {
+    docker: DockerSocket,
+    volumes: Arc<Volumes>,
+    mount: PathBuf,
+    shown: Arc<CutOffContainers>,
+    /// Holds whose volumes had no active container in the last round.
+    idle_holds: Vec<(String, VolumeHold)>,
+    /// Failed starts by the container's id.
+    failed_starts: BTreeMap<String, u32>,
+    /// Ids of the containers whose limits were compared with those of their volumes.
+    compared: BTreeSet<String>,
+}
+
+impl ContainerWatch {
+    pub(super) fn new(
+        docker: DockerSocket,
+        volumes: Arc<Volumes>,
+        mount: &Path,
+        shown: Arc<CutOffContainers>,
+    ) -> Self {
+        Self {
+            docker,
+            volumes,
+            mount: mount.to_owned(),
+            shown,
+            idle_holds: Vec::new(),
+            failed_starts: BTreeMap::new(),
+            compared: BTreeSet::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            if self.docker.is_running()
+                && let Err(error) = self.round().await
+            {
+                tracing::debug!(%error, "cannot check the containers");
+            }
+            task::next_round(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), WatchError> {
+        let mut holds = self.volumes.own_holds()?;
+        let mut containers = self.docker.containers().await?;
+        holds.retain(|(volume, _)| {
+            !containers
+                .iter()
+                .any(|user| user.is_active() && user.has_volume(volume))
+        });
+        self.release_idle(holds).await?;
+
+        containers.retain(|container| container.uses_filesystem(&self.mount));
+        let (active, stopped): (Vec<_>, Vec<_>) = containers.into_iter().partition(Container::is_active);
+        self.failed_starts
+            .retain(|id, _| stopped.iter().any(|container| container.id == *id));
+        self.compared
+            .retain(|id| active.iter().any(|container| container.id == *id));
+        let mut given_up = Vec::new();
+        // Swarm replaces its own containers.
+        for container in stopped.iter().filter(|container| !container.is_task()) {
+            if self.failed_starts.get(&container.id) >= Some(&STARTS_MAX) {
+                given_up.push(container.name());
+            } else if let Err(error) = self.start_if_given_up(container).await {
+                tracing::debug!(container = container.name(), %error, "cannot check a stopped container");
+            }
+        }
+        *self.shown.given_up.lock() = given_up;
+        for container in active {
+            if self.compared.insert(container.id.clone()) {
+                self.compare_limits(&container).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the holds that Docker has forgotten, because it crashed or because a request failed.
+    async fn release_idle(&mut self, idle: Vec<(String, VolumeHold)>) -> Result<(), VolumesError> {
+        // Docker mounts a volume a moment before its container is active, so one round proves nothing.
+        let (abandoned, new): (Vec<_>, _) = idle.into_iter().partition(|hold| self.idle_holds.contains(hold));
+        self.idle_holds = new;
+        for (volume, hold) in abandoned {
+            self.volumes.release_abandoned(&volume, &hold).await?;
+        }
+        Ok(())
+    }
+
+    /// Docker does not apply a restart policy again after a start has failed.
+    async fn start_if_given_up(&mut self, container: &Container) -> Result<(), WatchError> {
+        if !self
+            .docker
+            .inspect_container(&container.id)
+            .await?
+            .awaits_filesystem(&self.mount)
+        {
+            return Ok(());
+        }
+        // Without a quorum, the attempt would be wasted.
+        self.volumes.list().await?;
+        let name = container.name();
+        tracing::warn!(
+            container = name,
+            "starting a container that Docker could not start without the filesystem"
+        );
+        if let Err(error) = self.docker.start_container(&container.id).await {
+            tracing::error!(container = name, %error, "cannot start a container: run `docker start {name}`");
+            *self.failed_starts.entry(container.id.clone()).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    /// Docker gives the options of a stack file to the plugin only if the volume does not exist.
+    async fn compare_limits(&self, container: &Container) -> Result<(), WatchError> {
+        for (name, given) in self
+            .docker
+            .inspect_container(&container.id)
+            .await?
+            .volume_options()
+        {
+            let Ok(options) = parse_options(&given) else {
+                continue;
+            };
+            let volume = self.volumes.get(&name).await?;
+            for (option, wanted, limit, shown) in [
+                (
+                    "size",
+                    options.limits.bytes,
+                    volume.size_bytes,
+                    volume.size_bytes.map(human_bytes),
+                ),
+                (
+                    "inodes",
+                    options.limits.inodes,
+                    volume.inodes_max,
+                    volume.inodes_max.map(|inodes| inodes.to_string()),
+                ),
+            ] {
+                if let Some(value) = given.get(option).filter(|_| wanted != limit.unwrap_or(0)) {
+                    tracing::warn!(
+                        container = container.name(),
+                        "a container asks for {option}={value}, but volume {name} has {}. Docker does not change an existing \
+                         volume: run `bramble volume set {name}` with --{option} '{value}'",
+                        shown.as_deref().unwrap_or("no limit")
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}

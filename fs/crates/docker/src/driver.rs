@@ -1,0 +1,343 @@
+//! Carries out the requests of Docker's volume protocol. [`super::server`] receives them over HTTP, and
+//! [`VolumeStore`] manages the volumes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_volumes::{NewVolume, VolumeStatus, VolumesError};
+use raftstore::meta::{VOLUME_NAME_BYTES_MAX, is_volume_name};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::refusal::{NoAnswer, Refusal};
+use super::store::VolumeStore;
+use super::tree::{DirectoryError, VolumeMount};
+
+/// For lookups. Docker waits for a minute.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(50);
+/// For Create and Mount. Docker waits for them for two minutes.
+const LONG_TIMEOUT: Duration = Duration::from_secs(110);
+/// Between two attempts to carry out a request.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Limit for concurrent mounts. They count until they have ended, even if the client has disconnected.
+const MOUNTS_MAX: usize = 64;
+/// Longer ids are cut off. Docker's ids have 64 bytes.
+const ID_BYTES_MAX: usize = 80;
+/// Id of clients that send none.
+const NO_ID: &str = "unnamed";
+
+/// The requests of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Call {
+    /// Which protocols the plugin implements.
+    Activate,
+    /// Whether volumes exist on one node or on all.
+    Capabilities,
+    Create,
+    Remove,
+    /// Record that a container uses a volume, and return its path.
+    Mount,
+    /// Record that a container no longer uses a volume.
+    Unmount,
+    /// Return the path of a volume.
+    Path,
+    /// Describe one volume.
+    Get,
+    /// Describe all volumes.
+    List,
+}
+
+impl Call {
+    /// The call for the path of an HTTP request.
+    #[must_use]
+    pub fn at(path: &str) -> Option<Self> {
+        Some(match path {
+            "/Plugin.Activate" => Self::Activate,
+            "/VolumeDriver.Capabilities" => Self::Capabilities,
+            "/VolumeDriver.Create" => Self::Create,
+            "/VolumeDriver.Remove" => Self::Remove,
+            "/VolumeDriver.Mount" => Self::Mount,
+            "/VolumeDriver.Unmount" => Self::Unmount,
+            "/VolumeDriver.Path" => Self::Path,
+            "/VolumeDriver.Get" => Self::Get,
+            "/VolumeDriver.List" => Self::List,
+            _ => return None,
+        })
+    }
+
+    /// Whether the request contains the name of a volume.
+    fn names_a_volume(self) -> bool {
+        !matches!(self, Self::Activate | Self::Capabilities | Self::List)
+    }
+
+    fn timeout(self) -> Duration {
+        match self {
+            Self::Create | Self::Mount => LONG_TIMEOUT,
+            _ => SHORT_TIMEOUT,
+        }
+    }
+}
+
+/// The body of a request. Other fields are ignored.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct DriverRequest {
+    name: String,
+    opts: Option<BTreeMap<String, String>>,
+    #[serde(rename = "ID")]
+    id: String,
+}
+
+/// The node on which the plugin runs.
+#[derive(Debug, Clone)]
+pub struct LocalNode {
+    pub node: String,
+    /// Id of the machine's current boot. Docker's mounts end with a boot.
+    pub boot: String,
+}
+
+pub struct VolumeDriver {
+    volumes: Arc<dyn VolumeStore>,
+    mount_point: Arc<VolumeMount>,
+    local: LocalNode,
+    mounts: Arc<Semaphore>,
+}
+
+impl VolumeDriver {
+    /// Serves `volumes`, whose directories are below the mount point.
+    #[must_use]
+    pub fn new(volumes: Arc<dyn VolumeStore>, mount_point: VolumeMount, local: LocalNode) -> Self {
+        Self {
+            volumes,
+            mount_point: Arc::new(mount_point),
+            local,
+            mounts: Arc::new(Semaphore::new(MOUNTS_MAX)),
+        }
+    }
+
+    /// Answers a request. A refusal is an answer, too: `{"Err": ...}`. The error means that the connection
+    /// must be closed without an answer.
+    pub async fn answer(&self, call: Call, body: &[u8]) -> Result<Value, NoAnswer> {
+        if body.is_empty() && call.names_a_volume() {
+            // After a broken connection, Docker repeats the request for up to 30 s, but without its body. An error as
+            // the answer would make it forget the volume.
+            return Err(NoAnswer("Docker has repeated a request without its body".into()));
+        }
+        let request = match request(call, body) {
+            Ok(request) => request,
+            Err(refusal) => return refusal.to_answer(),
+        };
+        let mut last = NoAnswer("the cluster does not answer: `bramble status` says why".into());
+        // Only the plugin can repeat the request, so it keeps the connection as long as Docker waits.
+        let attempts = async {
+            loop {
+                let answer = match self.carry_out(call, &request).await {
+                    Err(refusal) if call == Call::Get => refusal.to_get_answer(),
+                    other => other.or_else(|refusal| refusal.to_answer()),
+                };
+                match answer {
+                    Ok(answer) => return answer,
+                    Err(why) => last = why,
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        let answer = tokio::time::timeout(call.timeout(), attempts).await;
+        answer.map_err(|_| last)
+    }
+
+    async fn carry_out(&self, call: Call, request: &DriverRequest) -> Result<Value, Refusal> {
+        let name = request.name.as_str();
+        match call {
+            // Answered without a quorum. If `Capabilities` failed, Docker would assume that volumes are local
+            // to a node.
+            Call::Activate => Ok(json!({ "Implements": ["VolumeDriver"] })),
+            Call::Capabilities => Ok(json!({ "Capabilities": { "Scope": "global" }, "Err": "" })),
+            Call::Create => {
+                let given = request.opts.clone().unwrap_or_default();
+                let new = NewVolume::parse(&given).map_err(Refusal::BadOption)?;
+                self.volumes.create(name, new).await?;
+                Ok(done())
+            }
+            Call::Remove => self.remove(name).await,
+            Call::Mount => self.mount(name, self.id(request)).await,
+            Call::Unmount => match self.volumes.release(name, &self.id(request)).await {
+                Err(error) if !error.is_unknown() => Err(error.into()),
+                _ => Ok(done()),
+            },
+            Call::Path => {
+                let volume = self.volumes.get(name).await?;
+                Ok(mount_answer(
+                    &self.mount_point.directory(path(&volume)?, volume.root).await?,
+                ))
+            }
+            Call::Get => {
+                let volume = self.volumes.get(name).await?;
+                Ok(json!({ "Volume": self.describe(&volume, true), "Err": "" }))
+            }
+            Call::List => {
+                let volumes = self.volumes.list().await?;
+                let volumes: Vec<_> = volumes
+                    .iter()
+                    .map(|volume| self.describe(volume, false))
+                    .collect();
+                Ok(json!({ "Volumes": volumes, "Err": "" }))
+            }
+        }
+    }
+
+    async fn remove(&self, name: &str) -> Result<Value, Refusal> {
+        match self.volumes.remove(name).await {
+            Err(VolumesError::InUse { volume, users }) => Err(Refusal::InUse { volume, users }),
+            // An earlier attempt or another node may have removed it.
+            Err(error) if !error.is_unknown() => Err(error.into()),
+            _ => Ok(done()),
+        }
+    }
+
+    /// Records that a container uses the volume, and returns the path. Releases the volume again if the
+    /// answer cannot be delivered.
+    async fn mount(&self, name: &str, id: String) -> Result<Value, Refusal> {
+        // Check first. Without a quorum this fails here, so that no proposal to hold the volume remains that
+        // could still commit later.
+        let volume = self.volumes.get(name).await?;
+        self.mount_point.directory(path(&volume)?, volume.root).await?;
+        let permit = Arc::clone(&self.mounts).acquire_owned().await;
+        let permit = permit.map_err(|_| Refusal::Stopping)?;
+        let (volumes, mount_point) = (Arc::clone(&self.volumes), Arc::clone(&self.mount_point));
+        let (sender, receiver) = oneshot::channel();
+        let name = name.to_owned();
+        // A separate task, so that it completes even if Docker disconnects.
+        task::spawn(async move {
+            let _permit = permit;
+            let volume = match volumes.hold(&name, &id).await {
+                Ok(volume) => volume,
+                Err(error) => return drop(sender.send(Err(Refusal::from(error)))),
+            };
+            // Check again: the filesystem may have been unmounted meanwhile.
+            let directory = match path(&volume) {
+                Ok(path) => mount_point
+                    .directory(path, volume.root)
+                    .await
+                    .map_err(Refusal::from),
+                Err(refusal) => Err(refusal),
+            };
+            let usable = directory.is_ok();
+            if sender.send(directory).is_err() || !usable {
+                tracing::info!(
+                    volume = name,
+                    "Docker did not get the volume's path: the volume is released again"
+                );
+                if let Err(error) = volumes.release(&name, &id).await {
+                    tracing::warn!(
+                        volume = name,
+                        %error,
+                        "cannot release the volume now"
+                    );
+                }
+            }
+        });
+        let directory = receiver.await.map_err(|_| Refusal::Stopping)??;
+        Ok(mount_answer(&directory))
+    }
+
+    /// Releases volumes that Docker used on this node before the machine's last boot.
+    pub async fn release_earlier_boots(&self) -> Result<(), VolumesError> {
+        let now = format!("@{}", self.local.boot);
+        for volume in self.volumes.list().await? {
+            for user in volume.users {
+                if user.node != self.local.node || user.id.ends_with(&now) || !user.id.contains('@') {
+                    continue;
+                }
+                tracing::info!(
+                    volume = volume.name,
+                    "the volume is released: the machine has rebooted since Docker mounted it"
+                );
+                for _ in 0..user.count {
+                    self.volumes.release(&volume.name, &user.id).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The id under which the volume is held: Docker's id, and the id of the machine's boot.
+    fn id(&self, request: &DriverRequest) -> String {
+        let given = match request.id.as_str() {
+            "" => NO_ID,
+            id => id,
+        };
+        let plain = given.chars().filter(|c| c.is_ascii_graphic() && *c != '@');
+        let id: String = plain.take(ID_BYTES_MAX).collect();
+        format!("{id}@{}", self.local.boot)
+    }
+
+    fn describe(&self, volume: &VolumeStatus, with_status: bool) -> Value {
+        let directory = volume.path.as_deref().map(|path| self.mount_point.path(path));
+        let mut out = json!({
+            "Name": volume.name,
+            "Mountpoint": directory.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default(),
+            "CreatedAt": volume.created,
+        });
+        if with_status {
+            let nodes: Vec<_> = volume.users.iter().map(|user| user.node.as_str()).collect();
+            out["Status"] = json!({
+                "path": volume.path,
+                "size_bytes": volume.size_bytes,
+                "used_bytes": volume.used_bytes,
+                "inodes_max": volume.inodes_max,
+                "inodes": volume.inodes,
+                "replicas": volume.replicas,
+                "health": volume.health,
+                "keep": volume.keep,
+                "in_use_on": nodes,
+            });
+        }
+        out
+    }
+}
+
+/// Parses the body of a request.
+fn request(call: Call, body: &[u8]) -> Result<DriverRequest, Refusal> {
+    // Docker sends some calls without a body.
+    if !call.names_a_volume() {
+        return Ok(DriverRequest::default());
+    }
+    let request: DriverRequest = serde_json::from_slice(body)
+        .map_err(|error| Refusal::BadRequest(format!("cannot parse the request: {error}")))?;
+    if !is_volume_name(&request.name) {
+        let name = request.name.chars().take(VOLUME_NAME_BYTES_MAX).collect();
+        let error = raftstore::meta::VolumeError::BadName(name);
+        return Err(Refusal::BadRequest(error.to_string()));
+    }
+    Ok(request)
+}
+
+fn path(volume: &VolumeStatus) -> Result<&str, Refusal> {
+    let moved = || {
+        let why = "a directory above it was renamed or removed".to_owned();
+        DirectoryError::NoDirectory(volume.name.clone().into(), why)
+    };
+    volume.path.as_deref().ok_or_else(|| moved().into())
+}
+
+fn mount_answer(directory: &std::path::Path) -> Value {
+    json!({ "Mountpoint": directory.to_string_lossy(), "Err": "" })
+}
+
+fn done() -> Value {
+    json!({ "Err": "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_requests() {
+        bramble_fuzz::json::<DriverRequest>(r#"{"Name": "web", "Opts": {"size": "1G"}, "ID": "abc"}"#);
+    }
+}

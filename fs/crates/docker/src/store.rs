@@ -1,0 +1,54 @@
+//! What the plugin needs from [`Volumes`]. Tests replace it by volumes in memory.
+
+use async_trait::async_trait;
+use bramble_volumes::{NewVolume, VolumeStatus, Volumes, VolumesError};
+
+/// Manages volumes by name. All calls can be repeated. Without a quorum, they wait or return an error.
+#[async_trait]
+pub trait VolumeStore: Send + Sync + 'static {
+    /// Creates a volume. Succeeds if it already exists with the same options, and fails if it has others.
+    async fn create(&self, name: &str, new: NewVolume) -> Result<(), VolumesError>;
+
+    /// Returns [`VolumesError::is_unknown`] only if there is a quorum and the volume does not exist.
+    async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError>;
+
+    async fn list(&self) -> Result<Vec<VolumeStatus>, VolumesError>;
+
+    /// Removes a volume. Deletes its data unless the volume has the option `keep`. Fails if the volume is in
+    /// use.
+    async fn remove(&self, name: &str) -> Result<(), VolumesError>;
+
+    /// Records one more use of the volume by `id` on this node.
+    async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError>;
+
+    /// Ends one use that [`VolumeStore::hold`] recorded. Succeeds if there is none.
+    async fn release(&self, name: &str, id: &str) -> Result<(), VolumesError>;
+}
+
+#[async_trait]
+impl VolumeStore for Volumes {
+    async fn create(&self, name: &str, new: NewVolume) -> Result<(), VolumesError> {
+        let labels = std::collections::BTreeMap::new();
+        Volumes::create(self, name, new, labels).await.map(drop)
+    }
+
+    async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError> {
+        Volumes::get(self, name).await
+    }
+
+    async fn list(&self) -> Result<Vec<VolumeStatus>, VolumesError> {
+        Ok(Volumes::list(self).await?.volumes)
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), VolumesError> {
+        Volumes::remove(self, name, None, false).await
+    }
+
+    async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
+        Volumes::hold(self, name, id).await
+    }
+
+    async fn release(&self, name: &str, id: &str) -> Result<(), VolumesError> {
+        Volumes::release(self, name, id).await
+    }
+}

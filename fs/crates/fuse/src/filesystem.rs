@@ -1,0 +1,899 @@
+//! Translates each request of the kernel into a call of [`Vfs`].
+
+use std::ffi::OsStr;
+use std::future::Future;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bramble_backend::mount_log::{self, MountLog};
+use bramble_posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest};
+use bytes::Bytes;
+use fuser::{
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    StatxMask, TimeOrNow, WriteFlags,
+};
+use futures::{FutureExt as _, TryFutureExt as _};
+use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::calling_thread::CallingThread;
+use super::convert;
+use super::lock_processes::LockProcesses;
+use super::readers::Readers;
+use super::reply::Refuse;
+use super::request_times::CallKind;
+use super::tasks::{InterruptPolicy, Tasks, WriteKind};
+
+/// The kernel must not cache attributes that a change returns.
+const TTL: Duration = Duration::ZERO;
+/// Inode numbers are never reused.
+const GENERATION: Generation = Generation(0);
+/// Largest write that the kernel sends in one request, bytes.
+const WRITE_BYTES_MAX: u32 = 1 << 20;
+/// Requests in progress that no thread waits for: read-ahead, direct I/O, write-back of mapped pages.
+const BACKGROUND_MAX: u16 = 24;
+/// Directory entries that one request keeps in memory.
+const DIR_ENTRIES_MAX: usize = 512;
+/// The smallest entry with attributes in the kernel's buffer.
+const PLUS_ENTRY_BYTES_MIN: usize = 160;
+
+/// Features that the kernel should use if it supports them.
+const CAPABILITIES: [InitFlags; 17] = [
+    InitFlags::FUSE_ASYNC_READ,
+    InitFlags::FUSE_POSIX_LOCKS,
+    InitFlags::FUSE_FLOCK_LOCKS,
+    InitFlags::FUSE_ATOMIC_O_TRUNC,
+    InitFlags::FUSE_EXPORT_SUPPORT,
+    InitFlags::FUSE_BIG_WRITES,
+    InitFlags::FUSE_DONT_MASK,
+    InitFlags::FUSE_AUTO_INVAL_DATA,
+    InitFlags::FUSE_DO_READDIRPLUS,
+    InitFlags::FUSE_READDIRPLUS_AUTO,
+    InitFlags::FUSE_ASYNC_DIO,
+    InitFlags::FUSE_PARALLEL_DIROPS,
+    InitFlags::FUSE_POSIX_ACL,
+    InitFlags::FUSE_MAX_PAGES,
+    InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+    InitFlags::FUSE_SETXATTR_EXT,
+    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
+];
+
+/// Whether files that bypass the kernel's page cache can still be mapped.
+pub(super) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
+    kernel_capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+}
+
+/// Receives the kernel's requests.
+pub(super) struct BrambleFilesystem {
+    vfs: Arc<Vfs>,
+    readers: Readers,
+    tasks: Tasks,
+    lock_processes: Arc<LockProcesses>,
+    /// Whether files that are opened for writing bypass the kernel's page cache.
+    direct: bool,
+}
+
+impl BrambleFilesystem {
+    pub(super) fn new(vfs: Arc<Vfs>, runtime: Handle, log: Arc<MountLog>, direct: bool) -> Self {
+        let _context = runtime.enter();
+        Self {
+            lock_processes: LockProcesses::new(vfs.clone()),
+            vfs,
+            readers: Readers::default(),
+            tasks: Tasks::new(runtime.clone(), log),
+            direct,
+        }
+    }
+
+    /// Serves a request that only a fatal signal ends.
+    fn serve<R, T, F>(
+        &self,
+        call: CallKind,
+        req: &Request,
+        reply: R,
+        work: impl FnOnce(Arc<Vfs>) -> F,
+        answer: impl FnOnce(R, T) + Send + 'static,
+    ) where
+        R: Refuse,
+        T: Send + 'static,
+        F: Future<Output = Result<T, FsError>> + Send + 'static,
+    {
+        let (vfs, thread) = (self.vfs.clone(), req.pid());
+        let count = call.start();
+        let work = work(self.vfs.clone()).inspect(|_| count());
+        let work = work.inspect_err(move |error| vfs.note_failure(thread, error));
+        let policy = InterruptPolicy::IfKilled(CallingThread(thread));
+        self.tasks.serve(req.unique().0, policy, reply, work, answer);
+    }
+
+    /// Serves a request that returns the inode of a new name.
+    fn serve_entry<F>(&self, req: &Request, reply: ReplyEntry, work: impl FnOnce(Arc<Vfs>) -> F)
+    where
+        F: Future<Output = Result<Inode, FsError>> + Send + 'static,
+    {
+        self.serve(
+            CallKind::Change,
+            req,
+            reply,
+            |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
+            |reply, inode| reply.entry(&TTL, &convert::attributes(&inode), GENERATION),
+        );
+    }
+
+    fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, new: NewInode, reply: ReplyEntry) {
+        let name = owned(name);
+        self.serve_entry(
+            req,
+            reply,
+            |vfs| async move { vfs.make(parent.0, &name, new).await },
+        );
+    }
+}
+
+fn owned(name: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
+
+fn caller(req: &Request) -> Caller {
+    // The kernel leaves the ids out only on idmapped mounts, which it refuses for this filesystem.
+    Caller {
+        uid: req.uid().unwrap_or(u32::MAX),
+        gid: req.gid().unwrap_or(u32::MAX),
+        handle: None,
+    }
+}
+
+fn caller_through(req: &Request, fh: FileHandle) -> Caller {
+    Caller {
+        handle: Some(fh.0),
+        ..caller(req)
+    }
+}
+
+fn new_inode(owner: Owner, kind: FileKind, mode: u32, umask: u32) -> NewInode {
+    NewInode {
+        kind,
+        mode: mode & 0o7777,
+        umask,
+        uid: owner.uid,
+        gid: owner.gid,
+        rdev: 0,
+        target: Bytes::new(),
+    }
+}
+
+/// Replies with the length of an attribute value if `size` is 0, otherwise with the value if it fits.
+fn answer_xattr(reply: ReplyXattr, value: &[u8], size: u32) {
+    let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
+    if size == 0 {
+        reply.size(len);
+    } else if len <= size {
+        reply.data(value);
+    } else {
+        reply.refuse(FsError::BufferTooSmall.errno());
+    }
+}
+
+impl Filesystem for BrambleFilesystem {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        for capability in CAPABILITIES {
+            if config.add_capabilities(capability).is_err() {
+                tracing::debug!(?capability, "the kernel does not support this FUSE feature");
+            }
+        }
+        let _ = config.set_max_write(WRITE_BYTES_MAX);
+        let _ = config.set_max_background(BACKGROUND_MAX);
+        self.direct &= may_bypass_cache(config.capabilities());
+        self.vfs.invalidations().attach();
+        Ok(())
+    }
+
+    fn destroy(&mut self) {
+        self.vfs.invalidations().detach();
+    }
+
+    fn receive<T>(&self, device: BorrowedFd<'_>, read: impl FnOnce() -> T) -> T {
+        self.readers.receive(device, !self.tasks.take_deferral(), read)
+    }
+
+    fn interrupt(&self, unique: RequestId) -> bool {
+        self.tasks.interrupt(unique.0)
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (name, thread) = (owned(name), req.pid());
+        let is_renaming = CallingThread(thread).is_renaming();
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.answer_lookup(thread, parent.0, name, is_renaming).await },
+            |reply, (inode, permit)| {
+                let attributes = inode.map_or_else(convert::no_entry, |inode| convert::attributes(&inode));
+                reply.entry(&permit.time, &attributes, GENERATION);
+            },
+        );
+    }
+
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let thread = req.pid();
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
+            |reply, (inode, permit)| reply.attr(&permit.time, &convert::attributes(&inode)),
+        );
+    }
+
+    /// The kernel then asks with `getattr`, and not again with `statx`.
+    fn statx(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        kill_suid_sgid: bool,
+        reply: ReplyAttr,
+    ) {
+        let change = AttrChange {
+            mode: mode.map(|mode| mode & 0o7777),
+            uid,
+            gid,
+            size,
+            atime: atime.map(convert::set_time),
+            mtime: mtime.map(convert::set_time),
+            kill_suid_sgid,
+        };
+        self.serve(
+            CallKind::Change,
+            req,
+            reply,
+            |vfs| async move { vfs.setattr_through(ino.0, fh.map(|fh| fh.0), change).await },
+            |reply, inode| reply.attr(&TTL, &convert::attributes(&inode)),
+        );
+    }
+
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.readlink(ino.0).await },
+            |reply, target| reply.data(&target),
+        );
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let Some(kind) = convert::kind_of_mode(mode) else {
+            return reply.error(Errno::EINVAL);
+        };
+        let new = NewInode {
+            rdev,
+            ..new_inode(owner, kind, mode, umask)
+        };
+        self.make(req, parent, name, new, reply);
+    }
+
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let new = new_inode(owner, FileKind::Directory, mode, umask);
+        self.make(req, parent, name, new, reply);
+    }
+
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let new = NewInode {
+            target: owned(target.as_os_str()),
+            ..new_inode(owner, FileKind::Symlink, 0o777, 0)
+        };
+        self.make(req, parent, name, new, reply);
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        let work = |vfs: Arc<Vfs>| async move { vfs.unlink(parent.0, &name).await };
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        let work = |vfs: Arc<Vfs>| async move { vfs.rmdir(parent.0, &name).await };
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _whiteout_owner: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let Some(mode) = convert::rename_mode(flags) else {
+            return reply.error(Errno::EINVAL);
+        };
+        let (name, new_name) = (owned(name), owned(new_name));
+        self.vfs.end_path_walk(req.pid());
+        let work =
+            |vfs: Arc<Vfs>| async move { vfs.rename(parent.0, &name, new_parent.0, &new_name, mode).await };
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn link(&self, req: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let name = owned(name);
+        self.serve_entry(
+            req,
+            reply,
+            |vfs| async move { vfs.link(ino.0, parent.0, &name).await },
+        );
+    }
+
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, kill_suid_sgid: bool, reply: ReplyOpen) {
+        let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
+        let fopen_flags = convert::fopen_flags(flags.0, self.direct);
+        let thread = req.pid();
+        let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.unique().0));
+        self.serve(
+            CallKind::Open,
+            req,
+            reply,
+            |vfs| async move {
+                let file = vfs.open_for(ino.0, open_flags, execution).await?;
+                vfs.end_path_walk(thread);
+                Ok(file)
+            },
+            move |reply, file| {
+                reply.opened(
+                    FileHandle(file.handle),
+                    convert::with_cache(fopen_flags, file.cache),
+                )
+            },
+        );
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        kill_suid_sgid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let name = owned(name);
+        let new = new_inode(owner, FileKind::Regular, mode, umask);
+        let open_flags = convert::open_flags(flags, kill_suid_sgid);
+        let fopen_flags = convert::fopen_flags(flags, self.direct);
+        self.serve(
+            CallKind::Change,
+            req,
+            reply,
+            |vfs| async move { vfs.create(parent.0, &name, new, open_flags).await },
+            move |reply, file| {
+                reply.created(
+                    &TTL,
+                    &convert::attributes(&file.inode),
+                    GENERATION,
+                    FileHandle(file.handle),
+                    convert::with_cache(fopen_flags, file.cache),
+                );
+            },
+        );
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        reader: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let room = self.tasks.read_room();
+        // A read(2) has a lock owner. A read for the page cache has none.
+        let for_pages = reader.is_none();
+        self.serve(
+            CallKind::Read,
+            req,
+            reply,
+            |vfs| async move {
+                // A read that waits for another node's lease must not reserve memory that other reads could
+                // use.
+                vfs.await_contents(ino.0).await?;
+                let room = room.take(size).await;
+                let data = if for_pages {
+                    vfs.read_pages(ino.0, offset, size).await?
+                } else {
+                    vfs.read(ino.0, offset, size).await?
+                };
+                Ok((data, room))
+            },
+            |reply, (data, _room)| reply.data(&data),
+        );
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let kind = if from_mapping {
+            WriteKind::Pages
+        } else {
+            WriteKind::Call
+        };
+        let room = self.tasks.write_room(data.len(), kind);
+        let len = room.len;
+        // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
+        let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
+        let bypasses_cache = convert::fopen_flags(flags.0, self.direct).contains(FopenFlags::FOPEN_DIRECT_IO);
+        let request = WriteRequest {
+            ino: ino.0,
+            handle: fh.0,
+            owner: lock_owner.map(|owner| owner.0),
+            offset,
+            data: Bytes::copy_from_slice(&data[..len]),
+            append: flags.0 & libc::O_APPEND != 0 && !from_mapping,
+            from_mapping,
+            is_cached: !from_mapping && !bypasses_cache,
+            kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+        };
+        self.serve(
+            CallKind::Write,
+            req,
+            reply,
+            |vfs| async move {
+                let _room = room.take().await;
+                let ino = request.ino;
+                let written = vfs.write(request).await?;
+                if synchronous {
+                    vfs.sync(ino, Some(fh.0)).await?;
+                }
+                // Mapped bytes beyond the end of a truncated file are dropped. That is not an error.
+                Ok(if from_mapping { len } else { written.len })
+            },
+            |reply, len| reply.written(u32::try_from(len).unwrap_or(u32::MAX)),
+        );
+    }
+
+    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        let work = |vfs: Arc<Vfs>| async move {
+            vfs.unlock_process(ino.0, owner.0).await?;
+            vfs.check_written(ino.0, Some(fh.0))
+        };
+        self.serve(CallKind::Close, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn release(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        let vfs = self.vfs.clone();
+        let work = async move { vfs.release(ino.0, fh.0).await };
+        self.tasks.serve(
+            req.unique().0,
+            InterruptPolicy::Never,
+            reply,
+            work,
+            |reply, ()| {
+                reply.ok();
+            },
+        );
+    }
+
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let work = |vfs: Arc<Vfs>| async move { vfs.sync(ino.0, Some(fh.0)).await };
+        self.serve(CallKind::Fsync, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        self.serve(
+            CallKind::Open,
+            req,
+            reply,
+            |vfs| async move { vfs.open_dir(ino.0).await },
+            |reply, dir| reply.opened(FileHandle(dir.handle), convert::directory_flags(dir.cache)),
+        );
+    }
+
+    fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.read_dir(ino.0, cookie, DIR_ENTRIES_MAX).await },
+            |mut reply, entries| {
+                for entry in entries {
+                    let name = OsStr::from_bytes(&entry.name);
+                    let kind = convert::file_type(entry.kind);
+                    if reply.add(INodeNo(entry.ino), entry.cookie, kind, name) {
+                        break;
+                    }
+                }
+                reply.ok();
+            },
+        );
+    }
+
+    fn readdirplus(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        cookie: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
+        let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.answer_listing(ino.0, cookie, entries_max).await },
+            |mut reply, entries| {
+                for (entry, cached) in &entries {
+                    let name = OsStr::from_bytes(&entry.name);
+                    let (attr, time) = match cached {
+                        Some((inode, permit)) => (convert::attributes(inode), permit.time),
+                        None => (convert::only_kind(entry.kind), TTL),
+                    };
+                    if reply.add(INodeNo(entry.ino), entry.cookie, name, &time, &attr, GENERATION) {
+                        break;
+                    }
+                }
+                reply.ok();
+            },
+        );
+    }
+
+    fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        self.vfs.release_dir(ino.0, fh.0);
+        reply.ok();
+    }
+
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        self.fsync(req, ino, fh, datasync, reply);
+    }
+
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            move |vfs| async move { vfs.statfs(ino.0).await },
+            |reply, space| {
+                reply.statfs(
+                    space.blocks,
+                    space.blocks_free,
+                    space.blocks_free,
+                    space.inodes.saturating_add(space.inodes_free),
+                    space.inodes_free,
+                    space.block_bytes,
+                    space.name_bytes_max,
+                    space.block_bytes,
+                );
+            },
+        );
+    }
+
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        acl_kill_sgid: bool,
+        reply: ReplyEmpty,
+    ) {
+        let Some(mode) = convert::xattr_mode(flags) else {
+            return reply.error(Errno::EINVAL);
+        };
+        let (name, value) = (owned(name), Bytes::copy_from_slice(value));
+        let work =
+            |vfs: Arc<Vfs>| async move { vfs.set_xattr(ino.0, &name, value, mode, acl_kill_sgid).await };
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name == bramble_base::mount::ALIVE_XATTR {
+            return answer_xattr(reply, b"yes", size);
+        }
+        let name = owned(name);
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.get_xattr(ino.0, &name).await },
+            move |reply, value| answer_xattr(reply, &value, size),
+        );
+    }
+
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let caller = caller(req);
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move {
+                let list = vfs.list_xattrs(ino.0, caller).await?;
+                if list.len() > XATTR_LIST_BYTES_MAX {
+                    return Err(Refusal::AttributeTooLarge.into());
+                }
+                Ok(list)
+            },
+            move |reply, list| answer_xattr(reply, &list, size),
+        );
+    }
+
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        let work = |vfs: Arc<Vfs>| async move { vfs.remove_xattr(ino.0, &name).await };
+        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
+        // The kernel checks permissions itself (default_permissions). After ENOSYS, it does not ask again.
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn ioctl(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: FileHandle,
+        _flags: IoctlFlags,
+        _command: u32,
+        _input: &[u8],
+        _output_bytes_max: u32,
+        reply: ReplyIoctl,
+    ) {
+        reply.error(Errno::ENOTTY);
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let request = LockRequest {
+            ino: ino.0,
+            handle: fh.0,
+            token: owner.0,
+            kind: LockKind::Posix,
+            pid,
+            exclusive: typ == libc::F_WRLCK,
+            range: convert::lock_range(start, end),
+        };
+        self.serve(
+            CallKind::Lock,
+            req,
+            reply,
+            |vfs| async move { vfs.get_lock(&request).await },
+            move |reply, found| match found {
+                None => reply.locked(start, end, libc::F_UNLCK, 0),
+                Some(lock) => {
+                    let typ = if lock.exclusive {
+                        libc::F_WRLCK
+                    } else {
+                        libc::F_RDLCK
+                    };
+                    let range = LockRange {
+                        start: lock.start,
+                        end: lock.end,
+                    };
+                    let (start, end) = convert::kernel_range(range);
+                    reply.locked(start, end, typ, lock.pid);
+                }
+            },
+        );
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        is_flock: bool,
+        reply: ReplyEmpty,
+    ) {
+        let request = LockRequest {
+            ino: ino.0,
+            handle: fh.0,
+            token: owner.0,
+            kind: if is_flock {
+                LockKind::Flock
+            } else {
+                LockKind::Posix
+            },
+            pid,
+            exclusive: typ == libc::F_WRLCK,
+            range: convert::lock_range(start, end),
+        };
+        let (vfs, processes) = (self.vfs.clone(), self.lock_processes.clone());
+        let (thread, interrupt) = (CallingThread(req.pid()), Arc::new(Notify::new()));
+        let policy = InterruptPolicy::Notify(thread, interrupt.clone());
+        let work = async move {
+            if typ == libc::F_UNLCK {
+                return vfs.unlock(&request).await;
+            }
+            let request = processes.prepare(request, thread).await;
+            if sleep {
+                vfs.lock_until(request, interrupt.notified()).await
+            } else {
+                vfs.lock(request, false).await
+            }
+        };
+        let count = CallKind::Lock.start();
+        let work = work.inspect(|_| count());
+        self.tasks
+            .serve(req.unique().0, policy, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let Some(what) = convert::fallocate_mode(mode) else {
+            return reply.error(Errno::EOPNOTSUPP);
+        };
+        let caller = caller_through(req, fh);
+        let work = |vfs: Arc<Vfs>| async move { vfs.fallocate(ino.0, what, offset, length, caller).await };
+        self.serve(CallKind::Write, req, reply, work, |reply, ()| reply.ok());
+    }
+
+    fn lseek(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        let what = match whence {
+            libc::SEEK_DATA => Seek::Data,
+            libc::SEEK_HOLE => Seek::Hole,
+            _ => return reply.error(Errno::EINVAL),
+        };
+        let Ok(offset) = u64::try_from(offset) else {
+            return reply.error(Errno::ENXIO);
+        };
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.seek(ino.0, offset, what).await },
+            |reply, offset| reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
+        );
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        source: INodeNo,
+        _source_fh: FileHandle,
+        source_offset: u64,
+        target: INodeNo,
+        target_fh: FileHandle,
+        target_offset: u64,
+        len: u64,
+        flags: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        if !flags.is_empty() {
+            return reply.error(Errno::EINVAL);
+        }
+        let caller = caller_through(req, target_fh);
+        // The length in the reply has 32 bits.
+        let len = len.min(u64::from(u32::MAX) & !0xfff);
+        self.serve(
+            CallKind::Write,
+            req,
+            reply,
+            |vfs| async move {
+                vfs.copy_range((source.0, source_offset), (target.0, target_offset), len, caller)
+                    .await
+            },
+            |reply, len| reply.written(u32::try_from(len).unwrap_or(u32::MAX)),
+        );
+    }
+}

@@ -1,0 +1,22 @@
+//! FUSE: translates between the kernel and [`bramble_posix`], and decides nothing.
+//!
+//! A few threads read requests, mostly one at a time. A request that must wait, for example for a lock or a
+//! quorum, continues as a tokio task, so that it delays no other request. Invalidations of the kernel's cache
+//! have threads of their own: see [`bramble_posix::Invalidations`].
+
+mod calling_thread;
+mod convert;
+mod filesystem;
+mod lock_processes;
+mod mount;
+mod notifier;
+pub mod notify_process;
+mod readers;
+mod reply;
+mod request_times;
+mod tasks;
+#[cfg(test)]
+mod tests;
+
+pub use mount::{MountError, MountHandle, MountOptions, can_be_continued, continue_mount, mount};
+pub use request_times::request_times;

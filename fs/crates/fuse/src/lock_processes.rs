@@ -1,0 +1,105 @@
+//! Notices the end of processes that hold fcntl locks through files opened for reading only.
+//!
+//! The kernel does not report the close of such a descriptor (`FOPEN_NOFLUSH`). If a child has inherited the
+//! descriptor, the lock would outlive its process.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use bramble_base::task;
+use bramble_posix::{LockRequest, Vfs};
+use parking_lot::Mutex;
+use rustix::process::{Pid, PidfdFlags, Resource};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::calling_thread::CallingThread;
+
+/// Processes that are watched at the same time. The locks of others end with their open file.
+const PROCESSES_MAX: u64 = 16_384;
+/// Each watch needs a descriptor. They may take one in this many of the daemon's descriptors.
+const DESCRIPTOR_SHARE: u64 = 4;
+
+pub(super) struct LockProcesses {
+    vfs: Arc<Vfs>,
+    /// By process id: the kernel's token for the process as a lock owner.
+    watched: Mutex<HashMap<u32, u64>>,
+    watched_max: u64,
+}
+
+impl LockProcesses {
+    /// Also watches the processes that took their locks under an earlier daemon. Needs a tokio context.
+    pub(super) fn new(vfs: Arc<Vfs>) -> Arc<Self> {
+        let descriptors = rustix::process::getrlimit(Resource::Nofile).current;
+        let processes = Arc::new(Self {
+            vfs,
+            watched: Mutex::default(),
+            watched_max: PROCESSES_MAX.min(descriptors.unwrap_or(u64::MAX) / DESCRIPTOR_SHARE),
+        });
+        match processes.vfs.locks_of_readers() {
+            Ok(locks) => {
+                for (_, lock) in locks {
+                    processes.watch(lock.pid, lock.owner.token);
+                }
+            }
+            Err(error) => tracing::warn!(%error, "cannot find the processes that hold read locks"),
+        }
+        processes
+    }
+
+    /// Watches the process of `request` if its lock needs that. Returns the request to make.
+    pub(super) async fn prepare(
+        self: &Arc<Self>,
+        request: LockRequest,
+        thread: CallingThread,
+    ) -> LockRequest {
+        if !self.vfs.is_lock_of_reader(&request)
+            || self.watched.lock().get(&request.pid) == Some(&request.token)
+        {
+            return request;
+        }
+        if !thread.locks_for_process().await {
+            // The lock of an open file description has no process, and a child may still rely on it.
+            return LockRequest { pid: 0, ..request };
+        }
+        self.watch(request.pid, request.token);
+        request
+    }
+
+    fn watch(self: &Arc<Self>, pid: u32, token: u64) {
+        let Some(process) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
+            return;
+        };
+        let mut watched = self.watched.lock();
+        if watched.len() as u64 >= self.watched_max || watched.insert(pid, token).is_some() {
+            return;
+        }
+        let pidfd = rustix::process::pidfd_open(process, PidfdFlags::empty());
+        let processes = Arc::downgrade(self);
+        task::spawn(async move {
+            let ended = wait_for_exit(pidfd).await;
+            let Some(processes) = processes.upgrade() else {
+                return;
+            };
+            processes.watched.lock().remove(&pid);
+            if let Err(error) = ended {
+                tracing::debug!(pid, %error, "cannot watch a process that holds a lock");
+            } else if let Err(error) = processes.vfs.unlock_ended_reader(pid).await {
+                tracing::warn!(pid, %error, "cannot release the locks of a process that has ended");
+            }
+        });
+    }
+}
+
+#[expect(unsafe_code, reason = "tokio has no safe way to wait for a pidfd")]
+async fn wait_for_exit(pidfd: rustix::io::Result<OwnedFd>) -> io::Result<()> {
+    let pidfd = match pidfd {
+        Err(rustix::io::Errno::SRCH) => return Ok(()),
+        pidfd => pidfd?,
+    };
+    // SAFETY: the result owns the descriptor, so it stays open and the same while it is registered.
+    let pidfd = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) }?;
+    pidfd.readable().await.map(drop)
+}

@@ -1,0 +1,290 @@
+//! Mounting and unmounting.
+
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use bramble_backend::mount_log::{Connection, MountLog};
+use bramble_base::mount::mount_point::{self, MountPointError, UnmountAttempt};
+use bramble_posix::Vfs;
+use fuser::{BackgroundSession, Config, InitFlags, MountOption, Negotiated, Session, SessionACL, Version};
+use tokio::runtime::Handle;
+
+use super::filesystem::{BrambleFilesystem, may_bypass_cache};
+use super::notifier::{self, FuseNotifier};
+
+/// The name that `mount` and `df` show.
+const NAME: &str = "bramble";
+/// The kernel's FUSE device.
+const DEVICE: &str = "/dev/fuse";
+
+/// How far the kernel reads ahead: as much as one request can return.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MountOptions {
+    /// Threads that read requests.
+    pub threads: usize,
+    /// Whether writes bypass the kernel's page cache. Needs Linux 6.6 or later.
+    pub direct_writes: bool,
+    /// The kernel ignores set-user-id bits and file capabilities.
+    pub nosuid: bool,
+    /// The kernel opens no device files.
+    pub nodev: bool,
+}
+
+impl Default for MountOptions {
+    fn default() -> Self {
+        Self {
+            threads: 3,
+            direct_writes: true,
+            nosuid: false,
+            nodev: false,
+        }
+    }
+}
+
+/// Why the filesystem could not be mounted or unmounted.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    #[error(
+        "there is no usable {DEVICE} ({0}): load the kernel's fuse module (modprobe fuse); in a container, pass the \
+         device in and allow mounting (--device /dev/fuse --cap-add SYS_ADMIN)"
+    )]
+    NoFuse(String),
+    #[error(transparent)]
+    MountPoint(#[from] MountPointError),
+    #[error("not allowed to mount on {path} ({reason}): run as root, or install fusermount3 (Debian package fuse3) and set user_allow_other in /etc/fuse.conf", path = .0.display(), reason = .1)]
+    NotAllowed(PathBuf, String),
+    #[error("cannot mount on {path}: {reason}", path = .0.display(), reason = .1)]
+    Refused(PathBuf, String),
+    #[error("cannot unmount {path}: {reason}", path = .0.display(), reason = .1)]
+    Unmount(PathBuf, String),
+}
+
+/// The result of an unmount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unmounted {
+    /// No program used it any more.
+    Clean,
+    /// Programs still use it. The mount point is free, and their requests fail once this process ends.
+    StillInUse,
+}
+
+/// A mounted filesystem. Dropping it unmounts it.
+pub struct MountHandle {
+    path: PathBuf,
+    vfs: Arc<Vfs>,
+    connection: OwnedFd,
+    session: Option<BackgroundSession>,
+    notifiers: Vec<JoinHandle<()>>,
+}
+
+/// Mounts `vfs` on the directory `path`, and blocks until the kernel can use the mount point. Requests run as
+/// tasks of `runtime`, which must not be single-threaded.
+///
+/// # Errors
+/// After an error, nothing is left mounted.
+pub fn mount(
+    vfs: Arc<Vfs>,
+    runtime: Handle,
+    path: &Path,
+    options: MountOptions,
+    log: Arc<MountLog>,
+) -> Result<MountHandle, MountError> {
+    if let Err(error) = std::fs::metadata(DEVICE) {
+        return Err(MountError::NoFuse(error.to_string()));
+    }
+    let path = mount_point::prepare(path)?;
+    let filesystem = BrambleFilesystem::new(vfs.clone(), runtime, Arc::clone(&log), options.direct_writes);
+    let session =
+        Session::new(filesystem, &path, &config(options)).map_err(|error| explain(&path, &error))?;
+    if let Some(negotiated) = session.negotiated() {
+        log.connection(Connection {
+            version: (negotiated.version.0, negotiated.version.1),
+            flags: negotiated.flags.bits(),
+            kernel_capabilities: negotiated.kernel_capabilities.bits(),
+        });
+    }
+    serve(vfs, path, session)
+}
+
+/// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this one.
+#[must_use]
+pub fn can_be_continued() -> bool {
+    notifier::kernel_version(&kernel_release()).is_some_and(|version| version >= (6, 9))
+}
+
+fn kernel_release() -> String {
+    let system = nix::sys::utsname::uname();
+    system.map_or_else(
+        |_| String::new(),
+        |system| system.release().to_string_lossy().into(),
+    )
+}
+
+/// Serves the mount of an earlier daemon. Programs that use it notice a pause at most.
+///
+/// # Errors
+/// If the kernel does not repeat its requests.
+pub fn continue_mount(
+    vfs: Arc<Vfs>,
+    runtime: Handle,
+    path: &Path,
+    options: MountOptions,
+    log: Arc<MountLog>,
+    (device, connection): (OwnedFd, Connection),
+) -> Result<MountHandle, MountError> {
+    if let Err(error) = mount_point::set_restrictions(path, options.nosuid, options.nodev) {
+        tracing::error!(%error, "cannot apply mount_options to the mount: stop the node and start it again");
+    }
+    let negotiated = Negotiated {
+        version: Version(connection.version.0, connection.version.1),
+        flags: InitFlags::from_bits_retain(connection.flags),
+        kernel_capabilities: InitFlags::from_bits_retain(connection.kernel_capabilities),
+    };
+    let direct = options.direct_writes && may_bypass_cache(negotiated.kernel_capabilities);
+    vfs.invalidations().attach();
+    let filesystem = BrambleFilesystem::new(vfs.clone(), runtime, log, direct);
+    // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
+    nix::unistd::write(&device, &notifier::repeat_requests())
+        .map_err(|error| explain(path, &error.into()))?;
+    let session = Session::resume(filesystem, device, negotiated, &config(options));
+    serve(vfs, path.to_owned(), session)
+}
+
+fn serve(
+    vfs: Arc<Vfs>,
+    path: PathBuf,
+    session: Session<BrambleFilesystem>,
+) -> Result<MountHandle, MountError> {
+    let connection = session.as_fd().try_clone_to_owned();
+    let connection = connection.map_err(|error| explain(&path, &error))?;
+    let capabilities = session
+        .negotiated()
+        .map_or(InitFlags::empty(), |agreed| agreed.kernel_capabilities);
+    let kernel = Arc::new(FuseNotifier::new(
+        session.notifier(),
+        session.as_fd(),
+        &kernel_release(),
+        capabilities,
+    ));
+    let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;
+    vfs.set_notifier(kernel);
+    let session = session.spawn().map_err(|error| explain(&path, &error))?;
+    if let Err(error) = mount_point::set_read_ahead(&path, READ_AHEAD_BYTES) {
+        tracing::debug!(%error, "cannot change the kernel's read-ahead");
+    }
+    Ok(MountHandle {
+        path,
+        vfs,
+        connection,
+        session: Some(session),
+        notifiers,
+    })
+}
+
+fn config(options: MountOptions) -> Config {
+    let mut config = Config::default();
+    config.mount_options = vec![
+        MountOption::FSName(NAME.into()),
+        MountOption::CUSTOM(format!("subtype={NAME}")),
+        MountOption::DefaultPermissions,
+        if options.nodev {
+            MountOption::NoDev
+        } else {
+            MountOption::Dev
+        },
+        if options.nosuid {
+            MountOption::NoSuid
+        } else {
+            MountOption::Suid
+        },
+        // Reads do not change atime, so the kernel need not update it.
+        MountOption::NoAtime,
+    ];
+    config.acl = SessionACL::All;
+    config.n_threads = Some(options.threads.max(1));
+    config
+}
+
+fn explain(path: &Path, error: &io::Error) -> MountError {
+    let text = error.to_string();
+    match std::fs::metadata(DEVICE) {
+        Err(missing) => MountError::NoFuse(missing.to_string()),
+        // The device is there but does not work: the module is not loaded, or a container forbids it.
+        Ok(_)
+            if matches!(
+                error.raw_os_error(),
+                Some(libc::ENODEV | libc::ENXIO | libc::EPERM)
+            ) =>
+        {
+            MountError::NoFuse(text)
+        }
+        Ok(_)
+            if error.kind() == io::ErrorKind::PermissionDenied || error.kind() == io::ErrorKind::NotFound =>
+        {
+            MountError::NotAllowed(path.to_owned(), text)
+        }
+        Ok(_) => MountError::Refused(path.to_owned(), text),
+    }
+}
+
+impl MountHandle {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The connection to the kernel. While anyone has it open, the mount exists.
+    pub fn connection(&self) -> BorrowedFd<'_> {
+        self.connection.as_fd()
+    }
+
+    /// Unmounts. If programs still use the filesystem, frees the mount point at once, and they can continue.
+    /// Blocks until the kernel has sent its remaining requests.
+    pub fn unmount(mut self) -> Result<Unmounted, MountError> {
+        self.take_down()
+    }
+
+    fn take_down(&mut self) -> Result<Unmounted, MountError> {
+        let Some(session) = self.session.take() else {
+            return Ok(Unmounted::Clean);
+        };
+        // In the last two cases, the session's threads continue until this process ends. `umount_and_join` would
+        // wait for programs for seconds, or unmount another filesystem.
+        let outcome = match mount_point::unmount_unused(&self.path) {
+            UnmountAttempt::Unmounted if mount_point::has_ended(&self.connection) => {
+                let joined = session.umount_and_join().map(|()| Unmounted::Clean);
+                joined.map_err(|error| error.to_string())
+            }
+            UnmountAttempt::InUse => {
+                tracing::info!("the mount is still in use");
+                std::mem::forget(session);
+                let detached = mount_point::detach(&self.path).map(|()| Unmounted::StillInUse);
+                detached.map_err(|error| error.to_string())
+            }
+            // Another mount namespace, for example a container, may still have a copy of the mount.
+            UnmountAttempt::Unmounted | UnmountAttempt::NotMounted => {
+                std::mem::forget(session);
+                Ok(Unmounted::StillInUse)
+            }
+        };
+        self.vfs.invalidations().detach();
+        if let Ok(Unmounted::Clean) = outcome {
+            for notifier in self.notifiers.drain(..) {
+                let _ = notifier.join();
+            }
+        }
+        outcome.map_err(|reason| MountError::Unmount(self.path.clone(), reason))
+    }
+}
+
+impl Drop for MountHandle {
+    fn drop(&mut self) {
+        if let Err(error) = self.take_down() {
+            tracing::warn!(%error, "cannot unmount the filesystem");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Tells the kernel what to drop from its cache.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use bramble_backend::{AnswerKind, KernelEntry, KernelNotifier};
+use bramble_posix::Invalidations;
+use fuser::{INodeNo, InitFlags, Notifier};
+use raftstore::meta::Ino;
+
+use super::notify_process::NotifyProcess;
+
+/// The kernel blocks a thread while a page is being read. The other threads continue with other files.
+const THREADS: usize = 4;
+
+/// Starts the threads. They end when `invalidations` is detached.
+pub(super) fn spawn(
+    notifier: &Arc<FuseNotifier>,
+    invalidations: &Arc<Invalidations>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let start = |_| {
+        let (notifier, invalidations) = (Arc::clone(notifier), Arc::clone(invalidations));
+        let thread = std::thread::Builder::new().name("fuse-invalidate".into());
+        thread.spawn(move || {
+            while let Some(ino) = invalidations.next() {
+                notifier.drop_pages(ino);
+                invalidations.delivered(ino);
+            }
+        })
+    };
+    (0..THREADS).map(start).collect()
+}
+
+/// Makes the kernel forget pages, names and attributes.
+pub(super) struct FuseNotifier {
+    /// For notifications that never wait.
+    notifier: Notifier,
+    /// For all others. `None` if it could not be started.
+    process: Option<NotifyProcess>,
+    /// Old kernels can only remove a name, and then unmounts what is mounted below it.
+    forgets_names: bool,
+    /// Some kernels from 6.19 on ignore notifications about missing names.
+    forgets_missing_names: bool,
+}
+
+impl FuseNotifier {
+    /// `device` is the FUSE connection, and `release` the kernel's version, as `uname` reports it.
+    pub(super) fn new(
+        notifier: Notifier,
+        device: BorrowedFd<'_>,
+        release: &str,
+        capabilities: InitFlags,
+    ) -> Self {
+        let version = kernel_version(release);
+        let forgets_names = can_expire_names(version, capabilities);
+        let process = NotifyProcess::start(device);
+        if let Err(error) = &process {
+            tracing::warn!(%error, "cannot start the process that notifies the kernel: web pages become slower");
+        }
+        Self {
+            notifier,
+            process: process.ok(),
+            forgets_names,
+            forgets_missing_names: forgets_names && version.is_some_and(|version| version < (6, 19)),
+        }
+    }
+
+    /// Makes the kernel drop all pages of a file.
+    fn drop_pages(&self, ino: Ino) {
+        let process = self.process.as_ref();
+        if process.is_some_and(|process| process.notify(&drop_inode(ino))) {
+            return;
+        }
+        if let Err(error) = self.notifier.inval_inode(INodeNo(ino), 0, 0) {
+            tracing::debug!(ino, %error, "the kernel refused to drop cached pages");
+        }
+    }
+}
+
+impl KernelNotifier for FuseNotifier {
+    fn can_forget(&self, kind: AnswerKind) -> bool {
+        let has_process = || self.process.as_ref().is_some_and(NotifyProcess::is_running);
+        match kind {
+            AnswerKind::Attributes => true,
+            AnswerKind::Name => self.forgets_names && has_process(),
+            AnswerKind::MissingName => self.forgets_missing_names && has_process(),
+        }
+    }
+
+    fn forget(&self, entry: &KernelEntry) -> bool {
+        match entry {
+            // A negative offset means: no pages. Then the kernel waits for nothing.
+            KernelEntry::Attributes(ino) => self.notifier.inval_inode(INodeNo(*ino), -1, 0).is_ok(),
+            KernelEntry::Name(directory, name) => {
+                let process = self.process.as_ref();
+                process.is_some_and(|process| process.notify(&expire_name(*directory, name)))
+            }
+        }
+    }
+}
+
+/// Debian's 6.1 has FUSE_EXPIRE_ONLY and announces it. Linux 6.2 has it without the announcement.
+fn can_expire_names(version: Option<(u32, u32)>, capabilities: InitFlags) -> bool {
+    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) || version >= Some((6, 2))
+}
+
+/// FUSE_NOTIFY_INVAL_INODE, for the whole file: offset and length are 0.
+fn drop_inode(ino: Ino) -> Vec<u8> {
+    notification(2, &[&ino.to_ne_bytes(), &[0; 16]])
+}
+
+/// FUSE_NOTIFY_INVAL_ENTRY with FUSE_EXPIRE_ONLY: the kernel asks for the name again, and unmounts nothing.
+fn expire_name(directory: Ino, name: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(name.len()).unwrap_or(u32::MAX).to_ne_bytes();
+    let flags = 1_u32.to_ne_bytes();
+    notification(3, &[&directory.to_ne_bytes(), &len, &flags, name, &[0]])
+}
+
+/// FUSE_NOTIFY_RESEND: the kernel repeats all requests that were read and not answered.
+pub(super) fn repeat_requests() -> Vec<u8> {
+    notification(7, &[])
+}
+
+/// A notification as the kernel expects it: the length of the whole, a code, and 0 in place of a request's number.
+fn notification(code: u32, parts: &[&[u8]]) -> Vec<u8> {
+    const HEADER_BYTES: usize = 16;
+    let len = HEADER_BYTES + parts.iter().map(|part| part.len()).sum::<usize>();
+    let mut message = Vec::with_capacity(len);
+    message.extend(u32::try_from(len).unwrap_or(u32::MAX).to_ne_bytes());
+    message.extend(code.to_ne_bytes());
+    message.extend(0_u64.to_ne_bytes());
+    parts.iter().for_each(|part| message.extend(*part));
+    message
+}
+
+/// The first two numbers of a kernel's version.
+pub(super) fn kernel_version(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notifications_have_the_layout_of_the_kernel() {
+        let message = expire_name(7, b"ab");
+        assert_eq!(message.len(), 16 + 16 + 3);
+        assert_eq!(message[..4], 35_u32.to_ne_bytes());
+        assert_eq!(message[4..8], 3_u32.to_ne_bytes());
+        assert_eq!(message[16..24], 7_u64.to_ne_bytes());
+        assert_eq!(
+            message[24..32],
+            [2_u32.to_ne_bytes(), 1_u32.to_ne_bytes()].concat()
+        );
+        assert_eq!(&message[32..], b"ab\0");
+        assert_eq!(drop_inode(7).len(), 16 + 24);
+    }
+
+    #[test]
+    fn an_old_kernel_expires_names_if_it_announces_that() {
+        assert!(can_expire_names(Some((6, 1)), InitFlags::FUSE_HAS_EXPIRE_ONLY));
+        assert!(!can_expire_names(Some((6, 1)), InitFlags::empty()));
+        assert!(can_expire_names(Some((6, 2)), InitFlags::empty()));
+        assert!(!can_expire_names(None, InitFlags::empty()));
+    }
+
+    #[test]
+    fn kernel_versions_are_understood() {
+        assert_eq!(kernel_version("6.12.25+rpt-rpi-v8"), Some((6, 12)));
+        assert_eq!(kernel_version("6.1.0-35-amd64"), Some((6, 1)));
+        assert_eq!(kernel_version("7.0"), Some((7, 0)));
+        assert_eq!(kernel_version("unknown"), None);
+    }
+}

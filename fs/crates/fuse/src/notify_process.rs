@@ -1,0 +1,166 @@
+//! The process that sends notifications to the kernel.
+//!
+//! The kernel makes the sender wait while a program has locked the directory or page in question, and this program
+//! may itself wait for the daemon. The kernel cannot kill a thread that waits for such a lock, and it fails the
+//! program's call only when the daemon has ended. So if a thread of the daemon waited there, a killed daemon would
+//! never end.
+
+use std::collections::HashMap;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use bramble_base::mount::probe::THIS_PROGRAM;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// The name of the command that calls [`serve`].
+pub const COMMAND: &str = "notify-kernel";
+/// Largest notification: a name of 255 bytes and some numbers.
+const MESSAGE_BYTES_MAX: usize = 1024;
+/// Notifications that may wait in the kernel at the same time. Others fail at once. Each one occupies a thread that could
+/// apply log entries (`fs/src/task.rs`), so there must be fewer than threads.
+const WAITING_MAX: usize = 32;
+const STACK_BYTES: usize = 64 << 10;
+
+/// The callers that wait for an answer, by the number of their notification.
+#[derive(Default)]
+struct Callers {
+    has_process: bool,
+    last: u64,
+    waiting: HashMap<u64, oneshot::Sender<bool>>,
+}
+
+/// The daemon's end of the process. The process ends when this is dropped.
+pub(super) struct NotifyProcess {
+    socket: Mutex<UnixStream>,
+    callers: Arc<Mutex<Callers>>,
+    child: Mutex<Child>,
+}
+
+impl NotifyProcess {
+    /// Starts the process for the FUSE connection `device`.
+    pub(super) fn start(device: BorrowedFd<'_>) -> io::Result<Self> {
+        if cfg!(test) {
+            // This program is the test harness, which does not know the command.
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let (socket, theirs) = UnixStream::pair()?;
+        let child = Command::new(THIS_PROGRAM)
+            .arg(COMMAND)
+            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdout(Stdio::from(device.try_clone_to_owned()?))
+            .spawn()?;
+        let callers = Arc::new(Mutex::new(Callers {
+            has_process: true,
+            ..Callers::default()
+        }));
+        let (answers, answered) = (socket.try_clone()?, Arc::clone(&callers));
+        thread::Builder::new()
+            .name("fuse-notified".into())
+            .spawn(move || receive_answers(answers, &answered))?;
+        Ok(Self {
+            socket: Mutex::new(socket),
+            callers,
+            child: Mutex::new(child),
+        })
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.callers.lock().has_process
+    }
+
+    /// Sends a notification, and blocks until the kernel has processed it. Returns whether it has.
+    pub(super) fn notify(&self, message: &[u8]) -> bool {
+        let (caller, answer) = oneshot::channel();
+        let number = {
+            let mut callers = self.callers.lock();
+            if !callers.has_process {
+                return false;
+            }
+            callers.last += 1;
+            let number = callers.last;
+            callers.waiting.insert(number, caller);
+            number
+        };
+        let mut frame = number.to_le_bytes().to_vec();
+        frame.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_le_bytes());
+        frame.extend(message);
+        if self.socket.lock().write_all(&frame).is_err() {
+            self.callers.lock().waiting.remove(&number);
+            return false;
+        }
+        answer.blocking_recv().unwrap_or(false)
+    }
+}
+
+impl Drop for NotifyProcess {
+    fn drop(&mut self) {
+        let _ = self.socket.lock().shutdown(std::net::Shutdown::Both);
+        let _ = self.child.lock().try_wait();
+    }
+}
+
+fn receive_answers(mut answers: UnixStream, callers: &Mutex<Callers>) {
+    let mut answer = [0; 9];
+    while answers.read_exact(&mut answer).is_ok() {
+        let [number @ .., done] = answer;
+        if let Some(caller) = callers.lock().waiting.remove(&u64::from_le_bytes(number)) {
+            let _ = caller.send(done == 1);
+        }
+    }
+    // The process has ended, so nobody will answer the others.
+    *callers.lock() = Callers::default();
+}
+
+/// Runs the process: standard input is the socket to the daemon, and standard output the FUSE connection.
+///
+/// # Errors
+/// If the daemon sends garbage. The end of the daemon is no error.
+pub fn serve() -> io::Result<()> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    serve_socket(socket, io::stdout().as_fd().try_clone_to_owned()?)
+}
+
+/// Passes the daemon's notifications from `socket` to the FUSE connection `device`.
+///
+/// # Errors
+/// As for [`serve`].
+pub fn serve_socket(socket: UnixStream, device: OwnedFd) -> io::Result<()> {
+    let device = Arc::new(device);
+    let answers = Arc::new(Mutex::new(socket.try_clone()?));
+    let waiting = Arc::new(AtomicUsize::new(0));
+    let mut requests = socket;
+    loop {
+        let mut head = [0; 12];
+        if requests.read_exact(&mut head).is_err() {
+            return Ok(());
+        }
+        let [number @ .., a, b, c, d] = head;
+        let len = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+        if len > MESSAGE_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut message = vec![0; len];
+        requests.read_exact(&mut message)?;
+        let (device, answers, waiting) = (Arc::clone(&device), Arc::clone(&answers), Arc::clone(&waiting));
+        let is_full = waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX;
+        let send = move || {
+            let done = !is_full && is_done(nix::unistd::write(&*device, &message));
+            waiting.fetch_sub(1, Ordering::Relaxed);
+            let [a, b, c, d, e, f, g, h] = number;
+            let answer = [a, b, c, d, e, f, g, h, u8::from(done)];
+            let _ = answers.lock().write_all(&answer);
+        };
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(send)?;
+    }
+}
+
+/// The kernel does not find what it does not remember.
+fn is_done(written: nix::Result<usize>) -> bool {
+    matches!(written, Ok(_) | Err(nix::errno::Errno::ENOENT))
+}

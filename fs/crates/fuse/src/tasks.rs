@@ -1,0 +1,386 @@
+//! Requests in progress: tasks, interrupts, and the memory that they may use.
+
+use std::collections::HashMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bramble_backend::mount_log::{MountLog, for_request};
+use bramble_base::task;
+use bramble_posix::FsError;
+use futures::FutureExt as _;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
+
+use super::calling_thread::CallingThread;
+use super::reply::Refuse;
+
+/// Data of requests in progress, bytes. Reads and writes may each use this much.
+const DATA_BYTES_MAX: usize = 4 << 20;
+
+/// Data of writes that wait for memory, bytes.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+
+/// How much of a write is accepted when too many writes wait. Threads that read requests must never wait:
+/// without a quorum, no memory becomes free, and nobody could read the interrupts of programs that are
+/// killed. The program writes the rest with its next call. This is more than databases write at a time: some
+/// of them take a short write for a full disk.
+const PART_BYTES: usize = 64 << 10;
+
+/// When a signal ends a request.
+#[derive(Debug, Clone)]
+pub(super) enum InterruptPolicy {
+    /// Ends the request only if the signal ends the thread's process. Programs do not expect EINTR from a file
+    /// on a disk.
+    IfKilled(CallingThread),
+    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another owner.
+    Notify(CallingThread, Arc<Notify>),
+    /// Never: nobody sees the reply.
+    Never,
+}
+
+/// The kernel reports only the first signal of a request. So the daemon checks for a fatal one at this interval.
+const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// If /proc does not show the caller, any signal ends a request that has lasted this long. That is longer than
+/// the failure of a node delays a call.
+const UNKNOWN_CALLER_DELAY: Duration = Duration::from_secs(30);
+
+/// If this daemon is about to end, it ends within this time.
+const END_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The channel that interrupts each request, by the kernel's number. `None` after it was used.
+type RunningRequests = HashMap<u64, Option<oneshot::Sender<()>>>;
+
+/// The requests in progress. The kernel limits their number: one for each waiting thread, and
+/// `max_background` others.
+pub(super) struct Tasks {
+    runtime: Handle,
+    log: Arc<MountLog>,
+    running: Arc<Mutex<RunningRequests>>,
+    has_deferred: AtomicBool,
+    read_bytes: Arc<Semaphore>,
+    write_bytes: Arc<Semaphore>,
+    waiting_bytes: Arc<Semaphore>,
+}
+
+impl Tasks {
+    pub(super) fn new(runtime: Handle, log: Arc<MountLog>) -> Self {
+        Self {
+            runtime,
+            log,
+            running: Arc::default(),
+            has_deferred: AtomicBool::new(false),
+            read_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
+            write_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
+            waiting_bytes: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+        }
+    }
+
+    /// Runs the request `unique`, and replies to it.
+    pub(super) fn serve<R: Refuse, T: Send + 'static>(
+        &self,
+        unique: u64,
+        policy: InterruptPolicy,
+        reply: R,
+        work: impl Future<Output = Result<T, FsError>> + Send + 'static,
+        answer: impl FnOnce(R, T) + Send + 'static,
+    ) {
+        // Under leases, most requests complete at once on this thread. Two thread switches would cost more
+        // than the work.
+        let _context = self.runtime.enter();
+        let mut work = Box::pin(for_request(unique, work));
+        let done = match work.as_mut().now_or_never() {
+            Some((outcome, has_changed)) if !is_for_successor(&self.log, &outcome) => {
+                finish(reply, outcome, answer);
+                if has_changed {
+                    self.log.answered(unique);
+                }
+                return;
+            }
+            done => done,
+        };
+        self.has_deferred.store(true, Ordering::Relaxed);
+        let (interrupt, interrupted) = oneshot::channel();
+        lock(&self.running).insert(unique, Some(interrupt));
+        let (running, log) = (self.running.clone(), self.log.clone());
+        task::spawn(async move {
+            let (outcome, has_changed) = match done {
+                Some(done) => done,
+                None => tokio::select! {
+                    biased;
+                    done = work => done,
+                    () = wait_for_interrupt(interrupted, policy) => (Err(FsError::Interrupted), true),
+                },
+            };
+            if is_for_successor(&log, &outcome) {
+                tokio::time::sleep(END_TIMEOUT).await;
+            }
+            // Before the reply: the kernel may reuse the number right after it.
+            lock(&running).remove(&unique);
+            finish(reply, outcome, answer);
+            if has_changed {
+                log.answered(unique);
+            }
+        });
+    }
+
+    /// Whether a request has become a task since the last call.
+    pub(super) fn take_deferral(&self) -> bool {
+        self.has_deferred.swap(false, Ordering::Relaxed)
+    }
+
+    /// A signal arrived for the caller of `unique`. Returns false if there is no such request.
+    pub(super) fn interrupt(&self, unique: u64) -> bool {
+        match lock(&self.running).get_mut(&unique) {
+            Some(interrupt) => {
+                if let Some(interrupt) = interrupt.take() {
+                    let _ = interrupt.send(());
+                }
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Reserves memory for the data of a write. This runs on a thread that reads requests, before the data is
+    /// copied. So it does not wait: if no memory is free, the write's own task waits for it.
+    pub(super) fn write_room(&self, len: usize, kind: WriteKind) -> WriteRoom {
+        if let Ok(permit) = self.write_bytes.clone().try_acquire_many_owned(permits(len)) {
+            return WriteRoom {
+                len,
+                permit: RoomPermit::Reserved(permit),
+            };
+        }
+        let waiting = self
+            .waiting_bytes
+            .clone()
+            .try_acquire_many_owned(permits(len))
+            .ok();
+        let len = match kind {
+            WriteKind::Call if waiting.is_none() => len.min(PART_BYTES),
+            _ => len,
+        };
+        WriteRoom {
+            len,
+            permit: RoomPermit::Pending {
+                waiting,
+                memory: self.write_bytes.clone(),
+            },
+        }
+    }
+
+    pub(super) fn read_room(&self) -> ReadRoom {
+        ReadRoom(self.read_bytes.clone())
+    }
+}
+
+/// Whether a write may be accepted in part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    /// A program's call. The program writes the rest with its next call.
+    Call,
+    /// Pages that the kernel writes back. It sends few at a time, and does not repeat them.
+    Pages,
+}
+
+/// Memory for the data of a write.
+pub(super) struct WriteRoom {
+    /// Bytes of the write that are accepted.
+    pub(super) len: usize,
+    permit: RoomPermit,
+}
+
+enum RoomPermit {
+    /// The memory is reserved.
+    Reserved(OwnedSemaphorePermit),
+    /// The write must wait for memory.
+    Pending {
+        /// Its share of [`WAITING_BYTES_MAX`], while it waits.
+        waiting: Option<OwnedSemaphorePermit>,
+        /// The memory that it waits for.
+        memory: Arc<Semaphore>,
+    },
+}
+
+impl WriteRoom {
+    /// Waits for the memory. Dropping the permit frees it.
+    pub(super) async fn take(self) -> Option<OwnedSemaphorePermit> {
+        match self.permit {
+            RoomPermit::Reserved(permit) => Some(permit),
+            RoomPermit::Pending { waiting, memory } => {
+                let permit = memory.acquire_many_owned(permits(self.len)).await.ok();
+                drop(waiting);
+                permit
+            }
+        }
+    }
+}
+
+/// Memory for the data of a read.
+pub(super) struct ReadRoom(Arc<Semaphore>);
+
+impl ReadRoom {
+    /// Waits for this much memory. Dropping the permit frees it.
+    pub(super) async fn take(self, bytes: u32) -> Option<OwnedSemaphorePermit> {
+        let bytes = permits(usize::try_from(bytes).unwrap_or(usize::MAX));
+        self.0.acquire_many_owned(bytes).await.ok()
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes.min(DATA_BYTES_MAX)).unwrap_or(u32::MAX)
+}
+
+/// Whether a request failed only because this daemon is about to end, and another one will continue the mount. The kernel
+/// then sends the request again, unless it was answered.
+fn is_for_successor<T>(log: &MountLog, outcome: &Result<T, FsError>) -> bool {
+    log.is_enabled() && outcome.as_ref().is_err_and(FsError::is_end_of_daemon)
+}
+
+fn finish<R: Refuse, T>(reply: R, outcome: Result<T, FsError>, answer: impl FnOnce(R, T)) {
+    match outcome {
+        Ok(value) => answer(reply, value),
+        Err(error) => {
+            let errno = error.errno();
+            if errno == libc::EIO {
+                tracing::warn!(%error, "a request failed with EIO");
+            }
+            reply.refuse(errno);
+        }
+    }
+}
+
+/// Completes when a signal must end the request.
+async fn wait_for_interrupt(interrupted: oneshot::Receiver<()>, policy: InterruptPolicy) {
+    let start = Instant::now();
+    if interrupted.await.is_err() {
+        return std::future::pending().await;
+    }
+    let thread = match policy {
+        InterruptPolicy::IfKilled(thread) => thread,
+        InterruptPolicy::Notify(thread, request) => {
+            request.notify_one();
+            thread
+        }
+        InterruptPolicy::Never => return std::future::pending().await,
+    };
+    loop {
+        // The pause comes first: most requests end within it, and then their outcome is known.
+        tokio::time::sleep(KILL_CHECK_INTERVAL).await;
+        if thread
+            .is_killed()
+            .unwrap_or_else(|| start.elapsed() >= UNKNOWN_CALLER_DELAY)
+        {
+            return;
+        }
+    }
+}
+
+fn lock(running: &Mutex<RunningRequests>) -> MutexGuard<'_, RunningRequests> {
+    running.lock()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bramble_backend::BackendError;
+
+    /// Takes the place of the kernel.
+    struct TestReply(oneshot::Sender<i32>);
+
+    impl Refuse for TestReply {
+        fn refuse(self, errno: i32) {
+            let _ = self.0.send(errno);
+        }
+    }
+
+    /// On a thread that must not block, like the threads that read requests: waiting for memory there would
+    /// panic.
+    #[tokio::test]
+    async fn a_write_that_waits_for_room_can_be_interrupted() {
+        let tasks = Tasks::new(Handle::current(), Arc::default());
+        let all = tasks.write_room(DATA_BYTES_MAX, WriteKind::Call).take().await;
+        let (answer, answered) = oneshot::channel();
+        let room = tasks.write_room(1 << 20, WriteKind::Call);
+        let work = async move {
+            let _room = room.take().await;
+            Ok(())
+        };
+        let told = Arc::new(Notify::new());
+        tokio::time::pause();
+        tasks.serve(
+            7,
+            InterruptPolicy::IfKilled(CallingThread(0)),
+            TestReply(answer),
+            work,
+            |_, ()| {},
+        );
+        assert!(tasks.interrupt(7));
+        assert_eq!(answered.await, Ok(libc::EINTR));
+        assert_eq!(tasks.waiting_bytes.available_permits(), WAITING_BYTES_MAX);
+        drop(all);
+        // A request that waits for a lock is notified of the signal. Its process lives, so it decides itself.
+        let (answer, answered) = oneshot::channel();
+        let heard = told.clone();
+        let work = async move {
+            heard.notified().await;
+            tokio::time::sleep(UNKNOWN_CALLER_DELAY * 2).await;
+            Err::<(), _>(FsError::WouldBlock)
+        };
+        tasks.serve(
+            8,
+            InterruptPolicy::Notify(CallingThread(std::process::id()), told),
+            TestReply(answer),
+            work,
+            |_, ()| {},
+        );
+        assert!(tasks.interrupt(8));
+        assert_eq!(answered.await, Ok(libc::EAGAIN));
+    }
+
+    /// When a device fails, programs must not see that. The next daemon has the files of the other nodes.
+    #[tokio::test(start_paused = true)]
+    async fn what_only_a_new_daemon_can_do_is_left_to_it() {
+        let failed = || Err::<(), _>(FsError::Backend(BackendError::stopped("the journal has failed")));
+        for (log, wait) in [
+            (Arc::default(), Duration::ZERO),
+            (MountLog::create().unwrap().0, END_TIMEOUT),
+        ] {
+            let tasks = Tasks::new(Handle::current(), log);
+            for delay in [Duration::ZERO, Duration::from_secs(1)] {
+                let (answer, answered) = oneshot::channel();
+                let work = async move {
+                    if !delay.is_zero() {
+                        tokio::time::sleep(delay).await;
+                    }
+                    failed()
+                };
+                let begun = Instant::now();
+                tasks.serve(7, InterruptPolicy::Never, TestReply(answer), work, |_, ()| {});
+                assert_eq!(answered.await, Ok(libc::EIO));
+                assert!(begun.elapsed() >= wait + delay);
+                assert!(begun.elapsed() <= wait + delay + Duration::from_secs(1));
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn when_too_many_writes_wait_a_part_of_a_call_is_taken() {
+        let tasks = Tasks::new(Handle::current(), Arc::default());
+        let all = tasks.write_room(DATA_BYTES_MAX, WriteKind::Call).take().await;
+        let waiting: Vec<_> = (0..8)
+            .map(|_| tasks.write_room(1 << 20, WriteKind::Call))
+            .collect();
+        assert!(waiting.iter().all(|room| room.len == 1 << 20));
+        let small = tasks.write_room(4096, WriteKind::Call);
+        let part = tasks.write_room(1 << 20, WriteKind::Call);
+        let pages = tasks.write_room(1 << 20, WriteKind::Pages);
+        assert_eq!((small.len, part.len, pages.len), (4096, PART_BYTES, 1 << 20));
+        drop((all, waiting));
+        assert!(part.take().await.is_some() && pages.take().await.is_some());
+    }
+}

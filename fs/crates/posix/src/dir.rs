@@ -1,0 +1,71 @@
+//! Listing directories.
+//!
+//! A name keeps its cookie while it exists in the directory, and new names get higher cookies. So a listing
+//! needs no snapshot: a name that exists during the whole listing is returned exactly once.
+
+use bramble_backend::ReadSet;
+use bytes::Bytes;
+use raftstore::meta::{FIRST_COOKIE, FileKind, Ino};
+
+use super::vfs::directory;
+use super::{FsError, Vfs};
+
+/// Cookie of `.`.
+const SELF_COOKIE: u64 = 1;
+/// Cookie of `..`.
+const PARENT_COOKIE: u64 = 2;
+
+/// One name in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirEntry {
+    pub name: Bytes,
+    /// The inode that the name refers to.
+    pub ino: Ino,
+    /// Kind of that inode.
+    pub kind: FileKind,
+    /// The listing continues after this cookie.
+    pub cookie: u64,
+}
+
+impl Vfs {
+    /// Returns up to `entries_max` entries after `cookie` (0: from the start). Returns none at the end.
+    pub async fn read_dir(
+        &self,
+        ino: Ino,
+        cookie: u64,
+        entries_max: usize,
+    ) -> Result<Vec<DirEntry>, FsError> {
+        self.refresh(ReadSet::whole(&[ino])).await?;
+        let reader = self.backend.reader();
+        let dir = directory(&reader, ino)?;
+        self.listings.read(&dir, cookie);
+        let mut entries = Vec::new();
+        if dir.nlink == 0 {
+            return Ok(entries);
+        }
+        for (dot_cookie, name, ino) in [
+            (SELF_COOKIE, &b"."[..], dir.ino),
+            (PARENT_COOKIE, &b".."[..], dir.parent),
+        ] {
+            if cookie < dot_cookie {
+                entries.push(DirEntry {
+                    name: Bytes::from_static(name),
+                    ino,
+                    kind: FileKind::Directory,
+                    cookie: dot_cookie,
+                });
+            }
+        }
+        let after = cookie.max(FIRST_COOKIE - 1);
+        let room = entries_max.saturating_sub(entries.len()).max(1);
+        for item in reader.list(ino, after, room)? {
+            entries.push(DirEntry {
+                name: item.name,
+                ino: item.entry.ino,
+                kind: item.entry.kind,
+                cookie: item.entry.cookie,
+            });
+        }
+        Ok(entries)
+    }
+}

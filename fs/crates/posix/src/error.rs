@@ -1,0 +1,145 @@
+//! Why a request failed, and the errno for it. Errnos are chosen only here.
+
+use bramble_backend::BackendError;
+use raftstore::kv::KvError;
+use raftstore::meta::{MetaError, Refusal, Reply};
+
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum FsError {
+    /// The filesystem's rules do not allow it.
+    #[error("{0}")]
+    Refused(Refusal),
+    /// The cluster could not do it.
+    #[error(transparent)]
+    Backend(BackendError),
+    /// EAGAIN: another owner holds a conflicting lock, and the caller did not want to wait.
+    #[error("a conflicting lock is held")]
+    WouldBlock,
+    /// EDEADLK: the caller would wait for its own lock.
+    #[error("waiting for this lock would be a deadlock")]
+    Deadlock,
+    /// ENOLCK: this node's lock table is full.
+    #[error("this node has too many lock owners")]
+    NoLocks,
+    /// EIO: this node lost its session after the file was opened or written, or after the call began. Other
+    /// nodes may have changed the file since, and some of its bytes may be lost.
+    #[error("this node lost its session since the file was opened or written: close and reopen it")]
+    SessionLost,
+    /// ENOSPC, EDQUOT, or EIO: a change was lost after it was acknowledged.
+    #[error("a change was lost after it was acknowledged: {0}")]
+    Lost(BackendError),
+    /// EINTR: a signal came while the request waited.
+    #[error("interrupted by a signal")]
+    Interrupted,
+    /// ETXTBSY.
+    #[error("another node runs this file as a program")]
+    Running,
+    /// ENXIO: there is no data (or no hole) at or after this offset.
+    #[error("no such data or hole at or after the offset")]
+    BeyondEnd,
+    /// ERANGE: the caller's buffer is too small for the value.
+    #[error("the buffer is too small")]
+    BufferTooSmall,
+    /// EIO: this operation cannot have such a reply. This is a bug.
+    #[error("unexpected reply of the state machine: {0}")]
+    UnexpectedReply(String),
+    /// EIO: the file changed faster than it could be read.
+    #[error("the file kept changing while it was read")]
+    Unstable,
+}
+
+impl FsError {
+    #[must_use]
+    pub fn errno(&self) -> i32 {
+        match self {
+            Self::Refused(refusal) => refusal_errno(*refusal),
+            Self::Backend(error) => backend_errno(error),
+            Self::Lost(cause) => match backend_errno(cause) {
+                errno @ (libc::ENOSPC | libc::EDQUOT) => errno,
+                // The cluster may have refused a name, for example with EEXIST. A program that calls fsync
+                // cannot interpret that.
+                _ => libc::EIO,
+            },
+            Self::WouldBlock => libc::EAGAIN,
+            Self::Deadlock => libc::EDEADLK,
+            Self::NoLocks => libc::ENOLCK,
+            Self::Interrupted => libc::EINTR,
+            Self::Running => libc::ETXTBSY,
+            Self::BeyondEnd => libc::ENXIO,
+            Self::BufferTooSmall => libc::ERANGE,
+            Self::UnexpectedReply(_) | Self::Unstable | Self::SessionLost => libc::EIO,
+        }
+    }
+
+    /// Whether the call failed because this daemon cannot go on.
+    #[must_use]
+    pub fn is_end_of_daemon(&self) -> bool {
+        matches!(self, Self::Backend(error) | Self::Lost(error) if error.is_end_of_daemon())
+    }
+
+    /// For a reply that the operation cannot have.
+    pub(super) fn unexpected(reply: &Reply) -> Self {
+        Self::UnexpectedReply(format!("{reply:?}"))
+    }
+}
+
+fn refusal_errno(refusal: Refusal) -> i32 {
+    match refusal {
+        Refusal::NotFound => libc::ENOENT,
+        Refusal::Exists => libc::EEXIST,
+        Refusal::NotDirectory => libc::ENOTDIR,
+        Refusal::IsDirectory => libc::EISDIR,
+        Refusal::NotEmpty => libc::ENOTEMPTY,
+        Refusal::Invalid => libc::EINVAL,
+        Refusal::NotPermitted => libc::EPERM,
+        Refusal::NameTooLong => libc::ENAMETOOLONG,
+        Refusal::TooManyLinks => libc::EMLINK,
+        Refusal::TooLarge => libc::EFBIG,
+        Refusal::NoAttribute => libc::ENODATA,
+        Refusal::AttributeTooLarge => libc::E2BIG,
+        Refusal::Stale => libc::ESTALE,
+        Refusal::QuotaExceeded => libc::EDQUOT,
+        Refusal::NoSpace => libc::ENOSPC,
+        Refusal::NoLocks => libc::ENOLCK,
+        Refusal::NotSupported => libc::EOPNOTSUPP,
+        Refusal::CrossesProjects => libc::EXDEV,
+        Refusal::ReadOnly => libc::EROFS,
+        Refusal::Busy => libc::EBUSY,
+    }
+}
+
+fn backend_errno(error: &BackendError) -> i32 {
+    match error {
+        BackendError::NoSpace => libc::ENOSPC,
+        BackendError::Meta(MetaError::Refused(refusal)) => refusal_errno(*refusal),
+        BackendError::Meta(MetaError::TooCostly) => libc::EFBIG,
+        BackendError::Meta(_)
+        | BackendError::ChunkGone(_)
+        | BackendError::ChunkLost(_)
+        | BackendError::Incomplete
+        | BackendError::NoQuorum(_)
+        | BackendError::Kv(_)
+        | BackendError::Stopped(_) => libc::EIO,
+    }
+}
+
+impl From<Refusal> for FsError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<BackendError> for FsError {
+    fn from(error: BackendError) -> Self {
+        match error {
+            BackendError::Meta(MetaError::Refused(refusal)) => Self::Refused(refusal),
+            other => Self::Backend(other),
+        }
+    }
+}
+
+impl From<KvError> for FsError {
+    fn from(error: KvError) -> Self {
+        Self::Backend(BackendError::Kv(error))
+    }
+}

@@ -1,0 +1,57 @@
+//! Protects running programs from writers on other nodes. Each kernel protects them on its own node.
+
+use std::time::Duration;
+
+use bramble_backend::ReadSet;
+use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, Inode, LockKind};
+
+use super::{FsError, LockRange, LockRequest, Vfs};
+
+const ELF_MAGIC: &[u8] = b"\x7fELF";
+/// The kernel reports the end of a program in the background. So a writer checks a few times before it fails.
+const BUSY_CHECKS_MAX: u32 = 5;
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Vfs {
+    /// Marks the file as running, until `handle` is released or this node's session ends.
+    pub(super) async fn mark_running(&self, ino: Ino, handle: u64, token: u64) -> Result<(), FsError> {
+        // The kernel closes a script before its interpreter starts, so a mark would only cost time.
+        if self.backend.reader().feature_level()? < EXECUTION_LOCKS_LEVEL
+            || self.read(ino, 0, 4).await? != ELF_MAGIC
+        {
+            return Ok(());
+        }
+        let request = LockRequest {
+            ino,
+            handle,
+            token,
+            kind: LockKind::Execution,
+            pid: 0,
+            exclusive: false,
+            range: LockRange::WHOLE,
+        };
+        match self.lock(request, false).await {
+            // A full lock table must not keep a program from starting.
+            Err(error) if error.errno() == libc::ENOLCK => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// ETXTBSY if another node runs the file.
+    pub(super) async fn check_not_running(&self, inode: &Inode) -> Result<(), FsError> {
+        if inode.mode & 0o111 == 0 {
+            return Ok(());
+        }
+        for _ in 0..BUSY_CHECKS_MAX {
+            let session = self.backend.session();
+            let locks = self.backend.reader().locks(inode.ino)?;
+            let mut owners = locks.iter().map(|lock| lock.owner);
+            if !owners.any(|owner| owner.kind == LockKind::Execution && owner.session != session) {
+                return Ok(());
+            }
+            tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
+            self.refresh(ReadSet::whole(&[inode.ino])).await?;
+        }
+        Err(FsError::Running)
+    }
+}

@@ -1,0 +1,52 @@
+//! Applies POSIX rules to replicated metadata and chunks. Needs no kernel.
+//!
+//! [`Vfs`] has one method for each kind of request. The files of this module group them by subject. Methods
+//! take plain values, and return inodes, bytes or an [`FsError`], which has an errno. `fuse` only translates.
+
+mod answers;
+mod attr;
+mod dir;
+mod error;
+mod execution;
+mod invalidate;
+mod listings;
+mod lock;
+mod lock_table;
+mod mapped_pages;
+mod name_search;
+mod namespace;
+mod open;
+mod open_handles;
+mod open_inodes;
+mod path_walks;
+mod read;
+mod space;
+mod sync;
+pub mod testing;
+#[cfg(test)]
+#[allow(clippy::duplicate_mod, reason = "see below")]
+mod tests;
+/// The same tests, on nodes that work under leases.
+#[cfg(test)]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "what holds on the one backend is to hold on the other"
+)]
+#[path = "tests/mod.rs"]
+mod tests_leased;
+mod types;
+mod vfs;
+mod wal_index;
+mod write;
+mod xattr;
+
+pub use dir::DirEntry;
+pub use error::FsError;
+pub use invalidate::Invalidations;
+pub use lock::LockRequest;
+pub use open_inodes::OpenInodes;
+pub use space::Seek;
+pub use types::{
+    Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
+};
+pub use vfs::{PosixLimits, Vfs};

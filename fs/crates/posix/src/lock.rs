@@ -1,0 +1,458 @@
+//! fcntl, open-file-description and flock locks: taking, waiting, releasing.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::{Backend, BackendError, ReadSet};
+use bramble_base::task;
+use bytes::Bytes;
+use raftstore::meta::{Ino, Lock, LockKind, LockOwner, MetaError, Op, Reply, SessionId};
+use tokio::sync::OwnedMutexGuard;
+
+use super::lock_table::{ActiveHolder, Edge, LockHolder, Waiting, conflict};
+use super::{FsError, LockRange, Vfs};
+
+/// A lock that a process on this node requests or queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockRequest {
+    pub ino: Ino,
+    /// The open file through which it is requested.
+    pub handle: u64,
+    /// The kernel's token for the owner.
+    pub token: u64,
+    pub kind: LockKind,
+    /// The process, for F_GETLK.
+    pub pid: u32,
+    pub exclusive: bool,
+    pub range: LockRange,
+}
+
+impl LockRequest {
+    fn holder(&self) -> LockHolder {
+        LockHolder {
+            ino: self.ino,
+            kind: self.kind,
+            token: self.token,
+        }
+    }
+
+    pub(super) fn lock(&self, session: SessionId) -> Lock {
+        Lock {
+            owner: LockOwner {
+                session,
+                token: self.token,
+                kind: self.kind,
+            },
+            pid: self.pid,
+            exclusive: self.exclusive,
+            start: self.range.start,
+            end: self.range.end,
+        }
+    }
+}
+
+impl Vfs {
+    /// Takes a lock, or changes the one that the owner has. With `wait`, waits for conflicting locks. If the
+    /// future is dropped while it waits, the lock is not taken.
+    pub async fn lock(&self, request: LockRequest, wait: bool) -> Result<(), FsError> {
+        if wait {
+            self.lock_waiting(&request, std::future::pending()).await
+        } else {
+            self.lock_at_once(&request).await
+        }
+    }
+
+    /// Takes a lock, and waits for it until `interrupted` completes. A signal ends the request only after
+    /// another owner has blocked it.
+    pub async fn lock_until(
+        &self,
+        request: LockRequest,
+        interrupted: impl Future<Output = ()>,
+    ) -> Result<(), FsError> {
+        self.lock_waiting(&request, interrupted).await
+    }
+
+    async fn lock_at_once(&self, request: &LockRequest) -> Result<(), FsError> {
+        let lock = self.lock_of(request);
+        // Propose the lock only if it may be granted. Otherwise, programs that poll for a lock would fill the
+        // log.
+        if self.conflicting(request.ino, &lock)?.is_some() {
+            self.refresh(ReadSet::whole(&[request.ino])).await?;
+            if self.conflicting(request.ino, &lock)?.is_some() {
+                return Err(FsError::WouldBlock);
+            }
+        }
+        match self.propose_lock(request).await? {
+            None => Ok(()),
+            Some(_) => Err(FsError::WouldBlock),
+        }
+    }
+
+    async fn lock_waiting(
+        &self,
+        request: &LockRequest,
+        interrupted: impl Future<Output = ()>,
+    ) -> Result<(), FsError> {
+        let mut interrupted = std::pin::pin!(interrupted);
+        let waiting = self.locks.wait(request.ino, self.lock_of(request));
+        let changed = waiting.changed.clone();
+        let mut was_blocked = false;
+        loop {
+            // Register before the attempt, so that no wake-up is missed.
+            let mut wake = std::pin::pin!(changed.notified());
+            wake.as_mut().enable();
+            let is_granted = tokio::select! {
+                biased;
+                is_granted = self.try_in_turn(request, &waiting) => is_granted?,
+                () = &mut interrupted, if was_blocked => return Err(FsError::Interrupted),
+            };
+            if is_granted {
+                return Ok(());
+            }
+            was_blocked = true;
+            let poll = Duration::from_millis(self.limits.lock_poll_ms);
+            tokio::select! {
+                biased;
+                () = &mut interrupted => return Err(FsError::Interrupted),
+                _ = tokio::time::timeout(poll, wake) => {}
+            }
+        }
+    }
+
+    /// Tries once to take the lock. Returns false if it is not available now.
+    async fn try_in_turn(&self, request: &LockRequest, waiting: &Waiting) -> Result<bool, FsError> {
+        if !waiting.is_next() {
+            return Ok(false);
+        }
+        // Propose the lock even if this node sees a conflict. So the holder's node learns that somebody
+        // waits.
+        let Some(blocker) = self.propose_lock(request).await? else {
+            return Ok(true);
+        };
+        let lock = self.lock_of(request);
+        if lock.owner.kind == LockKind::Posix
+            && let Some(steps) = waiting.blocked_by(lock, blocker.owner)
+            && self.all_still_block(&steps)?
+        {
+            return Err(FsError::Deadlock);
+        }
+        Ok(false)
+    }
+
+    /// Whether each blocker still holds a conflicting lock. The recorded blocker of a waiter may be outdated:
+    /// it may have unlocked since, and wait for another lock now. All owners in a cycle belong to this node,
+    /// so this node's state is recent enough.
+    fn all_still_block(&self, steps: &[Edge]) -> Result<bool, FsError> {
+        for step in steps {
+            let locks = self.backend.reader().file_locks(step.ino)?;
+            let mut held = locks.of_owner(step.blocker, step.lock.start, step.lock.end);
+            if !held.any(|held| conflict(&held, &step.lock)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns a lock that conflicts with `request`, from any node of the cluster.
+    pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        self.refresh(ReadSet::whole(&[request.ino])).await?;
+        match self.wal_index_blocker(request).await? {
+            None => self.conflicting(request.ino, &self.lock_of(request)),
+            blocker => Ok(blocker),
+        }
+    }
+
+    /// Releases the owner's locks on the range. Continues in the background if the future is dropped.
+    pub async fn unlock(&self, request: &LockRequest) -> Result<(), FsError> {
+        self.release_locks(request.holder(), request.range).await
+    }
+
+    /// A process closed one of its descriptors of the file. POSIX releases all its fcntl locks on the file
+    /// then.
+    pub async fn unlock_process(&self, ino: Ino, token: u64) -> Result<(), FsError> {
+        let holder = LockHolder {
+            ino,
+            kind: LockKind::Posix,
+            token,
+        };
+        self.locks.owner_closed(ino, token);
+        self.release_locks(holder, LockRange::WHOLE).await
+    }
+
+    /// Whether this is an fcntl lock through a file that is open for reading only. The kernel does not report when
+    /// its process closes that file.
+    #[must_use]
+    pub fn is_lock_of_reader(&self, request: &LockRequest) -> bool {
+        self.locks.is_reader(request.holder(), request.handle)
+    }
+
+    /// All such locks of this node.
+    pub fn locks_of_readers(&self) -> Result<Vec<(Ino, Lock)>, FsError> {
+        let session = self.backend.session();
+        let mut found = Vec::new();
+        for ino in self.locks.inodes_of_readers() {
+            for lock in self.backend.reader().file_locks(ino)?.iter() {
+                if lock.owner.session == session && self.locks.was_reader(LockHolder::of(ino, lock.owner)) {
+                    found.push((ino, lock));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Releases such locks of a process that has ended.
+    pub async fn unlock_ended_reader(&self, pid: u32) -> Result<(), FsError> {
+        let locks = self
+            .locks_of_readers()?
+            .into_iter()
+            .filter(|(_, lock)| lock.pid == pid);
+        let owners: BTreeSet<_> = locks.map(|(ino, lock)| (ino, lock.owner)).collect();
+        for (ino, owner) in owners {
+            let Some(active) = self.locks.begin_unlock(LockHolder::of(ino, owner)) else {
+                continue;
+            };
+            let _turn = active.turn().await;
+            // Read again in the turn: the kernel may have given the token to a new process, whose locks must stay.
+            let locks = self.backend.reader().file_locks(ino)?;
+            for lock in locks.of_owner(owner, 0, u64::MAX) {
+                if lock.pid == pid {
+                    let Lock { start, end, .. } = lock;
+                    propose_unlock(&*self.backend, ino, owner, LockRange { start, end }).await?;
+                }
+            }
+            forget_if_free(&*self.backend, &active, ino, owner)?;
+        }
+        Ok(())
+    }
+
+    /// The last descriptor of a handle was closed. Locks that were taken through it and still exist belong to
+    /// the open file itself, so they are released.
+    pub(super) async fn unlock_handle(&self, ino: Ino, handle: u64) -> Result<(), FsError> {
+        for holder in self.locks.holders_through(ino, handle) {
+            self.release_locks(holder, LockRange::WHOLE).await?;
+        }
+        Ok(())
+    }
+
+    /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
+    /// that is granted later is released again.
+    async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        let ino = request.ino;
+        if let Some(blocker) = self.wal_index_blocker(request).await? {
+            return Ok(Some(blocker));
+        }
+        if self.locks.take_wanted(ino) && !self.holds(ino, self.lock_of(request).owner)? {
+            // Another node waits for this lock, and learns of its release later than this node. Let it go
+            // first.
+            tokio::time::sleep(Duration::from_millis(self.limits.lock_handoff_ms)).await;
+        }
+        let active = self
+            .locks
+            .begin(request.holder(), request.handle)
+            .ok_or(FsError::NoLocks)?;
+        let proposal = LockProposal {
+            _turn: active.turn().await,
+            active,
+            backend: self.backend.clone(),
+            request: *request,
+        };
+        match task::outlive_caller(proposal.run()).await? {
+            LockOutcome::Granted(grant) => {
+                // Two nodes can pass the first check together. The file's exclusive lease orders their grants, so the
+                // later node sees the earlier lock here.
+                let blocker = self.wal_index_blocker(request).await?;
+                match blocker {
+                    None => grant.keep(),
+                    Some(_) => grant.take_back().await?,
+                }
+                Ok(blocker)
+            }
+            LockOutcome::Blocked(by) => Ok(Some(by)),
+        }
+    }
+
+    async fn release_locks(&self, holder: LockHolder, range: LockRange) -> Result<(), FsError> {
+        let Some(active) = self.locks.begin_unlock(holder) else {
+            return Ok(());
+        };
+        let backend = self.backend.clone();
+        task::outlive_caller(async move {
+            let _turn = active.turn().await;
+            let Some(session) = active.session() else {
+                return Ok(());
+            };
+            let owner = LockOwner {
+                session,
+                token: holder.token,
+                kind: holder.kind,
+            };
+            propose_unlock(&*backend, holder.ino, owner, range).await?;
+            forget_if_free(&*backend, &active, holder.ino, owner)
+        })
+        .await
+    }
+
+    fn lock_of(&self, request: &LockRequest) -> Lock {
+        request.lock(self.backend.session())
+    }
+
+    fn conflicting(&self, ino: Ino, lock: &Lock) -> Result<Option<Lock>, FsError> {
+        Ok(self.backend.reader().file_locks(ino)?.blocker(lock))
+    }
+
+    fn holds(&self, ino: Ino, owner: LockOwner) -> Result<bool, FsError> {
+        Ok(self.backend.reader().file_locks(ino)?.has_owner(owner))
+    }
+}
+
+enum LockOutcome {
+    Granted(Grant),
+    Blocked(Lock),
+}
+
+/// A proposed lock, in its holder's turn.
+struct LockProposal {
+    backend: Arc<dyn Backend>,
+    request: LockRequest,
+    _turn: OwnedMutexGuard<()>,
+    active: ActiveHolder,
+}
+
+impl LockProposal {
+    /// Repeats the proposal until the cluster has decided. If the session ends meanwhile, its locks end too.
+    /// Then the lock is proposed under the next session, unless the file has lost other locks.
+    async fn run(self) -> Result<LockOutcome, FsError> {
+        let ino = self.request.ino;
+        loop {
+            self.active.check(self.request.handle)?;
+            let session = self.backend.session();
+            let lock = self.request.lock(session);
+            let before = self.held_within(&lock)?;
+            let op = Op::Lock { ino, lock };
+            match self.backend.submit_within(Some(session), op, Bytes::new()).await {
+                Ok(Reply::Done) if self.active.granted(session) => {
+                    return Ok(LockOutcome::Granted(Grant {
+                        given: Some((self, lock, before)),
+                    }));
+                }
+                Ok(Reply::Done) | Err(BackendError::Meta(MetaError::SessionExpired(_))) => {}
+                Ok(Reply::Blocked(by)) => return Ok(LockOutcome::Blocked(by)),
+                Ok(other) => return Err(FsError::unexpected(&other)),
+                Err(error) => {
+                    if !matches!(error, BackendError::Meta(_)) {
+                        // The lock may still be granted. Remember the session, so that closing the file
+                        // releases the lock.
+                        self.active.granted(session);
+                    }
+                    return Err(error.into());
+                }
+            }
+        }
+    }
+
+    /// The owner's locks on the bytes that `lock` covers.
+    fn held_within(&self, lock: &Lock) -> Result<Vec<Lock>, FsError> {
+        let held = self.backend.reader().file_locks(self.request.ino)?;
+        let within = held.of_owner(lock.owner, lock.start, lock.end).map(|held| Lock {
+            start: held.start.max(lock.start),
+            end: held.end.min(lock.end),
+            ..held
+        });
+        Ok(within.collect())
+    }
+
+    /// Restores the owner's locks from before `lock` was granted. If one of them was stronger, another owner
+    /// may have taken a conflicting lock since. Then the weaker one stays.
+    async fn restore(self, lock: Lock, before: Vec<Lock>) -> Result<(), FsError> {
+        let ino = self.request.ino;
+        let mut free_from = Some(lock.start);
+        for held in before {
+            if let (Some(start), Some(end)) = (free_from, held.start.checked_sub(1))
+                && start <= end
+            {
+                propose_unlock(&*self.backend, ino, lock.owner, LockRange { start, end }).await?;
+            }
+            free_from = held.end.checked_add(1);
+            let op = Op::Lock { ino, lock: held };
+            self.backend
+                .submit_within(Some(lock.owner.session), op, Bytes::new())
+                .await?;
+        }
+        if let Some(start) = free_from.filter(|start| *start <= lock.end) {
+            let range = LockRange { start, end: lock.end };
+            propose_unlock(&*self.backend, ino, lock.owner, range).await?;
+        }
+        forget_if_free(&*self.backend, &self.active, ino, lock.owner)
+    }
+}
+
+/// A lock that was just granted, and the owner's earlier locks. If the caller is gone, the earlier locks are
+/// restored, still in the holder's turn. So a repeated request cannot lose the lock that it gets.
+struct Grant {
+    given: Option<(LockProposal, Lock, Vec<Lock>)>,
+}
+
+impl Grant {
+    fn keep(mut self) {
+        self.given = None;
+    }
+
+    async fn take_back(mut self) -> Result<(), FsError> {
+        match self.given.take() {
+            Some((proposal, lock, before)) => task::outlive_caller(proposal.restore(lock, before)).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        let (Some((proposal, lock, before)), Ok(runtime)) =
+            (self.given.take(), tokio::runtime::Handle::try_current())
+        else {
+            return;
+        };
+        runtime.spawn(async move {
+            if let Err(error) = proposal.restore(lock, before).await {
+                tracing::debug!(%error, "cannot release a lock whose request was cancelled");
+            }
+        });
+    }
+}
+
+async fn propose_unlock(
+    backend: &dyn Backend,
+    ino: Ino,
+    owner: LockOwner,
+    range: LockRange,
+) -> Result<(), FsError> {
+    let op = Op::Unlock {
+        ino,
+        owner,
+        start: range.start,
+        end: range.end,
+    };
+    match backend.submit_within(Some(owner.session), op, Bytes::new()).await {
+        // An expired session and a freed inode have no locks, so there is nothing to release.
+        Ok(_)
+        | Err(BackendError::Meta(
+            MetaError::SessionExpired(_) | MetaError::Refused(raftstore::meta::Refusal::Stale),
+        )) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Must run in the holder's turn, so that no lock is granted between the check and the change.
+fn forget_if_free(
+    backend: &dyn Backend,
+    active: &ActiveHolder,
+    ino: Ino,
+    owner: LockOwner,
+) -> Result<(), FsError> {
+    if !backend.reader().file_locks(ino)?.has_owner(owner) {
+        active.freed();
+    }
+    Ok(())
+}

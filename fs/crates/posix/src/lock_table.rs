@@ -1,0 +1,598 @@
+//! What this node knows about locks and open files: which owners may hold locks, which requests wait and in
+//! which order, and which open files have lost their session. Closing a file without locks costs nothing.
+//!
+//! The locks themselves are replicated state. Waiting is local: each inode has a queue. Of several
+//! conflicting waiters on this node, only the first one asks the cluster.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use bramble_backend::LossMark;
+use bramble_backend::mount_log::{KeptHandle, KeptLockOwner, KeptMount, LossRecord, MountLog};
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::meta::{Ino, Lock, LockKind, LockOwner, SessionId};
+use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
+
+use super::open_handles::{OpenHandle, OpenHandles};
+use super::{FsError, LockRange};
+
+/// How many owners are followed in the search for a deadlock.
+const DEADLOCK_DEPTH_MAX: usize = 64;
+/// Inodes on which other nodes are known to want a lock. Forgetting one costs only fairness.
+const WANTED_MAX: usize = 1024;
+
+/// An owner of locks on this node, for one inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct LockHolder {
+    pub(super) ino: Ino,
+    pub(super) kind: LockKind,
+    /// The kernel's owner token.
+    pub(super) token: u64,
+}
+
+impl LockHolder {
+    pub(super) fn of(ino: Ino, owner: LockOwner) -> Self {
+        let LockOwner { kind, token, .. } = owner;
+        Self { ino, kind, token }
+    }
+
+    fn logged(self) -> KeptLockOwner {
+        (self.ino, self.kind, self.token)
+    }
+
+    fn first(ino: Ino) -> Self {
+        Self {
+            ino,
+            kind: LockKind::Posix,
+            token: 0,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct LockHolderState {
+    /// The handle of its last lock request.
+    handle: u64,
+    /// The handle that the mount's log has.
+    logged_handle: u64,
+    /// The session under which it may hold locks. `None` if it holds none.
+    session: Option<SessionId>,
+    /// Its requests in progress.
+    users: u32,
+    turn: Arc<Turn<()>>,
+}
+
+/// Locks on an inode that were lost with a session.
+#[derive(Debug, Default)]
+struct LostLocks {
+    /// The session that ended. All files that were open then have lost their locks: this node does not know
+    /// which of its programs relies on which lock.
+    session: SessionId,
+    /// Kernel tokens of the owners that had locks.
+    owners: HashSet<u64>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    id: u64,
+    lock: Lock,
+    blocked_by: Option<LockOwner>,
+}
+
+/// A waiter and the owner that blocks it, in the search for a deadlock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Edge {
+    pub(super) ino: Ino,
+    /// The lock that the waiter wants.
+    pub(super) lock: Lock,
+    /// The owner that had a conflicting lock when the cluster last refused this one.
+    pub(super) blocker: LockOwner,
+}
+
+#[derive(Debug, Default)]
+struct LockQueue {
+    waiters: VecDeque<Waiter>,
+    changed: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct LockTableState {
+    held: BTreeMap<LockHolder, LockHolderState>,
+    open: OpenHandles,
+    lost: HashMap<Ino, LostLocks>,
+    /// The newest session of this node that has ended.
+    last_ended_session: SessionId,
+    waiting: HashMap<Ino, LockQueue>,
+    /// Inodes on which another node was refused a lock since this node last released one.
+    wanted: HashSet<Ino>,
+    next_id: u64,
+}
+
+impl LockTableState {
+    fn of_inode(&self, ino: Ino) -> impl Iterator<Item = (&LockHolder, &LockHolderState)> {
+        self.held
+            .range(LockHolder::first(ino)..LockHolder::first(ino.saturating_add(1)))
+    }
+
+    fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
+        holder.kind == LockKind::Posix && self.open.get(holder.ino, handle).is_some_and(|open| !open.writes)
+    }
+
+    /// Fails if `by` relies on locks that are lost.
+    fn check_locks(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
+        let Some(lost) = self.lost.get(&ino) else {
+            return Ok(());
+        };
+        let handle = by.handle.and_then(|handle| self.open.get(ino, handle));
+        let is_lost = by.mapped
+            || handle.is_some_and(|open| open.opened_after < lost.session)
+            || by.owner.is_some_and(|owner| lost.owners.contains(&owner));
+        if is_lost {
+            Err(FsError::SessionLost)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Lock holders, waiters and open files of one node.
+pub(super) struct LockTable {
+    log: Arc<MountLog>,
+    inner: Mutex<LockTableState>,
+    owners_max: usize,
+}
+
+impl LockTable {
+    pub(super) fn new(owners_max: usize, log: Arc<MountLog>) -> Self {
+        Self {
+            log,
+            inner: Mutex::default(),
+            owners_max,
+        }
+    }
+
+    /// Registers a request for a lock. Returns `None` if the table is full.
+    pub(super) fn begin(self: &Arc<Self>, holder: LockHolder, handle: u64) -> Option<ActiveHolder> {
+        let mut inner = self.lock();
+        if inner.held.len() >= self.owners_max && !inner.held.contains_key(&holder) {
+            return None;
+        }
+        let held = inner.held.entry(holder).or_insert_with(|| LockHolderState {
+            handle,
+            logged_handle: handle,
+            session: None,
+            users: 0,
+            turn: Arc::default(),
+        });
+        held.handle = handle;
+        held.users += 1;
+        Some(ActiveHolder {
+            holder,
+            turn: held.turn.clone(),
+            table: self.clone(),
+        })
+    }
+
+    /// Registers the release of locks. Returns `None` if `holder` has no locks and no request in progress.
+    pub(super) fn begin_unlock(self: &Arc<Self>, holder: LockHolder) -> Option<ActiveHolder> {
+        let mut inner = self.lock();
+        let held = inner.held.get_mut(&holder)?;
+        held.users += 1;
+        Some(ActiveHolder {
+            holder,
+            turn: held.turn.clone(),
+            table: self.clone(),
+        })
+    }
+
+    /// The holders that last locked `ino` through `handle` and may still have locks.
+    pub(super) fn holders_through(&self, ino: Ino, handle: u64) -> Vec<LockHolder> {
+        let inner = self.lock();
+        inner
+            .of_inode(ino)
+            .filter(|(_, held)| held.handle == handle)
+            .map(|(holder, _)| *holder)
+            .collect()
+    }
+
+    /// Whether `holder` takes fcntl locks, and `handle` is open for reading only.
+    pub(super) fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
+        self.lock().is_reader(holder, handle)
+    }
+
+    /// The inodes on which such holders may have locks.
+    pub(super) fn inodes_of_readers(&self) -> BTreeSet<Ino> {
+        let inner = self.lock();
+        let readers = inner
+            .held
+            .iter()
+            .filter(|(holder, held)| inner.is_reader(**holder, held.handle));
+        readers.map(|(holder, _)| holder.ino).collect()
+    }
+
+    /// Whether the last request of `holder` was that of a reader.
+    pub(super) fn was_reader(&self, holder: LockHolder) -> bool {
+        let inner = self.lock();
+        inner
+            .held
+            .get(&holder)
+            .is_some_and(|held| inner.is_reader(holder, held.handle))
+    }
+
+    /// Counts the handles of an inode, up to two.
+    pub(super) fn handles_of(&self, ino: Ino) -> usize {
+        self.lock().open.of_inode(ino).take(2).count()
+    }
+
+    pub(super) fn last_ended_session(&self) -> SessionId {
+        self.lock().last_ended_session
+    }
+
+    pub(super) fn opened(&self, ino: Ino, handle: u64, open: OpenHandle) {
+        let kept = KeptHandle {
+            writes: open.writes,
+            opened_after: open.opened_after,
+        };
+        self.log_mark(ino, handle, open.reported);
+        self.log.opened(ino, handle, kept);
+        self.lock().open.insert(ino, handle, open);
+    }
+
+    /// Takes over the lock owners of an earlier daemon, whose session goes on.
+    pub(super) fn take_over(&self, earlier: &KeptMount) {
+        let mut inner = self.lock();
+        inner.last_ended_session = earlier.last_ended_session;
+        for ((ino, kind, token), handle) in &earlier.lock_owners {
+            self.log.lock_owner((*ino, *kind, *token), *handle);
+            let holder = LockHolder {
+                ino: *ino,
+                kind: *kind,
+                token: *token,
+            };
+            let held = LockHolderState {
+                handle: *handle,
+                logged_handle: *handle,
+                session: earlier.session,
+                users: 0,
+                turn: Arc::default(),
+            };
+            inner.held.insert(holder, held);
+        }
+    }
+
+    /// Whether the file is open for writing on this node.
+    pub(super) fn is_written(&self, ino: Ino) -> bool {
+        self.lock().open.of_inode(ino).any(|open| open.writes)
+    }
+
+    /// The losses that an fsync through `handle` has reported. `None` if the handle is unknown.
+    pub(super) fn reported(&self, ino: Ino, handle: Option<u64>) -> Option<LossMark> {
+        let inner = self.lock();
+        inner.open.get(ino, handle?).map(|open| open.reported)
+    }
+
+    /// An fsync through `handle` has reported all losses up to `upto`.
+    pub(super) fn set_reported(&self, ino: Ino, handle: Option<u64>, upto: LossMark) {
+        let mut inner = self.lock();
+        if let Some(handle) = handle
+            && let Some(open) = inner.open.get(ino, handle).copied()
+            && open.reported != upto
+        {
+            inner.open.insert(
+                ino,
+                handle,
+                OpenHandle {
+                    reported: upto,
+                    ..open
+                },
+            );
+            self.log_mark(ino, handle, upto);
+        }
+    }
+
+    fn log_mark(&self, ino: Ino, handle: u64, LossMark(upto): LossMark) {
+        if upto > 0 {
+            self.log.loss(LossRecord::Mark { ino, handle, upto });
+        }
+    }
+
+    /// A handle was closed. Lost locks are forgotten with the last handle that was open when they were lost.
+    /// Returns false if it was not open.
+    pub(super) fn closed(&self, ino: Ino, handle: u64) -> bool {
+        let mut inner = self.lock();
+        if !inner.open.remove(ino, handle) {
+            return false;
+        }
+        self.log.closed(ino, handle);
+        if let Some(lost) = inner.lost.get(&ino)
+            && !inner
+                .open
+                .of_inode(ino)
+                .any(|open| open.opened_after < lost.session)
+        {
+            inner.lost.remove(&ino);
+        }
+        true
+    }
+
+    /// A process closed a descriptor of the file. POSIX releases its locks then, so it relies on none of
+    /// them.
+    pub(super) fn owner_closed(&self, ino: Ino, token: u64) {
+        if let Some(lost) = self.lock().lost.get_mut(&ino) {
+            lost.owners.remove(&token);
+        }
+    }
+
+    /// `session` has ended, and its locks are lost.
+    pub(super) fn session_over(&self, session: SessionId) {
+        let mut guard = self.lock();
+        let inner = &mut *guard;
+        inner.last_ended_session = inner.last_ended_session.max(session);
+        for (holder, held) in &mut inner.held {
+            if held.session.is_none_or(|under| under > session) {
+                continue;
+            }
+            held.session = None;
+            if inner.open.of_inode(holder.ino).next().is_some() {
+                let lost = inner.lost.entry(holder.ino).or_default();
+                lost.session = session;
+                lost.owners.insert(holder.token);
+            }
+        }
+        inner
+            .held
+            .retain(|_, held| held.users > 0 || held.session.is_some());
+    }
+
+    /// Fails with [`FsError::SessionLost`] if `by` must not change `ino`. A file that was open for writing
+    /// when a session ended must not be changed through that handle: its program does not know what other
+    /// nodes have changed since. Mapped pages are refused too then, because the kernel does not say which
+    /// program changed them.
+    pub(super) fn check(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
+        let inner = self.lock();
+        inner.check_locks(ino, by)?;
+        let is_old = |open: &OpenHandle| open.writes && open.opened_after < inner.last_ended_session;
+        let is_lost = if by.mapped {
+            inner.open.of_inode(ino).any(is_old)
+        } else {
+            let handle = by.handle.and_then(|handle| inner.open.get(ino, handle));
+            handle.is_some_and(is_old)
+        };
+        if is_lost {
+            Err(FsError::SessionLost)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Adds a waiter to the queue of the inode.
+    pub(super) fn wait(self: &Arc<Self>, ino: Ino, lock: Lock) -> Waiting {
+        let mut inner = self.lock();
+        inner.next_id += 1;
+        let id = inner.next_id;
+        let queue = inner.waiting.entry(ino).or_default();
+        queue.waiters.push_back(Waiter {
+            id,
+            lock,
+            blocked_by: None,
+        });
+        Waiting {
+            id,
+            ino,
+            changed: queue.changed.clone(),
+            table: self.clone(),
+        }
+    }
+
+    /// A lock on `ino` was released. Its waiters try again.
+    pub(super) fn wake(&self, ino: Ino) {
+        if let Some(queue) = self.lock().waiting.get_mut(&ino) {
+            for waiter in &mut queue.waiters {
+                waiter.blocked_by = None;
+            }
+            queue.changed.notify_waiters();
+        }
+    }
+
+    /// All waiters try again.
+    pub(super) fn wake_all(&self) {
+        for queue in self.lock().waiting.values() {
+            queue.changed.notify_waiters();
+        }
+    }
+
+    /// Another node was refused a lock on `ino`.
+    pub(super) fn wanted_elsewhere(&self, ino: Ino) {
+        let mut inner = self.lock();
+        if inner.wanted.len() < WANTED_MAX {
+            inner.wanted.insert(ino);
+        }
+    }
+
+    /// Whether another node was refused a lock on `ino`. Forgets it, so that this node lets others go first
+    /// once.
+    pub(super) fn take_wanted(&self, ino: Ino) -> bool {
+        self.lock().wanted.remove(&ino)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LockTableState> {
+        self.inner.lock()
+    }
+}
+
+/// Who changes a file, as far as the kernel says.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Changer {
+    pub(super) handle: Option<u64>,
+    /// The kernel's owner token.
+    pub(super) owner: Option<u64>,
+    /// The change comes from a mapping. The kernel does not say through which open file.
+    pub(super) mapped: bool,
+}
+
+impl Changer {
+    /// A change through this open file, if one is named.
+    pub(super) fn through(handle: Option<u64>) -> Self {
+        Self {
+            handle,
+            ..Self::default()
+        }
+    }
+}
+
+/// A holder with a request in progress. The table does not forget the holder before this is dropped.
+#[must_use]
+pub(super) struct ActiveHolder {
+    holder: LockHolder,
+    turn: Arc<Turn<()>>,
+    table: Arc<LockTable>,
+}
+
+impl ActiveHolder {
+    /// Waits until the holder's other requests are done, so that they stay in order.
+    pub(super) async fn turn(&self) -> OwnedMutexGuard<()> {
+        self.turn.clone().lock_owned().await
+    }
+
+    /// The session under which the holder may hold locks.
+    pub(super) fn session(&self) -> Option<SessionId> {
+        self.table.lock().held.get(&self.holder)?.session
+    }
+
+    /// The holder was granted a lock under `session`. Returns false if the session has ended since, and the
+    /// lock with it.
+    pub(super) fn granted(&self, session: SessionId) -> bool {
+        let mut inner = self.table.lock();
+        if session <= inner.last_ended_session {
+            return false;
+        }
+        if let Some(held) = inner.held.get_mut(&self.holder) {
+            let was_known = held.session.replace(session).is_some() && held.logged_handle == held.handle;
+            held.logged_handle = held.handle;
+            if !was_known {
+                self.table.log.lock_owner(self.holder.logged(), held.handle);
+            }
+        }
+        true
+    }
+
+    /// The holder has no locks. Must be called in its turn.
+    pub(super) fn freed(&self) {
+        if let Some(held) = self.table.lock().held.get_mut(&self.holder)
+            && held.session.take().is_some()
+        {
+            self.table.log.lock_owner_gone(self.holder.logged());
+        }
+    }
+
+    /// Fails if the request relies on locks that are lost.
+    pub(super) fn check(&self, handle: u64) -> Result<(), FsError> {
+        let by = Changer {
+            handle: Some(handle),
+            owner: Some(self.holder.token),
+            mapped: false,
+        };
+        self.table.lock().check_locks(self.holder.ino, by)
+    }
+}
+
+impl Drop for ActiveHolder {
+    fn drop(&mut self) {
+        let mut inner = self.table.lock();
+        if let Some(held) = inner.held.get_mut(&self.holder) {
+            held.users -= 1;
+            if held.users == 0 && held.session.is_none() {
+                inner.held.remove(&self.holder);
+            }
+        }
+    }
+}
+
+/// A place in the queue. Dropping it leaves the queue.
+#[must_use]
+pub(super) struct Waiting {
+    id: u64,
+    ino: Ino,
+    pub(super) changed: Arc<Notify>,
+    table: Arc<LockTable>,
+}
+
+impl Waiting {
+    /// Whether no earlier waiter on this node wants a conflicting lock.
+    pub(super) fn is_next(&self) -> bool {
+        let inner = self.table.lock();
+        let Some(queue) = inner.waiting.get(&self.ino) else {
+            return true;
+        };
+        let Some(mine) = queue.waiters.iter().find(|waiter| waiter.id == self.id) else {
+            return true;
+        };
+        !queue
+            .waiters
+            .iter()
+            .take_while(|waiter| waiter.id != self.id)
+            .any(|earlier| conflict(&earlier.lock, &mine.lock))
+    }
+
+    /// Records that `blocker` has a lock that conflicts with `mine`. Returns the cycle if `blocker` waits for
+    /// the owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so the
+    /// caller must check each edge.
+    pub(super) fn blocked_by(&self, mine: Lock, blocker: LockOwner) -> Option<Vec<Edge>> {
+        let mut inner = self.table.lock();
+        if let Some(queue) = inner.waiting.get_mut(&self.ino)
+            && let Some(waiter) = queue.waiters.iter_mut().find(|waiter| waiter.id == self.id)
+        {
+            // The session may have changed since the wait began.
+            waiter.lock = mine;
+            waiter.blocked_by = Some(blocker);
+        }
+        let mut path = vec![Edge {
+            ino: self.ino,
+            lock: mine,
+            blocker,
+        }];
+        let mut owner = blocker;
+        while path.len() <= DEADLOCK_DEPTH_MAX {
+            if owner == mine.owner {
+                return Some(path);
+            }
+            let next = inner.waiting.iter().find_map(|(ino, queue)| {
+                let of_owner = |waiter: &&Waiter| waiter.lock.owner == owner && waiter.blocked_by.is_some();
+                let waiter = queue.waiters.iter().find(of_owner)?;
+                Some(Edge {
+                    ino: *ino,
+                    lock: waiter.lock,
+                    blocker: waiter.blocked_by?,
+                })
+            })?;
+            owner = next.blocker;
+            path.push(next);
+        }
+        None
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        let mut inner = self.table.lock();
+        if let Some(queue) = inner.waiting.get_mut(&self.ino) {
+            queue.waiters.retain(|waiter| waiter.id != self.id);
+            queue.changed.notify_waiters();
+            if queue.waiters.is_empty() {
+                inner.waiting.remove(&self.ino);
+            }
+        }
+    }
+}
+
+/// Whether two owners cannot hold these locks at the same time.
+pub(super) fn conflict(a: &Lock, b: &Lock) -> bool {
+    let range = |lock: &Lock| LockRange {
+        start: lock.start,
+        end: lock.end,
+    };
+    a.owner.kind == b.owner.kind
+        && a.owner != b.owner
+        && (a.exclusive || b.exclusive)
+        && range(a).overlaps(range(b))
+}

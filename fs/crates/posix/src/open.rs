@@ -1,0 +1,222 @@
+//! Opening, creating and closing files.
+
+use bramble_backend::ReadSet;
+use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply};
+
+use super::lock_table::Changer;
+use super::open_inodes::Opening;
+use super::vfs::{ENTRY_BYTES, LOOKUP_TRIES, check_name_length, present};
+use super::{Caller, FsError, OpenCache, OpenFlags, OpenedFile, Vfs};
+
+impl Vfs {
+    /// Opens a file. The kernel has checked the permissions.
+    pub async fn open(&self, ino: Ino, flags: OpenFlags) -> Result<OpenedFile, FsError> {
+        self.open_for(ino, flags, None).await
+    }
+
+    /// As [`Vfs::open`]. If the kernel runs the file as a program, `execution` is a number for this run.
+    pub async fn open_for(
+        &self,
+        ino: Ino,
+        flags: OpenFlags,
+        execution: Option<u64>,
+    ) -> Result<OpenedFile, FsError> {
+        let opening = self.open.begin_open(ino);
+        let inode = self.still_there(&opening, ino).await?;
+        // If the session ends after this, the handle is lost. An open that had to wait for a new session is
+        // valid.
+        let opened_after = self.locks.last_ended_session();
+        if (flags.write || flags.truncate) && inode.kind == FileKind::Regular {
+            self.check_writable(&inode)?;
+            self.check_not_running(&inode).await?;
+        }
+        let inode = self.truncate_if_asked(inode, flags).await?;
+        self.invalidations().wait_delivered(ino).await;
+        let handle = self.handle_number();
+        if let Some(token) = execution {
+            // In a box, because few opens need this large future.
+            Box::pin(self.mark_running(ino, handle, token)).await?;
+        }
+        opening.succeed();
+        // Pages that this daemon does not know come from an earlier one. No lease covers them.
+        let is_known = self.invalidations().is_cached(ino);
+        Ok(OpenedFile {
+            handle: self.add_handle(ino, handle, flags.write, opened_after),
+            inode,
+            cache: if is_known {
+                OpenCache::Keep
+            } else {
+                OpenCache::Renew
+            },
+        })
+    }
+
+    pub async fn open_dir(&self, ino: Ino) -> Result<OpenedFile, FsError> {
+        let opening = self.open.begin_open(ino);
+        let inode = self.still_there(&opening, ino).await?;
+        if inode.kind != FileKind::Directory {
+            return Err(Refusal::NotDirectory.into());
+        }
+        opening.succeed();
+        let handle = self.new_handle(ino, false, self.locks.last_ended_session());
+        let cache = self
+            .listings
+            .opened(&inode, handle, |ino| self.locks.handles_of(ino));
+        Ok(OpenedFile { handle, inode, cache })
+    }
+
+    /// Creates a regular file and opens it. Without `flags.exclusive`, opens the file that has the name
+    /// already.
+    pub async fn create(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        new: NewInode,
+        flags: OpenFlags,
+    ) -> Result<OpenedFile, FsError> {
+        check_name_length(name)?;
+        self.check_space(ENTRY_BYTES).await?;
+        for _ in 0..LOOKUP_TRIES {
+            if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
+                self.wal_indexes.note_name(parent, name, file.inode.ino);
+                return Ok(file);
+            }
+        }
+        Err(Refusal::Stale.into())
+    }
+
+    /// Returns `None` if the name existed, and another node removed its file before the open.
+    async fn try_create(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        new: NewInode,
+        flags: OpenFlags,
+    ) -> Result<Option<OpenedFile>, FsError> {
+        let caller = Caller {
+            uid: new.uid,
+            gid: new.gid,
+            handle: None,
+        };
+        let creating = self.open.begin_create();
+        let opened_after = self.locks.last_ended_session();
+        let reply = self
+            .submit(Op::Create {
+                parent,
+                name: name.to_vec().into(),
+                new,
+                exclusive: flags.exclusive,
+                ino: None,
+            })
+            .await?;
+        match reply {
+            Reply::Inode(inode) => {
+                self.open.record_ino(inode.ino);
+                self.open.begin_open(inode.ino).succeed();
+                drop(creating);
+                Ok(Some(OpenedFile {
+                    handle: self.new_handle(inode.ino, flags.write, opened_after),
+                    inode,
+                    cache: OpenCache::Keep,
+                }))
+            }
+            // Another program has just created the file, so the kernel has not checked its permissions.
+            Reply::Existing(inode) if may_surely_open(&inode, caller, flags) => {
+                drop(creating);
+                match self.open(inode.ino, flags).await {
+                    Err(FsError::Refused(Refusal::Stale)) => Ok(None),
+                    opened => opened.map(Some),
+                }
+            }
+            // ESTALE makes the kernel look the name up again, and repeat the call with its own permission
+            // checks.
+            Reply::Existing(_) => Err(Refusal::Stale.into()),
+            other => Err(FsError::unexpected(&other)),
+        }
+    }
+
+    /// Closes a handle, and releases its open-file-description and flock locks.
+    pub async fn release(&self, ino: Ino, handle: u64) -> Result<(), FsError> {
+        let unlocked = self.unlock_handle(ino, handle).await;
+        self.close(ino, handle);
+        self.forget_unreadable(ino);
+        unlocked
+    }
+
+    /// Bytes that nobody can read any more need not be committed.
+    pub(super) fn forget_unreadable(&self, ino: Ino) {
+        let is_open = || !self.open.open_among(&[ino]).is_empty();
+        self.backend.forget_unreadable(ino, &is_open);
+    }
+
+    pub fn release_dir(&self, ino: Ino, handle: u64) {
+        self.listings.closed(ino, handle);
+        self.close(ino, handle);
+    }
+
+    fn close(&self, ino: Ino, handle: u64) {
+        // The kernel repeats a request if the last daemon ended before it had answered.
+        if self.locks.closed(ino, handle) {
+            self.open.close(ino);
+        }
+    }
+
+    /// Returns the inode. ESTALE if it has no name and this node did not have it open: it may be freed at any
+    /// moment.
+    async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
+        self.refresh(ReadSet::whole(&[ino])).await?;
+        let inode = present(&self.backend.reader(), ino)?;
+        if inode.nlink == 0 && !opening.was_open {
+            return Err(Refusal::Stale.into());
+        }
+        Ok(inode)
+    }
+
+    /// EROFS for files in a snapshot.
+    fn check_writable(&self, inode: &Inode) -> Result<(), FsError> {
+        if inode.project == NO_PROJECT {
+            return Ok(());
+        }
+        let reader = self.backend.reader();
+        let (project, level) = (reader.project(inode.project)?, reader.feature_level()?);
+        if project.is_some_and(|project| project.is_read_only(inode, level)) {
+            return Err(Refusal::ReadOnly.into());
+        }
+        Ok(())
+    }
+
+    async fn truncate_if_asked(&self, inode: Inode, flags: OpenFlags) -> Result<Inode, FsError> {
+        if !flags.truncate || inode.kind != FileKind::Regular {
+            return Ok(inode);
+        }
+        self.drop_capability(&inode).await?;
+        let ino = inode.ino;
+        let fence = self.fence(ino, Changer::default())?;
+        let change = AttrChange {
+            size: Some(0),
+            kill_suid_sgid: flags.kill_suid_sgid,
+            ..AttrChange::default()
+        };
+        let op = Op::SetAttr { ino, change };
+        self.submit_fenced_for_inode(fence, op).await
+    }
+}
+
+/// Whether the caller is certainly allowed to open the file. Supplementary groups and ACLs are not known
+/// here.
+fn may_surely_open(inode: &Inode, caller: Caller, flags: OpenFlags) -> bool {
+    if inode.kind != FileKind::Regular {
+        return false;
+    }
+    if caller.is_root() {
+        return true;
+    }
+    let mut wanted = 0;
+    if flags.read {
+        wanted |= 0o4;
+    }
+    if flags.write || flags.truncate {
+        wanted |= 0o2;
+    }
+    caller.uid == inode.uid && (inode.mode >> 6) & wanted == wanted
+}

@@ -1,0 +1,54 @@
+//! Open files and directories of this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bramble_backend::LossMark;
+use raftstore::meta::{Ino, SessionId};
+
+/// An open file or directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct OpenHandle {
+    pub(super) writes: bool,
+    /// The newest session of this node that had ended when it was opened.
+    pub(super) opened_after: SessionId,
+    /// The losses that an fsync through it has reported, or need not report.
+    pub(super) reported: LossMark,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OpenHandles {
+    /// By inode and handle. Handles differ only after a session has ended, so they share their values to save memory.
+    handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
+    last_reader: Option<Arc<OpenHandle>>,
+    last_writer: Option<Arc<OpenHandle>>,
+}
+
+impl OpenHandles {
+    pub(super) fn insert(&mut self, ino: Ino, handle: u64, open: OpenHandle) {
+        let last = if open.writes {
+            &mut self.last_writer
+        } else {
+            &mut self.last_reader
+        };
+        last.take_if(|last| **last != open);
+        let shared = last.get_or_insert_with(|| Arc::new(open));
+        self.handles.insert((ino, handle), shared.clone());
+    }
+
+    /// Returns false if it was not open.
+    pub(super) fn remove(&mut self, ino: Ino, handle: u64) -> bool {
+        self.handles.remove(&(ino, handle)).is_some()
+    }
+
+    pub(super) fn get(&self, ino: Ino, handle: u64) -> Option<&OpenHandle> {
+        self.handles.get(&(ino, handle)).map(Arc::as_ref)
+    }
+
+    /// The handles of one inode.
+    pub(super) fn of_inode(&self, ino: Ino) -> impl Iterator<Item = &OpenHandle> {
+        self.handles
+            .range((ino, 0)..=(ino, u64::MAX))
+            .map(|(_, open)| &**open)
+    }
+}

@@ -1,0 +1,163 @@
+//! fallocate, lseek for data and holes, and copies that share chunks.
+
+use bramble_backend::{ReadSet, SyncWhat};
+use bytes::Bytes;
+use raftstore::meta::{AttrChange, Fallocate, FileKind, Ino, Inode, Op, Refusal, Reply, Source};
+
+use super::lock_table::Changer;
+use super::vfs::present;
+use super::{Caller, FsError, Vfs};
+
+/// Largest range that one copy op shares, bytes. The copy of a huge file must not block all other ops.
+const COPY_BYTES_MAX: u64 = 64 << 20;
+
+/// What fallocate can do.
+pub type FallocateMode = Fallocate;
+
+/// What lseek searches for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Seek {
+    /// The next byte that was written.
+    Data,
+    /// The next hole. The end of the file counts as one.
+    Hole,
+}
+
+impl Vfs {
+    /// Allocates, punches or zeroes a range.
+    pub async fn fallocate(
+        &self,
+        ino: Ino,
+        what: FallocateMode,
+        offset: u64,
+        len: u64,
+        caller: Caller,
+    ) -> Result<(), FsError> {
+        if len == 0 {
+            return Err(Refusal::Invalid.into());
+        }
+        let fence = self.fence(ino, Changer::through(caller.handle))?;
+        if what != Fallocate::PunchHole {
+            self.check_space(len).await?;
+        }
+        let op = Op::Fallocate {
+            ino,
+            what,
+            offset,
+            len,
+        };
+        let inode = self.submit_fenced_for_inode(fence, op).await?;
+        self.drop_privileges(&inode, caller).await
+    }
+
+    /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
+    pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        let mut knows_holes = true;
+        if self.may_have_changed_pages(ino) {
+            // The kernel writes changed pages back before it drops them.
+            self.invalidations().push(ino);
+            knows_holes = self.invalidations().wait_delivered(ino).await;
+        }
+        self.refresh(ReadSet::whole(&[ino])).await?;
+        let reader = self.backend.reader();
+        let size = present(&reader, ino)?.size;
+        if !self.backend.unflushed(ino, offset, size).is_empty() {
+            // Only extents show holes, so the pending bytes must be committed first.
+            self.backend.sync(SyncWhat::Inode(ino)).await?;
+        }
+        if offset >= size {
+            return Err(FsError::BeyondEnd);
+        }
+        if !knows_holes {
+            // A hole may count as data, but data must never count as a hole.
+            return Ok(if what == Seek::Data { offset } else { size });
+        }
+        let mut at = offset;
+        // Most searches end at the first or second extent, and `cp` makes two for each piece of a sparse file.
+        let mut page_extents = 2;
+        loop {
+            let extents = reader.extents(ino, at, size, page_extents)?;
+            let more = extents.len() >= page_extents;
+            page_extents = self.limits.extents_max.min(4 * page_extents);
+            for extent in extents {
+                let written = extent.source != Source::Zero;
+                match what {
+                    Seek::Data if written => return Ok(extent.offset.max(at)),
+                    Seek::Hole if !written || extent.offset > at => return Ok(at),
+                    Seek::Data | Seek::Hole => at = extent.end().max(at),
+                }
+            }
+            if !more || at >= size {
+                break;
+            }
+        }
+        match what {
+            Seek::Data => Err(FsError::BeyondEnd),
+            Seek::Hole => Ok(at.min(size)),
+        }
+    }
+
+    /// Copies a range by sharing its chunks, to another file or to another place in the same file. Returns
+    /// the number of bytes, which is less than `len` at the end of the source.
+    pub async fn copy_range(
+        &self,
+        source: (Ino, u64),
+        target: (Ino, u64),
+        len: u64,
+        caller: Caller,
+    ) -> Result<u64, FsError> {
+        let (source_ino, source_offset) = source;
+        let (target_ino, target_offset) = target;
+        if source_offset.checked_add(len).is_none() || target_offset.checked_add(len).is_none() {
+            return Err(Refusal::Invalid.into());
+        }
+        if source_ino == target_ino && source_offset.abs_diff(target_offset) < len {
+            return Err(Refusal::Invalid.into());
+        }
+        let fence = self.fence(target_ino, Changer::through(caller.handle))?;
+        let mut done = 0;
+        while done < len {
+            let step = (len - done).min(COPY_BYTES_MAX);
+            let op = Op::CopyRange {
+                source: source_ino,
+                source_offset: source_offset + done,
+                target: target_ino,
+                target_offset: target_offset + done,
+                len: step,
+            };
+            match self.submit_fenced(fence, op, Bytes::new()).await {
+                Ok(Reply::Copied { len: copied, inode }) => {
+                    if done == 0 && copied > 0 {
+                        self.drop_privileges(&inode, caller).await?;
+                    }
+                    done += copied;
+                    if copied < step {
+                        break;
+                    }
+                }
+                Ok(other) => return Err(FsError::unexpected(&other)),
+                Err(_) if done > 0 => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(done)
+    }
+
+    /// Clears setuid, setgid and capabilities after a change of contents, where the op does not do it itself.
+    async fn drop_privileges(&self, inode: &Inode, caller: Caller) -> Result<(), FsError> {
+        self.drop_capability(inode).await?;
+        if caller.is_root() || inode.kind != FileKind::Regular || inode.mode & 0o6000 == 0 {
+            return Ok(());
+        }
+        let change = AttrChange {
+            kill_suid_sgid: true,
+            ..AttrChange::default()
+        };
+        self.submit_for_inode(Op::SetAttr {
+            ino: inode.ino,
+            change,
+        })
+        .await?;
+        Ok(())
+    }
+}

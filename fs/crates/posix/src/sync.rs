@@ -1,0 +1,61 @@
+//! fsync, and how fsync and close report lost changes.
+
+use bramble_backend::{LossMark, SyncWhat};
+use raftstore::meta::{Ino, ROOT_INO};
+
+use super::lock_table::Changer;
+use super::{FsError, Vfs};
+
+impl Vfs {
+    /// Returns once the file's bytes, and all names and attributes changed on this node so far, are on the
+    /// devices of a majority. For the root directory, this includes the bytes of all files.
+    ///
+    /// # Errors
+    /// Also fails if some of these changes were lost since the last call through `handle`, or since the file
+    /// was opened. Through a handle that was open for writing when this node lost its session, each call
+    /// fails.
+    pub async fn sync(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
+        let what = sync_what(ino);
+        // Read first, so that two concurrent calls both report a loss.
+        let since = self.reported(ino, handle);
+        let synced = self.backend.sync(what).await;
+        let mut lost = None;
+        if let Some(losses) = self.backend.losses() {
+            let (upto, cause) = losses.report(what, since);
+            self.locks.set_reported(ino, handle, upto);
+            lost = cause;
+        }
+        synced?;
+        if let Some(cause) = lost {
+            return Err(FsError::Lost(cause));
+        }
+        self.locks.check(ino, Changer::through(handle))
+    }
+
+    /// For close: fails if changes of this file were lost that `handle` has not reported. Fails each time,
+    /// because several processes may close the same open file, and most ignore the error.
+    pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
+        let since = self.reported(ino, handle);
+        let lost = self.backend.losses();
+        let cause = lost.and_then(|losses| losses.of_inode(ino, since));
+        cause.map_or(Ok(()), |cause| Err(FsError::Lost(cause)))
+    }
+
+    /// The losses that a file need not report if it is opened now.
+    pub(super) fn mark_for_open(&self, ino: Ino) -> LossMark {
+        let losses = self.backend.losses();
+        losses.map_or_else(LossMark::default, |losses| losses.mark_for_open(sync_what(ino)))
+    }
+
+    fn reported(&self, ino: Ino, handle: Option<u64>) -> LossMark {
+        let reported = self.locks.reported(ino, handle);
+        reported.unwrap_or_else(|| self.mark_for_open(ino))
+    }
+}
+
+fn sync_what(ino: Ino) -> SyncWhat {
+    match ino {
+        ROOT_INO => SyncWhat::Everything,
+        _ => SyncWhat::Inode(ino),
+    }
+}

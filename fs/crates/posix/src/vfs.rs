@@ -1,0 +1,565 @@
+//! The filesystem of one node.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bramble_backend::mount_log::{KeptMount, MountLog};
+use bramble_backend::{
+    AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ClusterSpace, KernelCache,
+    KernelEntry, KernelNotifier, LossMark, ReadSet,
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raftstore::clock::Clock;
+use raftstore::meta::{
+    CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, Reader, Refusal, Reply,
+    SessionId,
+};
+
+use super::listings::Listings;
+use super::lock_table::{Changer, LockTable};
+use super::mapped_pages::MappedPages;
+use super::open_handles::OpenHandle;
+use super::open_inodes::KeptInode;
+use super::path_walks::PathWalks;
+use super::wal_index::WalIndexes;
+use super::{FsError, Invalidations, OpenInodes};
+
+/// How often a lookup is repeated because the inode was freed meanwhile.
+pub(super) const LOOKUP_TRIES: u32 = 16;
+/// A new name or attribute only requires that any space is left. Its size on the devices depends on the
+/// engine.
+pub(super) const ENTRY_BYTES: u64 = 1;
+/// How long a reply about free space may be reused.
+const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long [`Vfs::show_new_name`] waits for programs that change the same directory.
+const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The session in which a call began. Its changes must not be made under a later session: while this node was
+/// cut off, other nodes may have changed the same files. `None` if no session was open then.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fence(Option<SessionId>);
+
+impl Fence {
+    /// Returns [`FsError::SessionLost`] if the change failed because this session has ended.
+    fn explain(self, answer: Result<Reply, BackendError>) -> Result<Reply, FsError> {
+        match answer {
+            Err(BackendError::Meta(MetaError::SessionExpired(gone))) if self.0 == Some(gone) => {
+                Err(FsError::SessionLost)
+            }
+            answer => Ok(answer?),
+        }
+    }
+}
+
+/// The result of [`Vfs::find_name`].
+pub(super) struct FoundName {
+    pub(super) inode: Inode,
+    /// When the lookup began, this node did not know the inode by this name.
+    pub(super) is_new: bool,
+    pub(super) kept: Option<KeptInode>,
+}
+
+/// How much memory and concurrency the POSIX layer may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PosixLimits {
+    /// Largest write that travels in the Raft log, bytes. Larger ones become chunks.
+    pub inline_bytes_max: usize,
+    /// Largest piece that one write op contains, bytes; at most [`CHUNK_BYTES_MAX`].
+    pub piece_bytes_max: usize,
+    /// Chunks that one write stores at the same time.
+    pub chunk_writes_max: usize,
+    /// Chunks that one read fetches at the same time.
+    pub chunk_reads_max: usize,
+    /// Extents of one file that are in memory at the same time.
+    pub extents_max: usize,
+    /// Lock owners on this node, counted for each inode.
+    pub lock_owners_max: usize,
+    /// A waiter tries again to get its lock after this time, even if nobody has woken it.
+    pub lock_poll_ms: u64,
+    /// If other nodes want a lock that this node has just released, it waits this long before it takes the
+    /// lock again.
+    pub lock_handoff_ms: u64,
+    /// Inodes of which the kernel may cache pages.
+    pub cached_inodes_max: usize,
+    /// Directory entries that one search for the name of an inode reads.
+    pub name_search_entries_max: usize,
+}
+
+impl PosixLimits {
+    /// For a backend that decides itself which bytes become chunks.
+    #[must_use]
+    pub fn for_write_behind() -> Self {
+        Self {
+            inline_bytes_max: CHUNK_BYTES_MAX as usize,
+            ..Self::default()
+        }
+    }
+}
+
+impl Default for PosixLimits {
+    fn default() -> Self {
+        Self {
+            inline_bytes_max: 64 << 10,
+            piece_bytes_max: CHUNK_BYTES_MAX as usize,
+            chunk_writes_max: 4,
+            chunk_reads_max: 8,
+            extents_max: 1024,
+            lock_owners_max: 65_536,
+            lock_poll_ms: 5_000,
+            lock_handoff_ms: 20,
+            cached_inodes_max: 65_536,
+            name_search_entries_max: 100_000,
+        }
+    }
+}
+
+/// The filesystem on one node. Its methods may be called concurrently. Dropping a method's future does not
+/// cancel what it has proposed.
+pub struct Vfs {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) limits: PosixLimits,
+    pub(super) open: Arc<OpenInodes>,
+    pub(super) locks: Arc<LockTable>,
+    invalidations: Arc<Invalidations>,
+    notifier: OnceLock<Arc<dyn KernelNotifier>>,
+    pub(super) mapped_pages: MappedPages,
+    pub(super) listings: Listings,
+    pub(super) walks: PathWalks,
+    pub(super) wal_indexes: WalIndexes,
+    /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
+    pub(super) uncached_until: Mutex<Duration>,
+    space: Mutex<Option<(Duration, ClusterSpace)>>,
+    next_handle: AtomicU64,
+}
+
+impl Vfs {
+    /// The caller must register the result as an observer of the node's metadata store.
+    #[must_use]
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        clock: Arc<dyn Clock>,
+        limits: PosixLimits,
+        log: Arc<MountLog>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            locks: Arc::new(LockTable::new(limits.lock_owners_max, log)),
+            invalidations: Arc::new(Invalidations::new(limits.cached_inodes_max)),
+            notifier: OnceLock::new(),
+            mapped_pages: MappedPages::default(),
+            listings: Listings::default(),
+            walks: PathWalks::default(),
+            wal_indexes: WalIndexes::default(),
+            uncached_until: Mutex::default(),
+            open: Arc::default(),
+            backend,
+            clock,
+            limits,
+            space: Mutex::new(None),
+            next_handle: AtomicU64::new(1),
+        })
+    }
+
+    /// Takes over the open files and lock owners of an earlier daemon. The kernel keeps using their handles.
+    pub fn take_over(&self, earlier: &KeptMount) {
+        self.locks.take_over(earlier);
+        for ((ino, handle), open) in &earlier.open {
+            self.open.record_ino(*ino);
+            self.open.begin_open(*ino).succeed();
+            if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
+                self.listings.take_over(*ino);
+            }
+            let open = OpenHandle {
+                writes: open.writes,
+                opened_after: open.opened_after,
+                reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
+            };
+            self.locks.opened(*ino, *handle, open);
+            self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
+        }
+        // The session can end after this daemon has continued it, and before this layer gets events.
+        if let Some(session) = earlier.session {
+            self.notice_ended_session(session);
+        }
+    }
+
+    /// The last daemon did not tell which pages the kernel has cached. So it must drop those of all open files.
+    pub fn drop_earlier_pages(&self, earlier: &KeptMount) {
+        for (ino, _) in earlier.open.keys() {
+            self.invalidations.mark_cached(*ino);
+        }
+        self.invalidations.push_all();
+    }
+
+    /// This session has ended, and its locks are lost.
+    pub fn session_over(&self, session: SessionId) {
+        self.locks.session_over(session);
+    }
+
+    /// Finds the end of `session` in the metadata. A session that cannot be read counts as ended.
+    fn notice_ended_session(&self, session: SessionId) {
+        if !matches!(self.backend.reader().session(session), Ok(Some(_))) {
+            self.session_over(session);
+        }
+    }
+
+    /// Sets what can make the kernel forget names and attributes. Without it, the kernel caches them only for
+    /// a short time.
+    pub fn set_notifier(&self, notifier: Arc<dyn KernelNotifier>) {
+        let _ = self.notifier.set(notifier);
+    }
+
+    /// For a name that was made without a call of the kernel, which may still know it as missing.
+    pub async fn show_new_name(&self, directory: Ino, name: &[u8]) {
+        let entry = KernelEntry::Name(directory, Bytes::copy_from_slice(name));
+        if tokio::time::timeout(SHOW_NAME_TIMEOUT, self.forget(vec![entry])).await != Ok(true) {
+            tracing::debug!("the kernel may not see a new name at once");
+        }
+    }
+
+    #[must_use]
+    pub fn open_inodes(&self) -> &Arc<OpenInodes> {
+        &self.open
+    }
+
+    #[must_use]
+    pub fn invalidations(&self) -> &Arc<Invalidations> {
+        &self.invalidations
+    }
+
+    /// Waits until this node's copy of the state is new enough to read the `read_set`.
+    pub(super) async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
+        // Under a lease it always is, and most calls need nothing else.
+        if self.backend.is_fresh(read_set) {
+            return Ok(());
+        }
+        self.backend.refresh(read_set).await
+    }
+
+    /// Returns the inode with this name in `parent`. Also knows `.` and `..`.
+    pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Inode, FsError> {
+        let found = self.find_name(parent, name, false).await?;
+        Ok(found.ok_or(Refusal::NotFound)?.inode)
+    }
+
+    /// As [`Vfs::lookup`]. With `keep`, the inode can be opened even after it has lost its name.
+    pub(super) async fn find_name(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        keep: bool,
+    ) -> Result<Option<FoundName>, FsError> {
+        check_name_length(name)?;
+        for attempt in 0..LOOKUP_TRIES {
+            let was_fresh = self.backend.is_fresh(ReadSet::whole(&[parent]));
+            let known = match self.lookup_local(parent, name) {
+                // The kernel asks this before each create.
+                Ok(None) if was_fresh => return Ok(None),
+                known => known.ok().flatten(),
+            };
+            // Refresh the directory and the inode that the name probably refers to with one request.
+            self.refresh(ReadSet::named(&[parent], known.as_slice())).await?;
+            let Some(ino) = self.lookup_local(parent, name)? else {
+                return Ok(None);
+            };
+            let mut kept = None;
+            if keep {
+                // Registered before the check, as for an open: see `open_inodes`.
+                let opening = self.open.begin_open(ino);
+                if self.lookup_local(parent, name)? != Some(ino) {
+                    continue;
+                }
+                // `.` is found in a removed directory too.
+                kept = (ino != parent).then(|| opening.keep());
+            }
+            if known != Some(ino) {
+                self.refresh(ReadSet::attributes(&[ino])).await?;
+            }
+            if let Some(inode) = self.backend.reader().inode(ino)? {
+                self.open.record_ino(inode.ino);
+                self.wal_indexes.note_name(parent, name, ino);
+                let is_new = attempt > 0 || known != Some(ino);
+                return Ok(Some(FoundName { inode, is_new, kept }));
+            }
+            // The inode was unlinked and freed between the two reads.
+        }
+        Ok(None)
+    }
+
+    /// Looks the name up in this node's copy of the state, which may be old.
+    pub(super) fn lookup_local(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>, FsError> {
+        let reader = self.backend.reader();
+        match name {
+            b"." => Ok(Some(parent)),
+            b".." => Ok(Some(directory(&reader, parent)?.parent)),
+            _ => match reader.lookup(parent, name)? {
+                Some(entry) => Ok(Some(entry.ino)),
+                None => directory(&reader, parent).map(|_| None),
+            },
+        }
+    }
+
+    /// Returns the inode, even if it has no name any more.
+    pub async fn getattr(&self, ino: Ino) -> Result<Inode, FsError> {
+        self.refresh(ReadSet::attributes(&[ino])).await?;
+        present(&self.backend.reader(), ino)
+    }
+
+    pub async fn readlink(&self, ino: Ino) -> Result<Bytes, FsError> {
+        let inode = self.getattr(ino).await?;
+        if inode.kind != raftstore::meta::FileKind::Symlink {
+            return Err(Refusal::Invalid.into());
+        }
+        Ok(inode.target)
+    }
+
+    /// Must be called before the state is read that the kernel may cache: see [`Vfs::cache_permit`].
+    #[must_use]
+    pub fn stamp(&self) -> CacheStamp {
+        self.backend.stamp()
+    }
+
+    /// Returns how long the kernel may cache an answer that was read since `stamp`.
+    #[must_use]
+    pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
+        // An asynchronous write makes the kernel drop attributes when it begins, not when it ends. If the
+        // kernel cached attributes that it requested in between, other programs would not see the write.
+        let mut attributes = answer.read_set().attributes.iter();
+        if attributes.any(|ino| self.locks.is_written(*ino)) {
+            return CachePermit::none();
+        }
+        self.backend.cache_permit(answer, stamp)
+    }
+
+    /// Returns a new handle for a file or directory. `opened_after` is the newest session that had ended when
+    /// it was opened.
+    pub(super) fn new_handle(&self, ino: Ino, writes: bool, opened_after: SessionId) -> u64 {
+        self.add_handle(ino, self.handle_number(), writes, opened_after)
+    }
+
+    pub(super) fn handle_number(&self) -> u64 {
+        self.next_handle.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].
+    pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool, opened_after: SessionId) -> u64 {
+        let open = OpenHandle {
+            writes,
+            opened_after,
+            reported: self.mark_for_open(ino),
+        };
+        self.locks.opened(ino, handle, open);
+        handle
+    }
+
+    /// Whether a mapping on this node may have changed pages that the kernel has not written back.
+    pub(super) fn may_have_changed_pages(&self, ino: Ino) -> bool {
+        self.locks.is_written(ino) && self.invalidations.is_cached(ino)
+    }
+
+    /// For a change of the file's bytes that begins now. Fails if `by` must not make it.
+    pub(super) fn fence(&self, ino: Ino, by: Changer) -> Result<Fence, FsError> {
+        // Before the check, so that the fence never has a later session than the check.
+        let fence = self.fence_now();
+        self.locks.check(ino, by)?;
+        Ok(fence)
+    }
+
+    /// For a change that begins now.
+    pub(super) fn fence_now(&self) -> Fence {
+        let session = self.backend.session();
+        Fence((session > self.locks.last_ended_session()).then_some(session))
+    }
+
+    /// Submits a change under the session in which its call began.
+    pub(super) async fn submit_fenced(&self, fence: Fence, op: Op, payload: Bytes) -> Result<Reply, FsError> {
+        fence.explain(self.backend.submit_within(fence.0, op, payload).await)
+    }
+
+    /// As [`Vfs::submit_fenced`], for mapped pages that the kernel writes back.
+    pub(super) async fn submit_pages(&self, fence: Fence, op: Op, payload: Bytes) -> Result<Reply, FsError> {
+        fence.explain(self.backend.write_back(fence.0, op, payload).await)
+    }
+
+    /// As [`Vfs::submit_fenced`], for an op without a payload that returns an inode. Truncating and
+    /// allocating take several steps if the file has very many extents.
+    pub(super) async fn submit_fenced_for_inode(&self, fence: Fence, mut op: Op) -> Result<Inode, FsError> {
+        loop {
+            let began = self.clock.monotonic();
+            match self.submit_fenced(fence, op.clone(), Bytes::new()).await? {
+                Reply::Partial { reached } => op = remaining_op(op, reached),
+                reply => return self.inode_of(reply),
+            }
+            // A node does nothing else while it applies a step. Without a pause, a node that is slower than
+            // this one falls behind by many steps, and fsync calls there wait for all of them.
+            tokio::time::sleep(self.clock.monotonic().saturating_sub(began)).await;
+        }
+    }
+
+    /// Submits an op without a payload, for a call that begins now.
+    pub(super) async fn submit(&self, op: Op) -> Result<Reply, FsError> {
+        self.submit_fenced(self.fence_now(), op, Bytes::new()).await
+    }
+
+    /// Submits an op that returns an inode.
+    pub(super) async fn submit_for_inode(&self, op: Op) -> Result<Inode, FsError> {
+        self.inode_of(self.submit(op).await?)
+    }
+
+    pub(super) fn inode_of(&self, reply: Reply) -> Result<Inode, FsError> {
+        match reply {
+            Reply::Inode(inode) => {
+                self.open.record_ino(inode.ino);
+                Ok(inode)
+            }
+            other => Err(FsError::unexpected(&other)),
+        }
+    }
+
+    /// Submits an op that returns nothing.
+    pub(super) async fn submit_for_nothing(&self, op: Op) -> Result<(), FsError> {
+        self.submit_fenced_for_nothing(self.fence_now(), op).await
+    }
+
+    /// As [`Vfs::submit_for_nothing`], for a call that began earlier.
+    pub(super) async fn submit_fenced_for_nothing(&self, fence: Fence, op: Op) -> Result<(), FsError> {
+        match self.submit_fenced(fence, op, Bytes::new()).await? {
+            Reply::Done => Ok(()),
+            other => Err(FsError::unexpected(&other)),
+        }
+    }
+
+    /// Space for file data. The reply is at most a second old.
+    pub(super) async fn cluster_space(&self) -> Result<ClusterSpace, FsError> {
+        let now = self.clock.monotonic();
+        if let Some((at, space)) = *self.space.lock()
+            && now.saturating_sub(at) < SPACE_AGE_MAX
+        {
+            return Ok(space);
+        }
+        let space = self.backend.space().await?;
+        *self.space.lock() = Some((now, space));
+        Ok(space)
+    }
+
+    /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
+    /// reserve for the journal and the engine, and for removing files.
+    pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
+        if self.cluster_space().await?.available_bytes < len {
+            return Err(Refusal::NoSpace.into());
+        }
+        Ok(())
+    }
+}
+
+impl Observer for Vfs {
+    fn applied(&self, _index: u64, events: &[Event]) {
+        let session = self.backend.session();
+        for event in events {
+            match event {
+                Event::Data { ino, by } if *by != session => self.invalidations.push(*ino),
+                Event::LockFreed { ino } => self.locks.wake(*ino),
+                Event::LockWanted { ino, by } if *by != session => self.locks.wanted_elsewhere(*ino),
+                Event::SessionExpired { session: expired } if *expired == session => {
+                    self.locks.session_over(session);
+                }
+                Event::Reset => {
+                    // A snapshot contains the state, but no events.
+                    self.notice_ended_session(session);
+                    self.invalidations.push_all();
+                    self.locks.wake_all();
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl KernelCache for Vfs {
+    fn changed_here(&self, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::LockFreed { ino } => self.locks.wake(*ino),
+                Event::Orphaned { ino } => self.forget_unreadable(*ino),
+                _ => {}
+            }
+        }
+    }
+
+    fn may_have_pages(&self, ino: Ino) -> bool {
+        self.invalidations.is_cached(ino)
+    }
+
+    fn may_be_mapped(&self, ino: Ino) -> bool {
+        self.invalidations.is_cached(ino) && !self.open.open_among(&[ino]).is_empty()
+    }
+
+    async fn drop_pages(&self, ino: Ino) {
+        self.invalidations.push(ino);
+        self.invalidations.wait_delivered(ino).await;
+    }
+
+    fn can_forget(&self, kind: AnswerKind) -> bool {
+        self.notifier
+            .get()
+            .is_some_and(|notifier| notifier.can_forget(kind))
+    }
+
+    async fn forget(&self, entries: Vec<KernelEntry>) -> bool {
+        let Some(notifier) = self.notifier.get().cloned() else {
+            return false;
+        };
+        let tell = move || entries.iter().all(|entry| notifier.forget(entry));
+        tokio::task::spawn_blocking(tell).await.unwrap_or(false)
+    }
+
+    fn drop_all_pages(&self) {
+        self.invalidations.push_all();
+        self.locks.wake_all();
+    }
+}
+
+/// The rest of an op that was done up to `reached`. A truncation works backwards, so it is repeated
+/// unchanged.
+fn remaining_op(op: Op, reached: u64) -> Op {
+    match op {
+        Op::Fallocate {
+            ino,
+            what,
+            offset,
+            len,
+        } => Op::Fallocate {
+            ino,
+            what,
+            offset: reached,
+            len: offset.saturating_add(len).saturating_sub(reached),
+        },
+        op => op,
+    }
+}
+
+/// Returns the inode. ESTALE if it is gone.
+pub(super) fn present(reader: &Reader, ino: Ino) -> Result<Inode, FsError> {
+    reader.inode(ino)?.ok_or_else(|| Refusal::Stale.into())
+}
+
+/// Returns the inode of a directory. ESTALE if it is gone, ENOTDIR if it is not a directory.
+pub(super) fn directory(reader: &Reader, ino: Ino) -> Result<Inode, FsError> {
+    let inode = present(reader, ino)?;
+    if inode.kind != raftstore::meta::FileKind::Directory {
+        return Err(Refusal::NotDirectory.into());
+    }
+    Ok(inode)
+}
+
+/// ENAMETOOLONG if the name is too long for an entry.
+pub(super) fn check_name_length(name: &[u8]) -> Result<(), FsError> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(Refusal::NameTooLong.into());
+    }
+    Ok(())
+}

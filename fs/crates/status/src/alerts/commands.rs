@@ -1,0 +1,204 @@
+//! Runs `bramble alert` in the daemon. So a test message meets the same sandbox and network as a real one.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use bramble_base::human::{human_time, parse};
+use bramble_cluster::client::wire::WireError;
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::message::AlertMessage;
+use super::program::SendError;
+use super::rules::{AlertRule, RULES};
+use super::sender::AlertSender;
+use super::settings::AlertSettings;
+use super::state::AlertState;
+use super::target::{AlertTarget, WebAddress};
+use crate::document::Status;
+
+const TARGETS_MAX: usize = 16;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AlertCommand {
+    Add(AlertTarget),
+    /// Takes the number of an address, or the address.
+    Remove(String),
+    Heartbeat(Option<WebAddress>),
+    /// Without a time, the rule's delay applies again.
+    Delay {
+        finding: String,
+        delay_s: Option<u64>,
+    },
+    Test,
+    List,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum AlertError {
+    #[error(
+        "alerts need this version of Bramble on all nodes: install it everywhere, and run `bramble upgrade`"
+    )]
+    OldNodes,
+    #[error("the test message did not arrive, so the address was not saved: {0}")]
+    Undelivered(#[from] SendError),
+    #[error("there are {TARGETS_MAX} addresses already: remove one with `bramble alert rm NUMBER`")]
+    TooMany,
+    #[error("there is no such address: `bramble alert ls` lists them")]
+    UnknownTarget,
+    #[error("there is no alert {0:?}: `bramble alert ls` lists them")]
+    UnknownFinding(String),
+    #[error("alerts go nowhere yet: add an address, for example with `bramble alert to ntfy:TOPIC`")]
+    NoTargets,
+    #[error("not all test messages arrived:\n{0}")]
+    TestFailed(String),
+    #[error(transparent)]
+    Cluster(#[from] WireError),
+}
+
+pub struct AlertCommands {
+    pub state: Arc<AlertState>,
+    pub sender: Arc<dyn AlertSender>,
+}
+
+impl AlertCommands {
+    /// Returns the text for the administrator.
+    pub async fn run(&self, command: AlertCommand, status: &Status) -> Result<String, AlertError> {
+        let records = &*self.state.records;
+        // Reading and testing also work without a quorum.
+        if status.cluster.quorum || !matches!(command, AlertCommand::List | AlertCommand::Test) {
+            records.refresh().await?;
+        }
+        if !records.are_supported() {
+            return Err(AlertError::OldNodes);
+        }
+        let mut record = self.state.settings()?;
+        let settings = &mut record.value;
+        let text = match command {
+            AlertCommand::Add(target) => self.add(settings, target, status).await?,
+            AlertCommand::Remove(text) => remove(settings, &text)?,
+            AlertCommand::Heartbeat(Some(address)) => {
+                let target = AlertTarget::Webhook(address.clone());
+                self.sender
+                    .send(&target, &AlertMessage::heartbeat(status))
+                    .await?;
+                settings.heartbeat = Some(address);
+                "The address has taken a heartbeat. It gets one every five minutes while the cluster works."
+                    .into()
+            }
+            AlertCommand::Heartbeat(None) => {
+                settings.heartbeat = None;
+                "The heartbeat is off.".into()
+            }
+            AlertCommand::Delay { finding, delay_s } => set_delay(settings, finding, delay_s)?,
+            AlertCommand::Test => self.test(settings, status).await?,
+            AlertCommand::List => list(settings),
+        };
+        record.commit(records).await?;
+        Ok(text)
+    }
+
+    async fn add(
+        &self,
+        settings: &mut AlertSettings,
+        target: AlertTarget,
+        status: &Status,
+    ) -> Result<String, AlertError> {
+        let number = match settings.number_of(&target) {
+            Some(number) => number,
+            None if settings.targets.len() >= TARGETS_MAX => return Err(AlertError::TooMany),
+            None => {
+                settings.last_number += 1;
+                settings.last_number
+            }
+        };
+        self.sender.send(&target, &AlertMessage::test(status)).await?;
+        let hint = match target {
+            AlertTarget::Program(_) => "Each node needs this program at the same path.",
+            _ => "Check that the test message has reached you.",
+        };
+        let text = format!("Alerts now go to {target} (address {number}). {hint}");
+        settings.targets.insert(number, target);
+        Ok(text)
+    }
+
+    async fn test(&self, settings: &AlertSettings, status: &Status) -> Result<String, AlertError> {
+        let heartbeat = settings.heartbeat.clone().map(AlertTarget::Webhook);
+        let targets: Vec<_> = settings.targets.values().chain(&heartbeat).collect();
+        if targets.is_empty() {
+            return Err(AlertError::NoTargets);
+        }
+        let message = AlertMessage::test(status);
+        let outcomes = join_all(targets.iter().map(|target| self.sender.send(target, &message))).await;
+        let lines = targets
+            .iter()
+            .zip(&outcomes)
+            .map(|(target, outcome)| match outcome {
+                Ok(()) => format!("sent    {target}"),
+                Err(error) => format!("FAILED  {target}: {error}"),
+            });
+        let text = lines.collect::<Vec<_>>().join("\n");
+        if outcomes.iter().all(Result::is_ok) {
+            Ok(text)
+        } else {
+            Err(AlertError::TestFailed(text))
+        }
+    }
+}
+
+fn remove(settings: &mut AlertSettings, text: &str) -> Result<String, AlertError> {
+    let number = parse::count(text)
+        .ok()
+        .or_else(|| settings.number_of(&text.parse().ok()?));
+    let target = number
+        .and_then(|number| settings.targets.remove(&number))
+        .ok_or(AlertError::UnknownTarget)?;
+    Ok(format!("The address {target} was removed."))
+}
+
+fn set_delay(
+    settings: &mut AlertSettings,
+    finding: String,
+    delay_s: Option<u64>,
+) -> Result<String, AlertError> {
+    let name = parse::trim(&finding).to_ascii_lowercase().replace('-', "_");
+    let rule = AlertRule::named(&name).ok_or(AlertError::UnknownFinding(finding))?;
+    match delay_s.filter(|delay_s| *delay_s != rule.delay_s) {
+        Some(delay_s) => settings.delays_s.insert(name, delay_s),
+        None => settings.delays_s.remove(&name),
+    };
+    Ok(format!(
+        "The alert {} is sent {}.",
+        rule.kind.name(),
+        when(settings.delay_s(rule))
+    ))
+}
+
+fn when(delay_s: u64) -> String {
+    match delay_s {
+        0 => "at once".into(),
+        _ => format!("after {}", human_time(delay_s)),
+    }
+}
+
+fn list(settings: &AlertSettings) -> String {
+    let mut text = String::new();
+    if settings.targets.is_empty() {
+        let _ = writeln!(text, "{}", AlertError::NoTargets);
+    }
+    for (number, target) in &settings.targets {
+        let _ = match target {
+            AlertTarget::Mail { account, .. } => {
+                writeln!(text, "address {number:<9}{target} through {}", account.server)
+            }
+            _ => writeln!(text, "address {number:<9}{target}"),
+        };
+    }
+    let heartbeat = settings.heartbeat.as_ref().map_or("off", |address| &address.0);
+    let _ = writeln!(text, "{:<17}{heartbeat}", "heartbeat");
+    for rule in &RULES {
+        let _ = write!(text, "\n{:<17}{}", rule.kind.name(), when(settings.delay_s(rule)));
+    }
+    text
+}

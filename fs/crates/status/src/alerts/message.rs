@@ -1,0 +1,103 @@
+//! The text of an alert.
+
+use std::fmt::Write as _;
+
+use crate::document::{AlertEvent, Status, Urgency};
+
+/// Leaves room for the last lines within the 2,000 characters that chat services take.
+const LIST_BYTES_MAX: usize = 1200;
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct AlertMessage {
+    pub(super) urgency: Urgency,
+    /// One line of ASCII, because it is also a header of mail and HTTP.
+    pub(super) title: String,
+    pub(super) text: String,
+    /// The sender.
+    pub(super) node: String,
+    pub(super) events: Vec<AlertEvent>,
+}
+
+impl AlertMessage {
+    pub(super) fn of(events: &[AlertEvent], status: &Status) -> Self {
+        let message = match events {
+            [event] => {
+                let mut text = format!("{}: {}\n", word(event), event.text);
+                for (prefix, line) in [
+                    ("", &status.state().unwrap_or_default()),
+                    ("", &event.advice),
+                    ("Command: ", &event.command),
+                ] {
+                    if !line.is_empty() {
+                        let _ = writeln!(text, "{prefix}{line}");
+                    }
+                }
+                let first = event
+                    .text
+                    .split(". ")
+                    .next()
+                    .unwrap_or_default()
+                    .trim_end_matches('.');
+                Self::new(event.urgency, &format!("{}: {first}", word(event)), &text, status)
+            }
+            _ => Self::of_state(&format!("{} events", events.len()), &list(events), status),
+        };
+        Self {
+            events: events.to_vec(),
+            ..message
+        }
+    }
+
+    pub(super) fn test(status: &Status) -> Self {
+        Self::of_state(
+            "test",
+            "This is a test. Alerts of your cluster will arrive here.\n",
+            status,
+        )
+    }
+
+    pub(super) fn heartbeat(status: &Status) -> Self {
+        Self::of_state("heartbeat", "", status)
+    }
+
+    /// A message that ends with the current state.
+    fn of_state(title: &str, lines: &str, status: &Status) -> Self {
+        let (urgency, findings) = (status.urgency(), status.findings());
+        let worst = findings.first().map(|finding| finding.public_text().to_owned());
+        let state: Vec<_> = worst.into_iter().chain(status.state()).collect();
+        let text = format!("{lines}Now {}: {}\n", urgency.word(), state.join(" "));
+        Self::new(urgency, &format!("{}: {title}", urgency.word()), &text, status)
+    }
+
+    fn new(urgency: Urgency, title: &str, text: &str, status: &Status) -> Self {
+        let node = status.node.name.clone();
+        Self {
+            urgency,
+            title: format!("Bramble {title}").replace(|c: char| !c.is_ascii_graphic(), " "),
+            text: format!("{text}Sent by Bramble on {node}.\n"),
+            node,
+            events: Vec::new(),
+        }
+    }
+}
+
+/// `OK` would claim that the whole cluster is well.
+fn word(event: &AlertEvent) -> &'static str {
+    match event.urgency {
+        Urgency::Ok => "OVER",
+        urgency => urgency.word(),
+    }
+}
+
+/// A line for each of the newest events, in the order in which they happened.
+fn list(events: &[AlertEvent]) -> String {
+    let mut text = String::new();
+    for (at, event) in events.iter().enumerate().rev() {
+        let line = format!("{}: {}\n", word(event), event.text);
+        if text.len() + line.len() > LIST_BYTES_MAX {
+            return format!("Earlier events that are left out here: {}.\n{text}", at + 1);
+        }
+        text.insert_str(0, &line);
+    }
+    text
+}

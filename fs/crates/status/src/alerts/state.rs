@@ -1,0 +1,94 @@
+//! Where the settings and the histories of alerts are kept.
+//!
+//! The settings and the cluster's history are shared records. A missing quorum cannot be recorded there, so each node has
+//! a history of its own for that.
+
+use std::sync::Arc;
+
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use parking_lot::Mutex;
+
+use super::history::AlertHistory;
+use super::settings::AlertSettings;
+use crate::document::{AlertsStatus, TargetStatus};
+
+const EVENTS_SHOWN: usize = 20;
+
+pub struct AlertState {
+    pub(super) records: Arc<dyn SharedRecords>,
+    layout: Layout,
+    own: Mutex<AlertHistory>,
+    pub(super) warning: Mutex<Option<String>>,
+}
+
+impl AlertState {
+    /// Blocks.
+    #[must_use]
+    pub fn load(records: Arc<dyn SharedRecords>, layout: Layout) -> Self {
+        let own = files::read_json(&**layout.disk(), &layout.alerts()).unwrap_or_default();
+        Self {
+            records,
+            layout,
+            own: Mutex::new(own),
+            warning: Mutex::default(),
+        }
+    }
+
+    pub(super) fn settings(&self) -> Result<RecordCopy<AlertSettings>, WireError> {
+        RecordCopy::read(&*self.records, "alert-settings")
+    }
+
+    pub(super) fn cluster_history(&self) -> Result<RecordCopy<AlertHistory>, WireError> {
+        RecordCopy::read(&*self.records, "alert-history")
+    }
+
+    pub(super) fn own_history(&self) -> AlertHistory {
+        self.own.lock().clone()
+    }
+
+    pub(super) async fn set_own_history(&self, history: AlertHistory) {
+        if std::mem::replace(&mut *self.own.lock(), history.clone()) == history {
+            return;
+        }
+        let layout = self.layout.clone();
+        let save = move || files::replace_json(&**layout.disk(), &layout.alerts(), &history);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+            tracing::warn!(%error, "cannot save this node's alerts; a restart may repeat one");
+        }
+    }
+
+    /// Why this node could not send an alert if it had to.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        self.warning.lock().clone()
+    }
+
+    /// Empty if the records cannot be read. [`AlertState::warning`] then says so.
+    #[must_use]
+    pub fn status(&self) -> AlertsStatus {
+        let (Ok(settings), Ok(cluster)) = (self.settings(), self.cluster_history()) else {
+            return AlertsStatus::default();
+        };
+        let (settings, cluster, own) = (settings.value, cluster.value, self.own_history());
+        let targets = settings.targets.iter().map(|(number, target)| TargetStatus {
+            label: format!("address {number} ({})", target.kind()),
+            error: [&cluster, &own]
+                .iter()
+                .find_map(|history| history.receipts.get(number)?.error.clone()),
+        });
+        let heartbeat = settings.heartbeat.as_ref().map(|_| TargetStatus {
+            label: "the heartbeat address".into(),
+            error: cluster.heartbeat_error.clone(),
+        });
+        let targets = targets.chain(heartbeat).collect();
+        let mut events: Vec<_> = cluster.events.into_iter().chain(own.events).collect();
+        events.sort_by_key(|event| event.at_s);
+        AlertsStatus {
+            targets,
+            events: events.into_iter().rev().take(EVENTS_SHOWN).collect(),
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The addresses that alerts can go to.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use bramble_base::human::parse::trim;
+use hyper::Uri;
+use serde::{Deserialize, Serialize};
+
+const ADDRESS_BYTES_MAX: usize = 2000;
+const NTFY_SERVER: &str = "https://ntfy.sh";
+const NTFY_TOPIC_BYTES_MAX: usize = 64;
+/// On this port, a mail server expects TLS from the first byte.
+const SMTPS_PORT: u16 = 465;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TargetError {
+    #[error("give ntfy:TOPIC, https://HOST/PATH, mail:NAME@DOMAIN or run:/PATH/TO/PROGRAM")]
+    Kind,
+    #[error(
+        "a web address begins with https:// or http://, has no spaces, and at most {ADDRESS_BYTES_MAX} characters"
+    )]
+    Web,
+    #[error(
+        "a topic has up to {NTFY_TOPIC_BYTES_MAX} letters, digits, - and _. For your own server, give ntfy:https://HOST/TOPIC"
+    )]
+    Topic,
+    #[error("{0:?} is not a mail address: give one address as NAME@DOMAIN")]
+    Mailbox(String),
+    #[error("give the mail server as HOST:PORT, such as smtp.example.org:587")]
+    MailServer,
+    #[error("give the whole path of the program, such as run:/usr/local/bin/notify")]
+    Program,
+}
+
+/// An address for HTTP or HTTPS. All of it but the host can be secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WebAddress(pub(super) String);
+
+impl FromStr for WebAddress {
+    type Err = TargetError;
+
+    fn from_str(text: &str) -> Result<Self, TargetError> {
+        let text = trim(text);
+        let uri: Uri = text.parse().map_err(|_| TargetError::Web)?;
+        let is_valid = matches!(uri.scheme_str(), Some("http" | "https")) && text.len() <= ADDRESS_BYTES_MAX;
+        is_valid.then(|| Self(text.into())).ok_or(TargetError::Web)
+    }
+}
+
+/// How mail leaves the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MailAccount {
+    /// `smtp://HOST:PORT` or `smtps://HOST:PORT`.
+    pub(super) server: String,
+    /// User and password.
+    pub(super) login: Option<(String, String)>,
+    /// Without it, the recipient is also the sender.
+    pub(super) from: Option<String>,
+}
+
+impl MailAccount {
+    /// Without `server`, each node uses the mail server on its own machine.
+    pub fn new(
+        server: Option<&str>,
+        login: Option<(String, String)>,
+        from: Option<&str>,
+    ) -> Result<Self, TargetError> {
+        let uri: Uri = trim(server.unwrap_or("localhost:25"))
+            .parse()
+            .map_err(|_| TargetError::MailServer)?;
+        let authority = uri
+            .authority()
+            .filter(|authority| !authority.as_str().contains('@'));
+        let authority = authority.ok_or(TargetError::MailServer)?;
+        let server = match (uri.scheme_str(), uri.port_u16()) {
+            (Some("smtps"), _) | (None | Some("smtp"), Some(SMTPS_PORT)) => format!("smtps://{authority}"),
+            // Providers take mail with a login on the port for submission.
+            (None | Some("smtp"), None) if login.is_some() => format!("smtp://{authority}:587"),
+            (None | Some("smtp"), _) => format!("smtp://{authority}"),
+            _ => return Err(TargetError::MailServer),
+        };
+        // Providers accept only the account's own address as the sender.
+        let own = login.as_ref().and_then(|(user, _)| mailbox(user).ok());
+        let from = from.map(mailbox).transpose()?.or(own);
+        Ok(Self { server, login, from })
+    }
+}
+
+fn mailbox(text: &str) -> Result<String, TargetError> {
+    let address = trim(text).trim_start_matches('<').trim_end_matches('>');
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"@<>()\\\",;:".contains(c);
+    let is_part = |part: &str| (1..=255).contains(&part.len()) && part.chars().all(is_allowed);
+    match address.split_once('@') {
+        Some((name, domain)) if is_part(name) && is_part(domain) => Ok(address.into()),
+        _ => Err(TargetError::Mailbox(text.into())),
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AlertTarget {
+    Ntfy(WebAddress),
+    Webhook(WebAddress),
+    Mail { to: String, account: MailAccount },
+    Program(PathBuf),
+}
+
+impl AlertTarget {
+    pub(super) fn kind(&self) -> &'static str {
+        match self {
+            Self::Ntfy(_) => "ntfy",
+            Self::Webhook(_) => "webhook",
+            Self::Mail { .. } => "mail",
+            Self::Program(_) => "program",
+        }
+    }
+}
+
+impl FromStr for AlertTarget {
+    type Err = TargetError;
+
+    fn from_str(text: &str) -> Result<Self, TargetError> {
+        let (kind, rest) = trim(text).split_once(':').ok_or(TargetError::Kind)?;
+        let rest = trim(rest);
+        match kind.to_ascii_lowercase().as_str() {
+            // The app shows a topic in this form. As a webhook, it would display raw JSON.
+            "https" if rest.starts_with("//ntfy.sh/") => text.parse().map(Self::Ntfy),
+            "http" | "https" => text.parse().map(Self::Webhook),
+            "ntfy" if rest.contains("://") => rest.parse().map(Self::Ntfy),
+            "ntfy" => {
+                let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+                if !(1..=NTFY_TOPIC_BYTES_MAX).contains(&rest.len()) || !rest.chars().all(is_allowed) {
+                    return Err(TargetError::Topic);
+                }
+                Ok(Self::Ntfy(WebAddress(format!("{NTFY_SERVER}/{rest}"))))
+            }
+            "mail" | "mailto" | "email" => Ok(Self::Mail {
+                to: mailbox(rest)?,
+                account: MailAccount::new(None, None, None)?,
+            }),
+            "run" if rest.starts_with('/') && rest.len() <= ADDRESS_BYTES_MAX => {
+                Ok(Self::Program(rest.into()))
+            }
+            "run" => Err(TargetError::Program),
+            _ => Err(TargetError::Kind),
+        }
+    }
+}
+
+/// The address as the administrator can type it, with its secrets.
+impl fmt::Display for AlertTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ntfy(address) => write!(f, "ntfy:{}", address.0),
+            Self::Webhook(address) => f.write_str(&address.0),
+            Self::Mail { to, .. } => write!(f, "mail:{to}"),
+            Self::Program(path) => write!(f, "run:{}", path.display()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_as_people_type_them() {
+        for (typed, read) in [
+            (" NTFY: my-pis\r\n", Ok("ntfy:https://ntfy.sh/my-pis")),
+            ("https://ntfy.sh/my-pis", Ok("ntfy:https://ntfy.sh/my-pis")),
+            (
+                "ntfy:http://me:pw@192.0.2.1:81/a",
+                Ok("ntfy:http://me:pw@192.0.2.1:81/a"),
+            ),
+            (
+                "\u{feff}https://example.org/a?b=c",
+                Ok("https://example.org/a?b=c"),
+            ),
+            ("mailto:<me+pi@example.org>", Ok("mail:me+pi@example.org")),
+            ("run:/opt/my tools/notify", Ok("run:/opt/my tools/notify")),
+            ("ntfy:my pis", Err(TargetError::Topic)),
+            ("ntfy:file:///etc/passwd", Err(TargetError::Web)),
+            ("https://example.org/a b", Err(TargetError::Web)),
+            ("mail:a@b,c@d", Err(TargetError::Mailbox("a@b,c@d".into()))),
+            ("run:notify", Err(TargetError::Program)),
+            ("me@example.org", Err(TargetError::Kind)),
+        ] {
+            let target = typed.parse::<AlertTarget>().map(|target| target.to_string());
+            assert_eq!(target, read.map(String::from), "{typed}");
+        }
+    }
+
+    #[test]
+    fn the_port_decides_how_mail_is_encrypted() {
+        for (typed, server) in [
+            ("example.org", Ok("smtp://example.org:587")),
+            ("example.org:465", Ok("smtps://example.org:465")),
+            ("smtps://example.org:2465", Ok("smtps://example.org:2465")),
+            ("smtp://me:pw@example.org", Err(TargetError::MailServer)),
+            ("https://example.org", Err(TargetError::MailServer)),
+        ] {
+            let account = MailAccount::new(Some(typed), Some(("me".into(), "pw".into())), None);
+            assert_eq!(account.map(|account| account.server), server.map(String::from));
+        }
+    }
+
+    #[test]
+    fn fuzz_addresses() {
+        let samples = ["ntfy:https://example.org/a".into(), "mail:<a@example.org>".into()];
+        bramble_fuzz::run("an address for alerts", &samples, &|bytes| {
+            String::from_utf8_lossy(bytes).parse::<AlertTarget>().is_ok()
+        });
+    }
+}

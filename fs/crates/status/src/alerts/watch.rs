@@ -1,0 +1,178 @@
+//! One check of a node: turns the status into events, and sends them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_cluster::client::wire::WireError;
+use raftstore::clock::Clock;
+
+use super::history::AlertHistory;
+use super::message::AlertMessage;
+use super::outbox::AlertOutbox;
+use super::sender::AlertSender;
+use super::settings::AlertSettings;
+use super::state::AlertState;
+use super::target::AlertTarget;
+use super::tracker::AlertTracker;
+use crate::document::Status;
+use crate::findings::FindingKind;
+
+const CHECK_INTERVAL_S: u64 = 20;
+const CHANGING_INTERVAL_S: u64 = 5;
+const HEARTBEAT_INTERVAL_S: u64 = 300;
+const HEARTBEAT_RETRY_S: u64 = 60;
+/// A home connection drops for a moment now and then. `status` reports the heartbeat after this many failures in a row.
+const HEARTBEAT_FAILURES_MIN: u32 = 5;
+
+pub struct AlertWatch {
+    state: Arc<AlertState>,
+    sender: Arc<dyn AlertSender>,
+    clock: Arc<dyn Clock>,
+    tracker: AlertTracker,
+    own_outbox: AlertOutbox,
+    cluster_outbox: AlertOutbox,
+    heartbeat_at_s: u64,
+    heartbeat_failures: u32,
+}
+
+impl AlertWatch {
+    #[must_use]
+    pub fn new(state: Arc<AlertState>, sender: Arc<dyn AlertSender>, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            state,
+            sender,
+            clock,
+            tracker: AlertTracker::default(),
+            own_outbox: AlertOutbox::default(),
+            cluster_outbox: AlertOutbox::default(),
+            heartbeat_at_s: 0,
+            heartbeat_failures: 0,
+        }
+    }
+
+    /// The time until the next check.
+    #[must_use]
+    pub fn interval(&self) -> Duration {
+        let usual_s = if self.tracker.is_changing() {
+            CHANGING_INTERVAL_S
+        } else {
+            CHECK_INTERVAL_S
+        };
+        let delays_s = self
+            .state
+            .settings()
+            .map(|settings| settings.value.delays_s)
+            .unwrap_or_default();
+        Duration::from_secs(delays_s.into_values().fold(usual_s, u64::min).max(1))
+    }
+
+    pub async fn check(&mut self, status: &Status) {
+        let warning = match self.record_and_send(status).await {
+            Ok(settings) => self.missing_program(&settings).await,
+            Err(error) => Some(format!("alerts cannot be sent: {error}")),
+        };
+        *self.state.warning.lock() = warning;
+    }
+
+    async fn record_and_send(&mut self, status: &Status) -> Result<AlertSettings, WireError> {
+        let (settings, cluster) = (self.state.settings()?.value, self.state.cluster_history()?.value);
+        let (mut own, now_s) = (self.state.own_history(), self.clock.monotonic().as_secs());
+        self.tracker
+            .observe(status, own.open.iter().chain(&cluster.open), now_s);
+
+        self.record(status, &settings, &mut own, |name| {
+            name == FindingKind::NoQuorum.name()
+        });
+        // Send before saving, because a hanging device may be why there is no quorum.
+        self.own_outbox
+            .send(&*self.sender, &settings, &mut own, status, now_s)
+            .await;
+        self.state.set_own_history(own).await;
+
+        let leads = status.cluster.quorum && status.cluster.leader.as_ref() == Some(&status.node.name);
+        if leads
+            && self.state.records.are_supported()
+            && let Err(error) = self.lead(status, &settings, now_s).await
+        {
+            tracing::warn!(%error, "cannot record the alerts; the next check tries again");
+        }
+        Ok(settings)
+    }
+
+    async fn lead(&mut self, status: &Status, settings: &AlertSettings, now_s: u64) -> Result<(), WireError> {
+        let records = Arc::clone(&self.state.records);
+        // A new leader may not have applied the last receipts of its predecessor yet.
+        records.refresh().await?;
+        let mut history = self.state.cluster_history()?;
+        self.record(status, settings, &mut history.value, |name| {
+            name != FindingKind::NoQuorum.name()
+        });
+        history.commit(&*records).await?;
+        self.cluster_outbox
+            .send(&*self.sender, settings, &mut history.value, status, now_s)
+            .await;
+        history.commit(&*records).await?;
+        self.beat(status, settings, &mut history.value, now_s).await;
+        history.commit(&*records).await
+    }
+
+    /// Records the events of the findings that belong into this history.
+    fn record(
+        &self,
+        status: &Status,
+        settings: &AlertSettings,
+        history: &mut AlertHistory,
+        belongs: fn(&str) -> bool,
+    ) {
+        history.follow(settings);
+        let at_s = self.clock.wall().sec;
+        let over = self.tracker.over(status, settings, history, at_s);
+        let due = self.tracker.due(status, settings, at_s);
+        for event in over.into_iter().chain(due).filter(|event| belongs(&event.name)) {
+            history.record(event);
+        }
+    }
+
+    async fn beat(
+        &mut self,
+        status: &Status,
+        settings: &AlertSettings,
+        history: &mut AlertHistory,
+        now_s: u64,
+    ) {
+        let Some(address) = &settings.heartbeat else {
+            history.heartbeat_error = None;
+            return;
+        };
+        // A late heartbeat would be a false alarm, so the last check before its time sends it.
+        if now_s + CHECK_INTERVAL_S <= self.heartbeat_at_s {
+            return;
+        }
+        let target = AlertTarget::Webhook(address.clone());
+        match self.sender.send(&target, &AlertMessage::heartbeat(status)).await {
+            Ok(()) => {
+                (self.heartbeat_failures, history.heartbeat_error) = (0, None);
+                self.heartbeat_at_s = now_s + HEARTBEAT_INTERVAL_S;
+            }
+            Err(error) => {
+                self.heartbeat_failures += 1;
+                let mut pause_s = HEARTBEAT_RETRY_S;
+                if self.heartbeat_failures >= HEARTBEAT_FAILURES_MIN {
+                    history.heartbeat_error.get_or_insert(error.to_string());
+                    pause_s = HEARTBEAT_INTERVAL_S;
+                }
+                self.heartbeat_at_s = now_s + pause_s;
+            }
+        }
+    }
+
+    /// Any node can become the sender, but the test message has left from only one.
+    async fn missing_program(&self, settings: &AlertSettings) -> Option<String> {
+        for (number, target) in &settings.targets {
+            if let Err(error) = self.sender.check(target).await {
+                return Some(format!("alerts to address {number} cannot be sent: {error}"));
+            }
+        }
+        None
+    }
+}

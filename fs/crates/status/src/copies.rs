@@ -1,0 +1,195 @@
+//! Counts the copies of file data that the reachable nodes have.
+
+use bramble_chunk::CopiesReport;
+use raftstore::meta::NodeId;
+
+use super::document::{ClusterStatus, CopiesStatus, MemberStatus};
+
+impl MemberStatus {
+    fn copies_report(&self) -> Option<CopiesReport> {
+        self.vitals.as_ref()?.copies
+    }
+
+    fn takes_chunks(&self) -> bool {
+        let lacks_room = self.copies_report().map_or(self.full, |report| report.lacks_room);
+        self.reachable && !self.leaving && !self.lacks_space && !lacks_room
+    }
+}
+
+/// Corrects the figures of the keep-alives with what the nodes have answered just now.
+pub(super) fn apply_reports(nodes: &mut [MemberStatus]) {
+    let reports = nodes.iter().filter_map(MemberStatus::copies_report);
+    let last_chunk_index = reports.map(|report| report.last_chunk_index).max().unwrap_or(0);
+    for node in nodes {
+        if let Some(report) = node.copies_report() {
+            node.chunks_complete &= !report.lacks_chunks;
+            node.awaits_chunks = report.awaits_chunks || report.applied_index < last_chunk_index;
+        }
+    }
+}
+
+impl CopiesStatus {
+    /// `table` has the homes of each placement group.
+    pub(super) fn count(table: &[Vec<NodeId>], nodes: &[MemberStatus], synced: usize) -> Option<Self> {
+        let reachable = |homes: &Vec<NodeId>| {
+            nodes
+                .iter()
+                .filter(|node| node.reachable && homes.contains(&node.id))
+                .count()
+        };
+        let placed = table.iter().filter(|homes| !homes.is_empty());
+        Some(Self {
+            synced,
+            reachable_homes_min: placed.map(reachable).min()?,
+        })
+    }
+}
+
+impl ClusterStatus {
+    fn count_nodes(&self, is_counted: impl Fn(&MemberStatus) -> bool) -> usize {
+        self.nodes.iter().filter(|node| is_counted(node)).count()
+    }
+
+    /// The fewest reachable copies of any synced chunk, if no reachable node lacks older chunks.
+    pub(super) fn reachable_copies_min(&self) -> Option<usize> {
+        let copies = self.copies.as_ref()?;
+        // Until all its homes have a new chunk, each absent node can have one of the copies that fsync has counted.
+        let may_await =
+            |node: &MemberStatus| node.reachable && (node.awaits_chunks || node.copies_report().is_none());
+        let absent = if self.nodes.iter().any(may_await) {
+            self.count_nodes(|node| !node.reachable)
+        } else {
+            0
+        };
+        Some(
+            copies
+                .reachable_homes_min
+                .min(copies.synced.saturating_sub(absent)),
+        )
+    }
+
+    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks.
+    pub(super) fn spare_nodes(&self) -> Option<usize> {
+        let staying = self.count_nodes(|node| node.reachable && !node.leaving);
+        Some(staying.saturating_sub(self.copies.as_ref()?.synced))
+    }
+
+    /// Whether some data is only on nodes that are away.
+    pub(super) fn has_unreachable_data(&self) -> bool {
+        let Some(copies) = &self.copies else { return false };
+        // After an hour, the groups of absent nodes get other homes. Those then find no copy to fetch.
+        let lacks_source = self
+            .nodes
+            .iter()
+            .filter_map(MemberStatus::copies_report)
+            .any(|report| report.lacks_source);
+        let absent = self.count_nodes(|node| !node.reachable);
+        (copies.reachable_homes_min == 0 && absent > 0) || (lacks_source && absent >= copies.synced)
+    }
+
+    /// Whether enough devices have room for the log and for chunks.
+    pub(super) fn has_room(&self) -> bool {
+        let majority = self.count_nodes(MemberStatus::votes) / 2 + 1;
+        let synced = self.copies.as_ref().map_or(majority, |copies| copies.synced);
+        self.count_nodes(|node| node.votes() && node.reachable && !node.lacks_space) >= majority
+            && self.count_nodes(MemberStatus::takes_chunks) >= synced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{switch_off, three, vitals_of};
+    use crate::{Status, Urgency};
+
+    /// Five voters and three learners. The learners are the homes of one group.
+    fn eight(away: &[usize], report_of_second: CopiesReport) -> Status {
+        let mut status = three();
+        vitals_of(&mut status, 1).copies = Some(CopiesReport::default());
+        let node = |id| MemberStatus {
+            id,
+            name: format!("pi-{id}"),
+            role: if id <= 5 { "voter" } else { "learner" }.into(),
+            ..status.cluster.nodes[1].clone()
+        };
+        status.cluster.nodes = (1..=8).map(node).collect();
+        vitals_of(&mut status, 1).copies = Some(report_of_second);
+        away.iter().for_each(|id| switch_off(&mut status, id - 1));
+        apply_reports(&mut status.cluster.nodes);
+        let table = [vec![1, 2, 3], vec![3, 4, 5], vec![6, 7, 8]];
+        status.cluster.copies = CopiesStatus::count(&table, &status.cluster.nodes, 3);
+        status
+    }
+
+    #[test]
+    fn the_group_with_the_fewest_copies_limits_the_margin() {
+        for (away, may_fail, urgency) in [
+            (&[][..], 2, Urgency::Ok),
+            (&[6], 1, Urgency::Look),
+            (&[5, 6], 1, Urgency::Look),
+            (&[6, 7], 0, Urgency::Look),
+            (&[6, 7, 8], 0, Urgency::Act),
+        ] {
+            let status = eight(away, CopiesReport::default());
+            assert_eq!(
+                (status.cluster.nodes_may_fail(), status.urgency()),
+                (may_fail, urgency),
+                "{away:?}"
+            );
+            assert_eq!(
+                status.headline().contains("All files are available"),
+                urgency != Urgency::Act
+            );
+        }
+    }
+
+    #[test]
+    fn a_new_chunk_has_only_the_copies_that_fsync_has_counted() {
+        let none = CopiesReport::default();
+        for report in [
+            CopiesReport {
+                awaits_chunks: true,
+                ..none
+            },
+            CopiesReport {
+                last_chunk_index: 9,
+                ..none
+            },
+        ] {
+            let status = eight(&[], report);
+            assert_eq!(
+                (status.cluster.nodes_may_fail(), status.urgency()),
+                (2, Urgency::Ok)
+            );
+            assert!(status.summary().contains("copying"));
+            assert_eq!(eight(&[5, 6], report).cluster.nodes_may_fail(), 0);
+        }
+        let mut with_older_writers = eight(&[], none);
+        with_older_writers.cluster.copies.as_mut().unwrap().synced = 2;
+        assert_eq!(with_older_writers.cluster.nodes_may_fail(), 1);
+    }
+
+    #[test]
+    fn new_homes_do_not_hide_unreachable_data() {
+        let report = CopiesReport {
+            lacks_chunks: true,
+            lacks_source: true,
+            ..CopiesReport::default()
+        };
+        assert_eq!(eight(&[5, 6, 7], report).urgency(), Urgency::Act);
+        assert_eq!(eight(&[5], report).urgency(), Urgency::Look);
+    }
+
+    #[test]
+    fn the_filesystem_is_writable_while_any_three_devices_have_room() {
+        let mut status = eight(&[], CopiesReport::default());
+        for full in 1..=6 {
+            vitals_of(&mut status, full - 1)
+                .copies
+                .as_mut()
+                .unwrap()
+                .lacks_room = true;
+            assert_eq!(status.headline().contains("writable"), full <= 5);
+        }
+    }
+}

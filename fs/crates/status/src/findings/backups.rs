@@ -1,0 +1,144 @@
+//! Findings about backups. Each one covers all volumes, so that one cause sends one message.
+
+use bramble_backup::{BackupsStatus, VolumeBackupStatus};
+use bramble_base::human::{DAY_S, human_time};
+
+use super::finding::{Finding, FindingKind};
+use crate::document::Status;
+
+/// One missed night causes no finding of this kind.
+const SAVE_AGE_S_MAX: u64 = 2 * DAY_S + 2 * 3600;
+/// One missed week causes none either.
+const TRIAL_AGE_S_MAX: u64 = 15 * DAY_S;
+const NAMES_SHOWN: usize = 4;
+
+pub(super) fn all(status: &Status) -> impl Iterator<Item = Finding> {
+    let backups = &status.backups;
+    let unproven = damaged(backups)
+        .or_else(|| doubtful(backups))
+        .or_else(|| untried(status));
+    [failing(backups), overdue(status), unproven, outside(backups)]
+        .into_iter()
+        .flatten()
+}
+
+fn names<'a>(volumes: impl IntoIterator<Item = &'a VolumeBackupStatus>) -> String {
+    let names: Vec<_> = volumes.into_iter().map(|volume| volume.name.as_str()).collect();
+    match names.split_at_checked(NAMES_SHOWN) {
+        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+fn failing(backups: &BackupsStatus) -> Option<Finding> {
+    let failed = || {
+        backups
+            .volumes
+            .iter()
+            .filter(|volume| volume.save_error.is_some())
+    };
+    let (text, error) = match (failed().next(), &backups.error) {
+        (Some(first), None) => (
+            format!("The last backup of {} has failed", names(failed())),
+            first.save_error.as_ref()?,
+        ),
+        (_, error) => ("The last backup has failed".to_owned(), error.as_ref()?),
+    };
+    let advice = "Is the repository reachable, and does it have space? `bramble backup now` tries again";
+    let finding = Finding::new(FindingKind::BackupFailing, "", format!("{text}: {error}"));
+    Some(finding.in_public(text).advise(advice).run("bramble backup now"))
+}
+
+fn overdue(status: &Status) -> Option<Finding> {
+    let backups = &status.backups;
+    let age_s = |volume: &VolumeBackupStatus| {
+        status.age_s(
+            volume
+                .saved_at_s
+                .unwrap_or(volume.created_at_s.max(backups.since_s)),
+        )
+    };
+    let late = || {
+        backups
+            .volumes
+            .iter()
+            .filter(|volume| age_s(volume) > SAVE_AGE_S_MAX)
+    };
+    let time = human_time(late().map(age_s).min()?);
+    let finding = Finding::new(
+        FindingKind::BackupOverdue,
+        "",
+        format!("There has been no backup of {} for {time}", names(late())),
+    );
+    Some(match &backups.running_on {
+        Some(node) => finding.advise(format!(
+            "{node} still works on a backup. Is the connection to the repository too slow?"
+        )),
+        None => finding
+            .advise("`bramble backup now` makes one, or says why it cannot")
+            .run("bramble backup now"),
+    })
+}
+
+fn damaged(backups: &BackupsStatus) -> Option<Finding> {
+    let failed = backups.volumes.iter().find(|volume| volume.trial_error.is_some());
+    let (text, error, command) = match failed {
+        Some(volume) => (
+            format!("The trial restore of {} has failed", volume.name),
+            volume.trial_error.as_ref()?,
+            format!("bramble backup test {}", volume.name),
+        ),
+        None => (
+            "The check of the backup repository has failed".to_owned(),
+            backups.check_error.as_ref()?,
+            "bramble backup test".to_owned(),
+        ),
+    };
+    let advice = format!(
+        "`{command}` tries again. If the repository is damaged, keep it, and start a new one with \
+         `bramble backup to REPOSITORY`"
+    );
+    let finding = Finding::new(FindingKind::BackupUnproven, "", format!("{text}: {error}"));
+    Some(finding.in_public(text).advise(advice).run(command))
+}
+
+fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
+    (!backups.warnings.is_empty()).then(|| {
+        Finding::new(FindingKind::BackupUnproven, "", backups.warnings.join(" "))
+            .in_public("The backup repository has an unreadable snapshot, or a backup with a wrong date")
+            .advise("`bramble backup now` checks again")
+            .run("bramble backup now")
+    })
+}
+
+fn untried(status: &Status) -> Option<Finding> {
+    let backups = &status.backups;
+    let first_s = backups.volumes.iter().map(|volume| volume.created_at_s).min()?;
+    let last_s = backups
+        .volumes
+        .iter()
+        .filter_map(|volume| volume.proven_at_s)
+        .max();
+    let age_s = status.age_s(last_s.unwrap_or(first_s).max(backups.since_s));
+    (age_s > TRIAL_AGE_S_MAX).then(|| {
+        let text = format!("No trial restore has passed for {}", human_time(age_s));
+        Finding::new(FindingKind::BackupUnproven, "", text)
+            .advise("`bramble backup test` makes one")
+            .run("bramble backup test")
+    })
+}
+
+fn outside(backups: &BackupsStatus) -> Option<Finding> {
+    let text = "Some files belong to no volume, so no backup has them";
+    let advice = "`bramble volume create NAME --path DIR` makes a directory a volume. If the files need no backup, run \
+                  `bramble backup to --ignore DIR`";
+    (!backups.outside.is_empty()).then(|| {
+        Finding::new(
+            FindingKind::FilesNotSaved,
+            "",
+            format!("{text}: {}", backups.outside.join(", ")),
+        )
+        .in_public(text)
+        .advise(advice)
+    })
+}

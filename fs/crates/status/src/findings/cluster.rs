@@ -1,0 +1,90 @@
+//! Findings about the cluster as a whole.
+
+use super::finding::{Finding, FindingKind};
+use crate::document::{Status, TargetStatus};
+
+/// With fewer nodes, none may fail.
+pub(super) const NODES_MIN: usize = 3;
+
+pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
+    let why = status.cluster.waiting_for.as_ref()?;
+    let voters = || status.cluster.nodes.iter().filter(|node| node.votes());
+    let away: Vec<_> = voters()
+        .filter(|node| !node.reachable)
+        .map(|node| node.name.as_str())
+        .collect();
+    let (all, needed) = (voters().count(), voters().count() / 2 + 1);
+    let here = all - away.len();
+    let finding = |text: String| Finding::new(FindingKind::NoQuorum, "", text).urgent();
+    if here >= needed || all == 0 {
+        let text = "The files cannot be used now";
+        let advice = "After a start or a failure, this lasts some seconds. `journalctl -u bramble` says more";
+        return Some(finding(format!("{text}: {why}")).in_public(text).advise(advice));
+    }
+    let answer = if here == 1 { "answers" } else { "answer" };
+    let text = format!(
+        "Only {here} of {all} nodes {answer}, and {needed} are needed. Programs that use the files wait until then"
+    );
+    Some(finding(text).advise(format!(
+        "Are {} powered and connected? Only if they are lost for good: `bramble recover --help`",
+        away.join(" and ")
+    )))
+}
+
+pub(super) fn unreachable_data(status: &Status) -> Option<Finding> {
+    status.cluster.has_unreachable_data().then(|| {
+        let away = status.cluster.nodes.iter().filter(|node| !node.reachable);
+        let away: Vec<_> = away.map(|node| node.name.as_str()).collect();
+        let text = "Some files may be unreadable: all nodes that store a part of the data are away";
+        Finding::new(FindingKind::DataUnreachable, "", text)
+            .urgent()
+            .advise(format!(
+                "Start {} again. Do not remove or replace them, because they may have the only copies",
+                away.join(" and ")
+            ))
+    })
+}
+
+pub(super) fn rivals(status: &Status) -> Option<Finding> {
+    let rivals = status.cluster.rivals.join(" and ");
+    let text =
+        format!("A second cluster runs on {rivals}. Both take writes, and neither sees those of the other");
+    let advice = "Keep one cluster. On the other nodes, stop the daemon, save new files with `bramble export`, delete \
+                  the store, and join again. Until then, this node refuses the virtual address";
+    (!rivals.is_empty()).then(|| {
+        Finding::new(FindingKind::SecondCluster, "", text)
+            .urgent()
+            .advise(advice)
+    })
+}
+
+pub(super) fn too_small(status: &Status) -> Option<Finding> {
+    let text = match status.cluster.nodes.len() {
+        NODES_MIN.. => return None,
+        1 => "The cluster has only one node".to_owned(),
+        nodes => format!("The cluster has only {nodes} nodes"),
+    };
+    let advice = "With three nodes, one may fail: `bramble token` prints a token for another one";
+    Some(
+        Finding::new(FindingKind::TooFewNodes, "", text)
+            .advise(advice)
+            .run("bramble token"),
+    )
+}
+
+pub(super) fn other_versions(status: &Status) -> impl Iterator<Item = Finding> {
+    let (nodes, here) = (status.cluster.nodes.iter(), &status.version);
+    let others = nodes.filter(move |node| !node.version.is_empty() && node.version != *here);
+    others.map(move |node| {
+        let text = format!("{} runs version {}, this node {here}", node.name, node.version);
+        Finding::new(FindingKind::VersionDiffers, &node.name, text).run("bramble upgrade")
+    })
+}
+
+pub(super) fn failing_target(target: &TargetStatus) -> Option<Finding> {
+    let (label, error) = (&target.label, target.error.as_ref()?);
+    let text = format!("Messages to {label} do not arrive");
+    let advice = "Bramble keeps trying. `bramble alert test` tries now";
+    let finding = Finding::new(FindingKind::AlertsFailing, label, format!("{text}: {error}"));
+    Some(finding.in_public(text).advise(advice).run("bramble alert test"))
+}

@@ -1,0 +1,112 @@
+//! Findings about space, wear and damage of devices.
+
+use bramble_base::device::volatile::IN_MEMORY_ADVICE;
+use bramble_base::human::{DAY_S, human_bytes};
+use bramble_chunk::ScrubPass;
+
+use super::finding::{Finding, FindingKind};
+use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
+use crate::document::{MemberStatus, SnapshotUse, Status};
+
+/// Enough time to order a larger device.
+const FORECAST_DAYS: u64 = 14;
+/// A device is slow if its syncs take this many times as long as in its first week.
+const SLOW_FACTOR: u64 = 3;
+/// Faster syncs vary more with the load than with the device, and disturb nobody.
+const SLOW_SYNC_US_MIN: u64 = 10_000;
+const WORN_PERCENT: u64 = 90;
+/// A repeated repair is reported for this long.
+const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
+
+pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Finding> {
+    let lacks_space = node.full || node.lacks_space;
+    let percent = used_percent(node).unwrap_or(0);
+    let forecast = node.vitals.as_ref().and_then(|vitals| vitals.wear.full_in_days);
+    let forecast = match forecast {
+        Some(0 | 1) => ". It will be full within two days".to_owned(),
+        Some(days @ ..=FORECAST_DAYS) => format!(". It will be full in {days} days"),
+        _ if lacks_space || percent >= NEARLY_FULL_PERCENT => String::new(),
+        _ => return None,
+    };
+    let (name, free) = (&node.name, human_bytes(node.available_bytes));
+    let text = format!("The device of {name} is {percent} % full, with {free} left{forecast}");
+    let mut advice = "Delete files in the cluster, or what other programs keep on that device".to_owned();
+    if !snapshots.is_empty() {
+        let named = snapshots
+            .iter()
+            .map(|snapshot| format!("{} ({})", snapshot.name, human_bytes(snapshot.saved_bytes)));
+        advice += ". Snapshots keep deleted files. The largest: ";
+        advice += &named.collect::<Vec<_>>().join(", ");
+    }
+    let finding = Finding::new(FindingKind::DeviceFull, name, text)
+        .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT)
+        .advise(advice);
+    Some(finding.run("bramble volume ls"))
+}
+
+pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {
+    node.vitals.as_ref()?.store_in_memory.then(|| {
+        let text = format!(
+            "The store of {} lies in memory, so a power cut loses its synced data",
+            node.name
+        );
+        Finding::new(FindingKind::StoreInMemory, &node.name, text)
+            .urgent()
+            .advise(IN_MEMORY_ADVICE)
+    })
+}
+
+/// Signs that a device will fail.
+pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
+    let (name, mut findings) = (&node.name, Vec::new());
+    let Some(wear) = node.vitals.as_ref().map(|vitals| &vitals.wear) else {
+        return findings;
+    };
+    let mut add = |kind, text: String, command: &str| {
+        findings.push(
+            Finding::new(kind, name, text)
+                .advise("Order a new device")
+                .run(command),
+        );
+    };
+    if wear.repair_days > 1 && wear.repaired_s_ago.is_some_and(|ago_s| ago_s < REPAIR_REPORTED_S) {
+        let text = format!("{name} has repaired damage again");
+        add(FindingKind::DamageRepeated, text, "bramble scrub --now");
+    }
+    if let (Some(new_us), Some(day_us @ SLOW_SYNC_US_MIN..)) = (wear.sync_new_us, wear.sync_day_us)
+        && let Some(factor @ SLOW_FACTOR..) = day_us.checked_div(new_us)
+    {
+        let text = format!("{name} syncs {factor} times slower than when its device was new");
+        add(FindingKind::DeviceSlow, text, "bramble status --verbose");
+    }
+    if let Some(percent @ WORN_PERCENT..) = wear.life_used_percent {
+        let text = format!("The device of {name} reports that {percent} % of its life is used");
+        add(FindingKind::DeviceWorn, text, "bramble status --verbose");
+    }
+    findings
+}
+
+/// `place` is the name of the node, or "this node".
+pub(super) fn unrepaired(name: &str, place: &str, chunks: u64) -> Option<Finding> {
+    let text = |place| format!("{chunks} chunks are damaged on {place} and not repaired yet");
+    let advice = "If this lasts, the device is full, or no node that answers has a good copy";
+    (chunks > 0).then(|| {
+        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(place));
+        finding.in_public(text(name)).advise(advice).run("bramble scrub")
+    })
+}
+
+impl Status {
+    /// Reports damage that the current scrub has found, or else the last one.
+    pub(crate) fn scrub_problem(&self) -> Option<String> {
+        let scrub = &self.chunks.scrub;
+        let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
+        let ScrubPass { bad, repaired, .. } = pass;
+        (bad > 0).then(|| {
+            format!(
+                "reading all chunks has found {bad} damaged ones on this node, and {repaired} were repaired at once. If that \
+                 happens again, replace the device"
+            )
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! Something that an administrator should know.
+
+use serde::{Serialize, Serializer};
+
+use crate::document::Urgency;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FindingKind {
+    NoQuorum,
+    SecondCluster,
+    DataUnreachable,
+    NotMounted,
+    NodeAway,
+    NodeJoining,
+    NodeCopying,
+    NodeDrained,
+    NodeLeaving,
+    NodeWarning,
+    TooFewNodes,
+    VersionDiffers,
+    DeviceFailed,
+    StoreInMemory,
+    DeviceFull,
+    DeviceSlow,
+    DeviceWorn,
+    ChunksDamaged,
+    DamageRepeated,
+    FilesDamaged,
+    VolumeFull,
+    AlertsFailing,
+    BackupFailing,
+    BackupOverdue,
+    BackupUnproven,
+    FilesNotSaved,
+}
+
+impl FindingKind {
+    /// Monitoring systems and the settings for alerts depend on these names, so they never change.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoQuorum => "no_quorum",
+            Self::SecondCluster => "second_cluster",
+            Self::DataUnreachable => "data_unreachable",
+            Self::NotMounted => "not_mounted",
+            Self::NodeAway => "node_away",
+            Self::NodeJoining => "node_joining",
+            Self::NodeCopying => "node_copying",
+            Self::NodeDrained => "node_drained",
+            Self::NodeLeaving => "node_leaving",
+            Self::NodeWarning => "node_warning",
+            Self::TooFewNodes => "too_few_nodes",
+            Self::VersionDiffers => "version_differs",
+            Self::DeviceFailed => "device_failed",
+            Self::StoreInMemory => "store_in_memory",
+            Self::DeviceFull => "device_full",
+            Self::DeviceSlow => "device_slow",
+            Self::DeviceWorn => "device_worn",
+            Self::ChunksDamaged => "chunks_damaged",
+            Self::DamageRepeated => "damage_repeated",
+            Self::FilesDamaged => "files_damaged",
+            Self::VolumeFull => "volume_full",
+            Self::AlertsFailing => "alerts_failing",
+            Self::BackupFailing => "backup_failing",
+            Self::BackupOverdue => "backup_overdue",
+            Self::BackupUnproven => "backup_unproven",
+            Self::FilesNotSaved => "files_not_saved",
+        }
+    }
+}
+
+impl Serialize for FindingKind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+/// Several findings can have the same kind and subject.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Finding {
+    #[serde(rename = "name")]
+    pub kind: FindingKind,
+    /// The name of a node, a volume or an address for alerts. Empty for the cluster as a whole.
+    pub subject: String,
+    pub urgency: Urgency,
+    /// Whole sentences. Only root may see them: all others get [`Finding::public_text`].
+    pub text: String,
+    /// What to do; may be empty.
+    pub advice: String,
+    /// The command to run next.
+    pub command: String,
+    #[serde(skip)]
+    public_text: Option<String>,
+}
+
+impl Finding {
+    pub(super) fn new(kind: FindingKind, subject: &str, text: impl Into<String>) -> Self {
+        Self {
+            kind,
+            subject: subject.to_owned(),
+            urgency: Urgency::Look,
+            text: sentence(text.into()),
+            advice: String::new(),
+            command: "bramble status".into(),
+            public_text: None,
+        }
+    }
+
+    pub(super) fn urgent(self) -> Self {
+        self.urgent_if(true)
+    }
+
+    pub(super) fn urgent_if(mut self, is_urgent: bool) -> Self {
+        if is_urgent {
+            self.urgency = Urgency::Act;
+        }
+        self
+    }
+
+    pub(super) fn advise(mut self, advice: impl Into<String>) -> Self {
+        self.advice = sentence(advice.into());
+        self
+    }
+
+    pub(super) fn run(mut self, command: impl Into<String>) -> Self {
+        self.command = command.into();
+        self
+    }
+
+    /// For a finding whose text quotes an error, which can contain paths or secrets.
+    pub(super) fn in_public(mut self, text: impl Into<String>) -> Self {
+        self.public_text = Some(sentence(text.into()));
+        self
+    }
+
+    /// The text without paths and secrets.
+    #[must_use]
+    pub fn public_text(&self) -> &str {
+        self.public_text.as_ref().unwrap_or(&self.text)
+    }
+}
+
+fn sentence(text: String) -> String {
+    if text.ends_with(['.', '?', '!']) {
+        text
+    } else {
+        text + "."
+    }
+}

@@ -1,0 +1,138 @@
+//! Findings about single nodes.
+
+use bramble_base::human::human_time;
+
+use super::cluster::NODES_MIN;
+use super::devices::unrepaired;
+use super::finding::{Finding, FindingKind};
+use crate::document::{MemberStatus, Status};
+
+pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    if node.reachable {
+        return None;
+    }
+    let name = &node.name;
+    let peer = status.cluster.nodes.iter().find(|peer| peer.reachable);
+    let peer = peer.map_or("NODE", |peer| &peer.listen);
+    let options = format!("--name {name} --peer {peer} --token TOKEN");
+    if node.lacks_device {
+        let text = format!(
+            "The device of {name} has failed. Programs there go on with the files of the other nodes"
+        );
+        let advice = format!(
+            "Plug it in again. To replace it, run `bramble bootstrap` there with another device and the name {name}"
+        );
+        let command = format!("bramble bootstrap --disk DEVICE {options}");
+        return Some(
+            Finding::new(FindingKind::DeviceFailed, name, text)
+                .advise(advice)
+                .run(command),
+        );
+    }
+    let text = match node.silent_ms {
+        Some(silent_ms) => format!("{name} has been away for {}", human_time(silent_ms / 1000)),
+        None => format!("{name} is away"),
+    };
+    let advice = format!(
+        "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine with the name {name}"
+    );
+    let command = format!("bramble bootstrap {options}");
+    Some(
+        Finding::new(FindingKind::NodeAway, name, text)
+            .advise(advice)
+            .run(command),
+    )
+}
+
+/// A node that is being added, filled, drained or removed.
+pub(super) fn changing(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    let name = &node.name;
+    let finding = |kind, what: &str| Finding::new(kind, name, format!("{name} {what}"));
+    Some(if node.leaving {
+        let advice = format!(
+            "Repeat `bramble node rm {name}` once no node is copying, or cancel it with `bramble node keep {name}`"
+        );
+        finding(FindingKind::NodeLeaving, "is leaving the cluster")
+            .advise(advice)
+            .run(format!("bramble node rm {name}"))
+    } else if node.role == "joining" || (!node.votes() && status.raft.voters < NODES_MIN as u64) {
+        finding(FindingKind::NodeJoining, "is joining the cluster").advise("Wait until it has joined")
+    } else if !node.chunks_complete && !node.full {
+        let progress = match node.chunks_missing {
+            _ if node.id == status.node.id && status.chunks.pending > 0 => {
+                format!(": {}", status.chunks.progress())
+            }
+            0 => String::new(),
+            missing => format!(": {missing} chunks are left"),
+        };
+        finding(
+            FindingKind::NodeCopying,
+            &format!("is copying its data{progress}"),
+        )
+        .advise("Wait until it has finished")
+    } else if node.draining {
+        finding(FindingKind::NodeDrained, "is drained for a shutdown")
+            .advise("After the work, run `bramble drain --undo` there")
+            .run("bramble drain --undo")
+    } else {
+        return None;
+    })
+}
+
+pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
+    (!status.node.mounted).then(|| not_mounted(&status.node.name, "this node").urgent())
+}
+
+fn not_mounted(name: &str, place: &str) -> Finding {
+    let text = |place| format!("The filesystem is not mounted on {place}");
+    Finding::new(FindingKind::NotMounted, name, text(place))
+        .in_public(text(name))
+        .advise("`journalctl -u bramble` says why")
+        .run("journalctl -u bramble")
+}
+
+/// The problems that a node has reported.
+pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
+    let (name, mut findings) = (&node.name, Vec::new());
+    let Some(vitals) = &node.vitals else {
+        return findings;
+    };
+    if vitals.files_damaged > 0 {
+        let text = format!("{name} has found damaged files of which no node has a good copy");
+        let advice = "Restore them from a backup. `bramble status` says how to find them";
+        findings.push(Finding::new(FindingKind::FilesDamaged, name, text).advise(advice));
+    }
+    // The status has the rest about this node itself, even if its daemon is too old for vitals.
+    if node.id == status.node.id {
+        return findings;
+    }
+    if !vitals.mounted {
+        findings.push(not_mounted(name, name));
+    }
+    findings.extend(unrepaired(name, name, vitals.chunks_damaged));
+    findings.extend(
+        vitals
+            .warnings
+            .iter()
+            .map(|text| warning(name, &format!("On {name}, {text}"))),
+    );
+    findings
+}
+
+pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
+    let (name, has_stopped) = (&status.node.name, status.journal.poisoned.is_some());
+    let of_node = status
+        .warnings
+        .iter()
+        .map(move |text| warning(name, text).urgent_if(has_stopped));
+    let others = status
+        .volume_warnings
+        .iter()
+        .cloned()
+        .chain(status.scrub_problem());
+    of_node.chain(others.map(|text| warning(name, &text)))
+}
+
+fn warning(name: &str, text: &str) -> Finding {
+    Finding::new(FindingKind::NodeWarning, name, text).in_public(format!("{name} has a warning"))
+}

@@ -1,0 +1,153 @@
+//! The thresholds of findings. `text/summary/tests.rs` has whole situations.
+
+use bramble_base::human::DAY_S;
+
+use crate::document::{SnapshotUse, Status, TargetStatus, VolumeUse, WearStatus};
+use crate::testing::{three, vitals_of};
+
+fn names(status: &Status) -> Vec<&'static str> {
+    status
+        .findings()
+        .iter()
+        .map(|finding| finding.kind.name())
+        .collect()
+}
+
+fn with_wear(change: impl FnOnce(&mut WearStatus)) -> String {
+    let mut status = three();
+    change(&mut vitals_of(&mut status, 1).wear);
+    names(&status).join(" ")
+}
+
+#[test]
+fn wear_is_reported_from_its_thresholds_on() {
+    for (days, found) in [(15, ""), (14, "device_full"), (0, "device_full")] {
+        assert_eq!(with_wear(|wear| wear.full_in_days = Some(days)), found);
+    }
+    for (new_us, day_us, found) in [
+        (10_000, 29_999, ""),
+        (10_000, 30_000, "device_slow"),
+        (300, 9_000, ""),
+    ] {
+        let syncs = (Some(new_us), Some(day_us));
+        assert_eq!(
+            with_wear(|wear| (wear.sync_new_us, wear.sync_day_us) = syncs),
+            found
+        );
+    }
+    for (days, ago_days, found) in [(1, 0, ""), (2, 29, "damage_repeated"), (2, 30, "")] {
+        let repairs = (days, Some(ago_days * DAY_S));
+        assert_eq!(
+            with_wear(|wear| (wear.repair_days, wear.repaired_s_ago) = repairs),
+            found
+        );
+    }
+    for (percent, found) in [(80, ""), (90, "device_worn")] {
+        assert_eq!(with_wear(|wear| wear.life_used_percent = Some(percent)), found);
+    }
+}
+
+#[test]
+fn the_command_for_a_volume_doubles_the_nearer_limit() {
+    for (used_gib, inodes, expected) in [
+        (8, 89, None),
+        (9, 10, Some(("nearly full (9.0 GiB of 10 GiB)", "--size 20G"))),
+        (10, 10, Some(("full (10 GiB of 10 GiB)", "--size 20G"))),
+        (9, 100, Some(("full (100 of 100 files)", "--inodes 200"))),
+    ] {
+        let volume = VolumeUse {
+            name: "web".into(),
+            used_bytes: used_gib << 30,
+            limit_bytes: Some(10 << 30),
+            inodes,
+            inodes_max: Some(100),
+        };
+        let found = super::volumes::full(&volume).map(|finding| (finding.text, finding.command));
+        let expected = expected.map(|(state, option)| {
+            (
+                format!("The volume web is {state}."),
+                format!("bramble volume set web {option}"),
+            )
+        });
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn a_full_device_names_the_largest_snapshots() {
+    let mut status = three();
+    vitals_of(&mut status, 1).wear.full_in_days = Some(3);
+    let (name, saved_bytes) = ("web@old".into(), 2 << 30);
+    status.largest_snapshots.push(SnapshotUse { name, saved_bytes });
+    let found = format!("{:?}", status.findings());
+    assert!(found.contains("The largest: web@old (2"), "{found}");
+}
+
+#[test]
+fn quoted_errors_are_not_public() {
+    let mut status = three();
+    status.warnings.push("/secret".into());
+    vitals_of(&mut status, 2).warnings.push("/secret".into());
+    status.alerts.targets.push(TargetStatus {
+        label: "address 1".into(),
+        error: Some("/secret".into()),
+    });
+    assert_eq!(names(&status), ["node_warning", "node_warning", "alerts_failing"]);
+    let mut findings = status.findings();
+    status.cluster.waiting_for = Some("/secret".into());
+    findings.extend(status.findings());
+    for finding in findings {
+        assert!(finding.text.contains("/secret") && !finding.public_text().contains("/secret"));
+    }
+}
+
+#[test]
+fn backups_are_reported_when_they_fail_or_are_overdue() {
+    const DAY: i64 = DAY_S.cast_signed();
+    let found = |change: &dyn Fn(&mut bramble_backup::BackupsStatus)| {
+        let mut status = three();
+        status.at_s = 100 * DAY;
+        status.backups.volumes = vec![bramble_backup::VolumeBackupStatus {
+            name: "web".into(),
+            saved_at_s: Some(98 * DAY),
+            proven_at_s: Some(85 * DAY),
+            ..Default::default()
+        }];
+        change(&mut status.backups);
+        let is_public = |finding: &super::Finding| {
+            !format!("{} {}", finding.public_text(), finding.advice).contains("/secret")
+        };
+        assert!(status.findings().iter().all(is_public));
+        names(&status).join(" ")
+    };
+    let error = || Some("/secret".to_owned());
+    assert_eq!(found(&|_| {}), "");
+    assert_eq!(
+        found(&|all| all.volumes[0].saved_at_s = Some(97 * DAY)),
+        "backup_overdue"
+    );
+    assert_eq!(found(&|all| all.volumes[0].saved_at_s = None), "backup_overdue");
+    assert_eq!(
+        found(&|all| (all.volumes[0].saved_at_s, all.since_s) = (None, 99 * DAY)),
+        ""
+    );
+    assert_eq!(
+        found(&|all| (all.volumes[0].saved_at_s, all.volumes[0].created_at_s) = (None, 99 * DAY)),
+        ""
+    );
+    assert_eq!(
+        found(&|all| all.volumes[0].proven_at_s = Some(84 * DAY)),
+        "backup_unproven"
+    );
+    assert_eq!(
+        found(&|all| all.volumes[0].trial_error = error()),
+        "backup_unproven"
+    );
+    assert_eq!(found(&|all| all.check_error = error()), "backup_unproven");
+    assert_eq!(
+        found(&|all| all.volumes[0].save_error = error()),
+        "backup_failing"
+    );
+    assert_eq!(found(&|all| all.error = error()), "backup_failing");
+    assert_eq!(found(&|all| all.outside.extend(error())), "files_not_saved");
+}

@@ -1,0 +1,603 @@
+//! Collects what `status` and `health` report.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bramble_backend::lease::HolderStatus;
+use bramble_backup::BackupService;
+use bramble_base::device::{DeviceSpeed, volatile};
+use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
+use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
+use bramble_cluster::checksums::MetaChecksums;
+use bramble_cluster::client::directory::Directory;
+use bramble_cluster::client::leader_client::LeaderClient;
+use bramble_cluster::client::peers::Peers;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::leader::placement;
+use bramble_cluster::raft::Raft;
+use bramble_cluster::session::{SessionKeeper, SessionState};
+use bramble_data_dir::config::Config;
+use bramble_data_dir::layout::Layout;
+use bramble_fuse::request_times;
+use bramble_proto::NodeReport;
+use openraft::RaftMetrics;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use raftstore::TypeConfig;
+use raftstore::journal::{Journal, SpaceCondition};
+use raftstore::kv::KvError;
+use raftstore::meta::{MetaStore, NodeId, NodeInfo};
+use raftstore::raft::Member;
+
+use super::alerts::AlertState;
+use super::copies;
+use super::device_space::full_devices;
+use super::document::{
+    ChunksStatus, ClusterStatus, CopiesStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover,
+    MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals,
+    PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
+};
+use super::probe::{ProbedNodes, probe_others};
+use super::process::{self, WriteRate};
+use super::wear::{DaemonCounters, WearRecorder};
+
+/// Each part of a health check must succeed within this time.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Damaged files that `status` names.
+const DAMAGED_FILES_SHOWN: usize = 8;
+
+/// What only the daemon and its mount know about this node.
+pub trait DaemonState: Send + Sync + 'static {
+    fn is_mounted(&self) -> bool;
+    fn is_draining(&self) -> bool;
+    fn leases(&self) -> HolderStatus;
+    /// Damaged data that was moved aside.
+    fn leftovers(&self) -> Vec<Leftover>;
+    /// For [`Status::warnings`].
+    fn warnings(&self) -> Vec<String>;
+    /// For [`Status::volume_warnings`].
+    fn volume_warnings(&self) -> Vec<String>;
+}
+
+pub struct InspectorParts {
+    pub id: NodeId,
+    pub cluster_id: String,
+    pub layout: Layout,
+    pub config: Config,
+    pub raft: Raft,
+    pub meta: Arc<MetaStore>,
+    pub journal: Arc<Journal>,
+    pub chunks: Arc<ChunkReplicator>,
+    /// Maintains the chunks of this node.
+    pub maintenance: Arc<ChunkMaintenance>,
+    pub directory: Arc<Directory>,
+    pub peers: Arc<Peers>,
+    pub leader: Arc<LeaderClient>,
+    pub session: Arc<SessionKeeper>,
+    pub daemon: Box<dyn DaemonState>,
+    /// Measured at the first start.
+    pub device: Option<DeviceSpeed>,
+    pub wear: Arc<WearRecorder>,
+    pub alerts: Arc<AlertState>,
+    pub backups: Arc<BackupService>,
+    pub write_rate: Arc<WriteRate>,
+    /// Number of snapshots installed since the start.
+    pub installed: Arc<AtomicU64>,
+    pub clock: Arc<dyn raftstore::clock::Clock>,
+    /// Compares this node's metadata with that of the other nodes.
+    pub checksums: Arc<MetaChecksums>,
+}
+
+pub struct Inspector {
+    parts: InspectorParts,
+    probe: MountProbe,
+    store_in_memory: bool,
+    web: Mutex<WebStatus>,
+}
+
+impl Inspector {
+    #[must_use]
+    pub fn new(parts: InspectorParts) -> Self {
+        let probe = MountProbe::new(&parts.config.mount, ProbeTarget::Tree);
+        Self {
+            store_in_memory: volatile::loses_synced_data(parts.layout.root()),
+            parts,
+            probe,
+            web: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the state has changed.
+    pub(super) fn set_web(&self, web: &WebStatus) -> bool {
+        std::mem::replace(&mut *self.web.lock(), web.clone()) != *web
+    }
+
+    pub(super) fn has_member_at(&self, listen: &str) -> bool {
+        self.parts
+            .directory
+            .members()
+            .values()
+            .any(|member| member.listen == listen)
+    }
+
+    pub async fn status(&self) -> Status {
+        let parts = &self.parts;
+        let (quorum, mut probed) = tokio::join!(
+            self.quorum(),
+            probe_others(parts.id, &parts.directory, &parts.peers)
+        );
+        probed.insert(parts.id, Some(self.vitals()));
+        let mut volume_warnings = parts.daemon.volume_warnings();
+        let volumes = self.volumes().unwrap_or_else(|error| {
+            volume_warnings.push(format!("the volumes cannot be read: {error}"));
+            Vec::new()
+        });
+        let held = parts.daemon.leases();
+        Status {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            node: self.node(),
+            cluster: self.cluster(quorum.err().map(|error| error.to_string()), probed),
+            raft: self.raft(),
+            journal: self.journal(),
+            metadata: self.metadata(),
+            chunks: self.chunks(),
+            memory: MemoryStatus {
+                resident_bytes: process::memory_resident_bytes(),
+            },
+            device: self.device(&held),
+            leases: LeasesStatus {
+                shared: count(held.shared),
+                exclusive: count(held.exclusive),
+            },
+            pending: PendingStatus {
+                bytes: count(held.pending_bytes),
+                changes: count(held.pending_changes),
+                oldest_ms: held.oldest.map(millis),
+            },
+            warnings: self.warnings(),
+            volume_warnings,
+            volumes,
+            // The warning about the volumes covers metadata that cannot be read.
+            largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
+            alerts: parts.alerts.status(),
+            backups: parts.backups.status(),
+            web: self.web.lock().clone(),
+            at_s: parts.clock.wall().sec,
+            config: Some(parts.config.clone()),
+        }
+    }
+
+    /// Checks that a majority confirms the leader now. Otherwise returns the reason.
+    async fn quorum(&self) -> Result<(), WireError> {
+        if let SessionState::Removed = *self.parts.session.state().borrow() {
+            return Err(WireError::Removed);
+        }
+        match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
+            Ok(answer) => answer.map(drop),
+            Err(_) => Err(WireError::NotNow("no majority confirms a leader".into())),
+        }
+    }
+
+    /// Also adds a reading to the history of the device.
+    pub fn vitals(&self) -> NodeVitals {
+        let parts = &self.parts;
+        let (times, wear) = parts.wear.record(|| DaemonCounters {
+            now_s: parts.clock.monotonic().as_secs(),
+            space: parts.layout.device_space(),
+            written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
+            chunks_repaired: parts.chunks.stats().damage_repairs,
+            times: NodeTimes {
+                syncs: parts.journal.sync_times(),
+                requests: request_times(),
+            },
+        });
+        NodeVitals {
+            mounted: parts.daemon.is_mounted(),
+            store_in_memory: self.store_in_memory,
+            warnings: self
+                .warnings()
+                .into_iter()
+                .chain(parts.daemon.volume_warnings())
+                .collect(),
+            chunks_damaged: parts.chunks.store().stats().damaged_chunks,
+            files_damaged: count(parts.chunks.damaged_files().len()),
+            copies: Some(parts.maintenance.copies_report()),
+            times,
+            wear,
+        }
+    }
+
+    fn node(&self) -> NodeStatus {
+        let session = match *self.parts.session.state().borrow() {
+            SessionState::Open(session) => session.0,
+            _ => 0,
+        };
+        NodeStatus {
+            id: self.listed_id(),
+            name: self.parts.config.name.clone(),
+            store: self.parts.layout.root().display().to_string(),
+            session,
+            mounted: self.parts.daemon.is_mounted(),
+            draining: self.parts.daemon.is_draining(),
+            pid: std::process::id(),
+        }
+    }
+
+    /// The id under which this node is in the list. A temporary node is not there, but its owner is.
+    fn listed_id(&self) -> NodeId {
+        let members = self.parts.directory.members();
+        let mut owners = members
+            .iter()
+            .filter(|(_, member)| member.name == self.parts.config.name);
+        owners.next().map_or(self.parts.id, |(id, _)| *id)
+    }
+
+    fn cluster(&self, no_quorum: Option<String>, mut probed: ProbedNodes) -> ClusterStatus {
+        let reachable: Vec<_> = probed.keys().copied().collect();
+        let parts = &self.parts;
+        let members = parts.directory.members();
+        let metrics = self.raft_metrics();
+        let applied = parts.meta.applied_state();
+        let membership = match metrics.membership_config.log_id() {
+            Some(_) => metrics.membership_config.membership(),
+            // After a start, Raft publishes nothing until other nodes have confirmed this node's journal.
+            None => applied.membership.membership(),
+        };
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        let learners: Vec<NodeId> = membership.learner_ids().collect();
+        let view = parts.session.view().borrow().clone();
+        let age_ms = view
+            .at
+            .map(|at| parts.clock.monotonic().saturating_sub(at).as_millis());
+        let newest = view
+            .nodes
+            .iter()
+            .map(|node| node.applied_index)
+            .max()
+            .unwrap_or(0);
+        let reader = parts.meta.reader();
+        let records = reader.nodes().unwrap_or_default();
+        let table = reader.placement_table().unwrap_or_default();
+        let replicas = reader.cluster().ok().flatten();
+        let replicas = replicas.map_or(1, |cluster| cluster.replicas as usize);
+        let placed_at = parts.maintenance.placed_at();
+        let temporary = |name: &str| {
+            let temporary = records.iter().find(|node| node.owner() == Some(name))?;
+            reachable.contains(&temporary.id).then_some(temporary.id)
+        };
+        let member = |(id, member): (&NodeId, &Member)| {
+            let report = view.nodes.iter().find(|report| report.node_id == *id);
+            let role = match id {
+                id if metrics.current_leader == Some(*id) => "leader",
+                id if voters.contains(id) => "voter",
+                id if learners.contains(id) => "learner",
+                _ => "joining",
+            };
+            let status = member_status(*id, member, report, newest, age_ms);
+            let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
+            let has_device = temporary(&member.name).is_none();
+            MemberStatus {
+                role: role.to_owned(),
+                // Its temporary node answers at its address.
+                reachable: reachable.contains(id) && has_device,
+                lacks_device: !has_device,
+                vitals: probed.remove(id).flatten().filter(|_| has_device),
+                leaving: records.iter().any(|node| node.id == *id && node.leaving),
+                chunks_complete: status.chunks_complete
+                    && knows_placement
+                    && !placement::is_needed(&table, *id, replicas),
+                ..status
+            }
+        };
+        let own = members.iter().filter(|(id, _)| {
+            let record = records.iter().find(|node| node.id == **id);
+            !record.is_some_and(NodeInfo::is_temporary)
+        });
+        let mut nodes: Vec<MemberStatus> = own.map(member).collect();
+        copies::apply_reports(&mut nodes);
+        let synced = parts
+            .chunks
+            .durable_copies(table.iter().map(Vec::len).max().unwrap_or(0));
+        let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
+        let usage = reader.usage().unwrap_or_default();
+        let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
+        ClusterStatus {
+            id: parts.cluster_id.clone(),
+            leader: leader.map(|leader| leader.name.clone()),
+            quorum: waiting_for.is_none(),
+            waiting_for,
+            full_devices: full_devices(&nodes),
+            copies: synced
+                .ok()
+                .and_then(|synced| CopiesStatus::count(&table, &nodes, synced)),
+            rivals: parts.directory.rivals(),
+            nodes,
+            inodes: usage.inodes,
+            data_bytes: usage.allocated_bytes,
+        }
+    }
+
+    /// Number of voters. While the voters change, the cluster needs a majority of the old and of the new ones, so
+    /// the smaller group counts.
+    fn settled_voters(&self) -> usize {
+        let applied = self.parts.meta.applied_state();
+        let groups = applied.membership.membership().get_joint_config();
+        groups.iter().map(|group| group.len()).min().unwrap_or(0)
+    }
+
+    /// Returns a copy. A borrow would stop Raft for as long as the caller waits for metadata from the device.
+    fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
+        self.parts.raft.metrics().borrow_watched().clone()
+    }
+
+    fn raft(&self) -> RaftStatus {
+        let metrics = self.raft_metrics();
+        let membership = metrics.membership_config.membership();
+        RaftStatus {
+            term: metrics.current_term,
+            voters: count(self.settled_voters()),
+            learners: count(membership.learner_ids().count()),
+            last_index: metrics.last_log_index.unwrap_or(0),
+            first_index: self.parts.journal.stats().first_index.unwrap_or(0),
+            committed_index: metrics.local_committed.map_or(0, |id| id.index),
+            applied_index: *self.parts.meta.applied().borrow(),
+            snapshots_installed: self.parts.installed.load(Ordering::Relaxed),
+        }
+    }
+
+    fn journal(&self) -> JournalStatus {
+        let stats = self.parts.journal.stats();
+        JournalStatus {
+            live_segments: count(stats.live_segments),
+            free_segments: count(stats.free_segments),
+            total_bytes: stats.total_bytes,
+            sync_latency_us: micros(stats.sync_latency),
+            syncs: stats.syncs,
+            written_bytes: stats.written_bytes,
+            damaged_reads: stats.damaged_reads,
+            poisoned: self
+                .parts
+                .journal
+                .poisoned()
+                .borrow()
+                .as_ref()
+                .map(ToString::to_string),
+        }
+    }
+
+    fn device(&self, held: &HolderStatus) -> DeviceStatus {
+        let parts = &self.parts;
+        let space = parts.layout.device_space();
+        let leftovers = parts.daemon.leftovers();
+        DeviceStatus {
+            leftover_bytes: leftovers.iter().map(|leftover| leftover.bytes).sum(),
+            leftovers,
+            written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
+            capacity_bytes: space.capacity_bytes,
+            available_bytes: space.available_bytes,
+            found: parts.device.map(|device| MeasuredStatus {
+                sync_latency_us: micros(device.sync_latency),
+                write_bytes_per_s: device.write_bytes_per_s,
+            }),
+            now: MeasuredStatus {
+                sync_latency_us: micros(parts.journal.stats().sync_latency),
+                write_bytes_per_s: parts.write_rate.bytes_per_s(),
+            },
+            batch_bytes: count(held.batch_bytes),
+            inline_bytes_max: count(held.inline_bytes_max),
+        }
+    }
+
+    fn metadata(&self) -> MetadataStatus {
+        MetadataStatus {
+            engine: format!("{:?}", self.parts.config.engine).to_lowercase(),
+            flushed_index: self.raft_metrics().snapshot.map_or(0, |id| id.index),
+            memory_bytes: self.parts.meta.memory_bytes(),
+            read_s_ago: self.parts.checksums.read_ago().map(|ago| ago.as_secs()),
+        }
+    }
+
+    fn chunks(&self) -> ChunksStatus {
+        let (store, chunks) = (self.parts.chunks.store().stats(), self.parts.chunks.stats());
+        let repair = self.parts.maintenance.repair_progress();
+        ChunksStatus {
+            count: store.chunks,
+            live_bytes: store.live_bytes,
+            dead_bytes: store.dead_bytes,
+            bad: store.bad_blocks,
+            damaged: store.damaged_chunks,
+            repaired: chunks.repaired_chunks,
+            remote_reads: chunks.remote_reads,
+            pending: repair.pending(),
+            repair_bytes_per_s: repair.pace().map_or(0, |(bytes_per_s, _)| bytes_per_s),
+            repair_left_s: repair.pace().map(|(_, left)| left.as_secs()),
+            scrub: self.parts.maintenance.scrub_progress(),
+        }
+    }
+
+    fn volumes(&self) -> Result<Vec<VolumeUse>, KvError> {
+        let (reader, mut volumes) = (self.parts.meta.reader(), Vec::new());
+        for volume in reader.volumes()? {
+            volumes.extend(reader.project(volume.project)?.map(|project| VolumeUse {
+                name: volume.name,
+                used_bytes: project.usage.allocated_bytes,
+                limit_bytes: Some(project.limits.bytes).filter(|limit| *limit > 0),
+                inodes: project.usage.inodes,
+                inodes_max: Some(project.limits.inodes).filter(|limit| *limit > 0),
+            }));
+        }
+        Ok(volumes)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.parts.daemon.warnings();
+        warnings.extend(self.parts.checksums.warning());
+        warnings.extend(self.parts.alerts.warning());
+        if self.parts.meta.lacks_space() {
+            warnings.push("no space: the metadata stays in memory until the device has room for it".into());
+        }
+        if let SpaceCondition::NoRoom { error } = self.parts.journal.stats().space {
+            warnings.push(format!(
+                "no space: the device has no room for the journal ({error})"
+            ));
+        }
+        if let SessionState::Opening(why) = &*self.parts.session.state().borrow() {
+            warnings.push(format!("no session is open: {why}"));
+        }
+        if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
+            warnings.push(error.to_string());
+        }
+        if let Some(error) = self.parts.chunks.store().poisoned().borrow().as_ref() {
+            warnings.push(format!("the chunk store has stopped: {error}"));
+        }
+        for ino in self.parts.chunks.damaged_files().iter().take(DAMAGED_FILES_SHOWN) {
+            let mount = self.parts.config.mount.display();
+            warnings.push(format!(
+                "no node has a good copy of some bytes of the file with inode {ino}, and until they are gone the log \
+                 cannot shrink: find the file with `find {mount} -inum {ino}`, then write it again or delete it"
+            ));
+        }
+        let unfit = self.parts.meta.unfit_changes();
+        if unfit.count > 0 {
+            warnings.push(format!(
+                "{} changes contradicted the metadata, so all nodes refused them. The last one was in log entry {}: {}. \
+                 Nothing is damaged, but please report this defect",
+                unfit.count, unfit.log_index, unfit.what
+            ));
+        }
+        warnings
+    }
+
+    /// Checks that the filesystem is mounted and answers, and that the cluster has a quorum. Otherwise
+    /// returns the reason.
+    pub async fn health(&self) -> Result<(), WireError> {
+        if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
+            return Err(WireError::NotNow(error.to_string()));
+        }
+        if !self.parts.daemon.is_mounted() {
+            let warnings = self.warnings().join("; ");
+            return Err(WireError::NotNow(format!(
+                "the filesystem is not mounted yet: {warnings}"
+            )));
+        }
+        match self.probe.ask(HEALTH_TIMEOUT).await {
+            Ok(()) => {}
+            Err(ProbeError::Broken(why)) => return Err(WireError::NotNow(why)),
+            Err(ProbeError::Late) => return Err(self.cluster_problem().await),
+        }
+        self.quorum().await
+    }
+
+    /// Returns why the filesystem does not answer. Most often there is no quorum.
+    async fn cluster_problem(&self) -> WireError {
+        match self.quorum().await {
+            Err(why) => why,
+            Ok(()) => WireError::NotNow("the filesystem does not answer".into()),
+        }
+    }
+
+    /// Why this node must not have the virtual address even if it is healthy.
+    #[must_use]
+    pub fn vip_refusal(&self) -> Option<String> {
+        match self.parts.directory.rivals().first() {
+            Some(rival) => Some(format!(
+                "a second cluster runs on {rival}: `bramble status` says what to do"
+            )),
+            None => self
+                .parts
+                .daemon
+                .is_draining()
+                .then(|| "this node is draining".into()),
+        }
+    }
+}
+
+fn count(n: usize) -> u64 {
+    u64::try_from(n).unwrap_or(u64::MAX)
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn member_status(
+    id: NodeId,
+    member: &Member,
+    report: Option<&NodeReport>,
+    newest: u64,
+    age_ms: Option<u128>,
+) -> MemberStatus {
+    let heard = report.filter(|report| report.silent_ms.is_some());
+    let stats = heard.and_then(|report| report.stats).unwrap_or_default();
+    let since = u64::try_from(age_ms.unwrap_or(0)).unwrap_or(u64::MAX);
+    MemberStatus {
+        id,
+        name: member.name.clone(),
+        listen: member.listen.clone(),
+        lag_entries: heard.map(|report| newest.saturating_sub(report.applied_index)),
+        silent_ms: heard
+            .and_then(|report| report.silent_ms)
+            .map(|silent| silent.saturating_add(since)),
+        version: heard.map(|report| report.version.clone()).unwrap_or_default(),
+        memory_resident_bytes: stats.memory_resident_bytes,
+        device_written_bytes: stats.device_written_bytes,
+        available_bytes: stats.available_bytes,
+        capacity_bytes: stats.capacity_bytes,
+        chunks_complete: stats.chunks_complete,
+        chunks_missing: stats.chunks_missing,
+        chunks_foreign: stats.chunks_foreign,
+        draining: stats.draining,
+        lacks_space: stats.lacks_space,
+        full: stats.full,
+        ..MemberStatus::default()
+    }
+}
+
+/// Names the missing voters, if they are the reason.
+fn explain(why: &str, voters: &[NodeId], reachable: &[NodeId], nodes: &[MemberStatus]) -> String {
+    let needed = voters.len() / 2 + 1;
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|voter| reachable.contains(voter));
+    if voters.is_empty() || up.len() >= needed {
+        return why.to_owned();
+    }
+    let name = |id: &NodeId| {
+        let node = nodes.iter().find(|node| node.id == *id);
+        node.map_or_else(
+            || id.to_string(),
+            |node| format!("{} ({})", node.name, node.listen),
+        )
+    };
+    let missing: Vec<String> = down.iter().map(name).collect();
+    format!(
+        "{} of {} voters can be reached and {needed} are needed; unreachable: {}",
+        up.len(),
+        voters.len(),
+        missing.join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_voters_are_named() {
+        let nodes = [MemberStatus {
+            id: 2,
+            name: "pi-2".into(),
+            listen: "192.0.2.2:7400".into(),
+            ..Default::default()
+        }];
+        let text = explain("no answer", &[1, 2, 3], &[1], &nodes);
+        assert!(
+            text.contains("1 of 3") && text.contains("pi-2 (192.0.2.2:7400)"),
+            "{text}"
+        );
+        assert_eq!(explain("an election", &[1, 2, 3], &[1, 2], &nodes), "an election");
+    }
+}

@@ -1,0 +1,90 @@
+//! The short output of `status`: one word, what is wrong, what to do about it, and a line for each node.
+
+use std::fmt::Write as _;
+
+use bramble_base::human::{human_bytes, human_time};
+
+use crate::device_space::used_percent;
+use crate::document::{MemberStatus, Status, Urgency};
+
+impl Status {
+    /// The word for the urgency, and all findings, the most urgent first.
+    #[must_use]
+    pub fn headline(&self) -> String {
+        let findings = self.findings();
+        let urgency = findings.first().map_or(Urgency::Ok, |finding| finding.urgency);
+        let word = urgency.word();
+        let indent = " ".repeat(word.len() + 1);
+        let mut text = format!("{word}:");
+        if let Some(first) = findings.first() {
+            let _ = write!(text, " {}", first.text);
+        }
+        if let Some(state) = self.state() {
+            let _ = write!(text, " {state}");
+        }
+        text.push('\n');
+        for (i, finding) in findings.iter().enumerate() {
+            let what = if i == 0 { "" } else { finding.text.as_str() };
+            let line = [what, &finding.advice].join(" ");
+            if !line.trim().is_empty() {
+                let _ = writeln!(text, "{indent} {}", line.trim());
+            }
+        }
+        text
+    }
+
+    /// The headline and a line for each node.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut text = self.headline();
+        text.push('\n');
+        let rows: Vec<_> = self.cluster.nodes.iter().map(node_row).collect();
+        let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+        let (name, state) = (width(0).unwrap_or(0), width(1).unwrap_or(0));
+        for row in &rows {
+            let line = format!("{:<name$}   {:<state$}   {}", row[0], row[1], row[2]);
+            let _ = writeln!(text, "{}", line.trim_end());
+        }
+        if self.backups.repository.is_some() {
+            let _ = write!(text, "\n{}", self.backup_lines());
+        }
+        text
+    }
+}
+
+/// Name, state, and either the use of the device or how long the node has been away.
+pub(crate) fn node_row(node: &MemberStatus) -> [String; 3] {
+    if !node.reachable {
+        let seen = node.silent_ms.map_or_else(String::new, |silent_ms| {
+            format!("last seen {} ago", human_time(silent_ms / 1000))
+        });
+        let state = if node.lacks_device { "NO DEVICE" } else { "AWAY" };
+        return [node.name.clone(), state.into(), seen];
+    }
+    let mut state = "up".to_owned();
+    for (is_so, word) in [
+        (node.role == "leader", "leads"),
+        (node.role == "joining", "joining"),
+        (node.full || node.lacks_space, "NO SPACE"),
+        (
+            (!node.chunks_complete || node.awaits_chunks) && !node.full,
+            "copying",
+        ),
+        (node.leaving, "leaving"),
+        (node.draining, "drained"),
+    ] {
+        if is_so {
+            let _ = write!(state, ", {word}");
+        }
+    }
+    if node.chunks_foreign > 0 {
+        let _ = write!(state, ", keeps {} chunks for others", node.chunks_foreign);
+    }
+    let used = used_percent(node).map_or_else(String::new, |percent| {
+        format!("{percent:>2} % of {} used", human_bytes(node.capacity_bytes))
+    });
+    [node.name.clone(), state, used]
+}
+
+#[cfg(test)]
+mod tests;

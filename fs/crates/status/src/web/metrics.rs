@@ -1,0 +1,273 @@
+//! The status in Prometheus's text format. Monitoring systems depend on the names and labels, so they never change.
+
+use std::collections::BTreeSet;
+use std::fmt::{Display, Write as _};
+
+use bramble_backup::VolumeBackupStatus;
+use bramble_base::human::DAY_S;
+use raftstore::latency::{BUCKET_BOUNDS_US, Latencies};
+
+use crate::{MemberStatus, NodeVitals, Status, VolumeUse};
+
+/// Name, help text, and value. An unknown value has no sample, because 0 would look like a measurement.
+type Metric<T, V = u64> = (&'static str, &'static str, fn(&T) -> Option<V>);
+
+const OF_CLUSTER: &[Metric<Status>] = &[
+    ("urgency", "0 OK, 1 LOOK, 2 ACT.", |status| {
+        Some(status.urgency().exit_status().into())
+    }),
+    ("quorum", "1 if a majority confirms the leader.", |status| {
+        Some(status.cluster.quorum.into())
+    }),
+    ("nodes_may_fail", "Nodes that may fail now.", |status| {
+        Some(status.cluster.nodes_may_fail() as u64)
+    }),
+    ("inodes", "Files and directories.", |status| {
+        Some(status.cluster.inodes)
+    }),
+    ("data_bytes", "File data, without replicas.", |status| {
+        Some(status.cluster.data_bytes)
+    }),
+    ("backups_on", "1 if nightly backups are switched on.", |status| {
+        Some(status.backups.repository.is_some().into())
+    }),
+];
+
+const OF_MEMBER: &[Metric<MemberStatus>] = &[
+    ("node_up", "1 if the node answers and has its device.", |node| {
+        Some(node.reachable.into())
+    }),
+    ("node_resident_bytes", "Memory of the daemon.", |node| {
+        reported(node, node.memory_resident_bytes)
+    }),
+    (
+        "chunks_missing",
+        "Chunks that the node has yet to copy.",
+        |node| reported(node, node.chunks_missing),
+    ),
+    (
+        "chunks_foreign",
+        "Chunks that the node keeps for other nodes.",
+        |node| reported(node, node.chunks_foreign),
+    ),
+    ("device_capacity_bytes", "Size of the device.", |node| {
+        reported(node, node.capacity_bytes)
+    }),
+    ("device_available_bytes", "Free space on the device.", |node| {
+        reported(node, node.available_bytes)
+    }),
+];
+
+const OF_VITALS: &[Metric<NodeVitals>] = &[
+    ("chunks_damaged", "Chunks that wait for a repair.", |node| {
+        Some(node.chunks_damaged)
+    }),
+    ("chunks_repaired_total", "Repairs in the device's life.", |node| {
+        Some(node.wear.chunks_repaired)
+    }),
+    ("device_written_bytes_total", "Writes of all programs.", |node| {
+        Some(node.wear.written_bytes)
+    }),
+    (
+        "device_filesystem_errors",
+        "Errors that ext4 has recorded.",
+        |node| node.wear.filesystem_errors,
+    ),
+    ("device_full_in_seconds", "Forecast of a full device.", |node| {
+        node.wear.full_in_days?.checked_mul(DAY_S)
+    }),
+];
+
+const OF_AGING: &[Metric<NodeVitals, f64>] = &[
+    (
+        "device_sync_new_seconds",
+        "Sync time in the first week.",
+        |node| node.wear.sync_new_us.map(seconds),
+    ),
+    (
+        "device_sync_recent_seconds",
+        "Sync time in the last day.",
+        |node| node.wear.sync_day_us.map(seconds),
+    ),
+    ("device_life_used_ratio", "The device's own estimate.", |node| {
+        Some(node.wear.life_used_percent? as f64 / 100.0)
+    }),
+];
+
+const OF_VOLUME: &[Metric<VolumeUse>] = &[
+    ("volume_used_bytes", "Data in the volume.", |volume| {
+        Some(volume.used_bytes)
+    }),
+    ("volume_limit_bytes", "Limit for the data.", |volume| {
+        volume.limit_bytes
+    }),
+    (
+        "volume_used_inodes",
+        "Files and directories in the volume.",
+        |volume| Some(volume.inodes),
+    ),
+    (
+        "volume_limit_inodes",
+        "Limit for files and directories.",
+        |volume| volume.inodes_max,
+    ),
+];
+
+const OF_BACKUP: &[Metric<VolumeBackupStatus, i64>] = &[
+    (
+        "volume_saved_timestamp_seconds",
+        "Time of the last complete backup.",
+        |volume| volume.saved_at_s,
+    ),
+    (
+        "volume_proven_timestamp_seconds",
+        "Time of the last trial restore that passed.",
+        |volume| volume.proven_at_s,
+    ),
+];
+
+pub(super) fn render(status: &Status) -> String {
+    let mut out = Exposition::default();
+    out.table(OF_CLUSTER, &[(String::new(), status)]);
+    out.family("finding", "gauge", "1 while the finding lasts.");
+    let findings = status
+        .findings()
+        .into_iter()
+        .map(|finding| (finding.kind.name(), finding.subject));
+    for (name, subject) in findings.collect::<BTreeSet<_>>() {
+        out.sample("", &labels(&[("name", name), ("subject", &subject)]), 1);
+    }
+    nodes(&mut out, &status.cluster.nodes);
+    let volumes = status
+        .volumes
+        .iter()
+        .map(|volume| (labels(&[("volume", &volume.name)]), volume));
+    out.table(OF_VOLUME, &volumes.collect::<Vec<_>>());
+    let backups = status
+        .backups
+        .volumes
+        .iter()
+        .map(|volume| (labels(&[("volume", &volume.name)]), volume));
+    out.table(OF_BACKUP, &backups.collect::<Vec<_>>());
+    out.family(
+        "alert_target_up",
+        "gauge",
+        "0 while messages to the address do not arrive.",
+    );
+    for target in &status.alerts.targets {
+        out.sample(
+            "",
+            &labels(&[("target", &target.label)]),
+            u8::from(target.error.is_none()),
+        );
+    }
+    out.text
+}
+
+fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
+    let nodes: Vec<_> = nodes
+        .iter()
+        .map(|node| (labels(&[("node", &node.name)]), node))
+        .collect();
+    out.family("node_info", "gauge", "Always 1.");
+    for (name, node) in &nodes {
+        let info = labels(&[("version", &node.version), ("role", &node.role)]);
+        out.sample("", &format!("{name},{info}"), 1);
+    }
+    out.table(OF_MEMBER, &nodes);
+
+    let vitals = nodes
+        .into_iter()
+        .filter_map(|(name, node)| Some((name, node.vitals.as_ref()?)));
+    let vitals: Vec<_> = vitals.collect();
+    out.table(OF_VITALS, &vitals);
+    out.table(OF_AGING, &vitals);
+    out.family("device_sync_seconds", "histogram", "Time of the journal's syncs.");
+    let mut requests = Vec::new();
+    for (name, node) in &vitals {
+        out.histogram(name, &node.times.syncs);
+        for (call, times) in &node.times.requests {
+            requests.push((format!("{name},{}", labels(&[("call", call)])), times));
+        }
+    }
+    let count: Metric<Latencies> = ("requests_total", "The kernel's requests.", |times| {
+        Some(times.count())
+    });
+    out.table(&[count], &requests);
+    out.family("request_seconds", "histogram", "Time of the kernel's requests.");
+    for (labels, times) in requests {
+        out.histogram(&labels, times);
+    }
+}
+
+/// A member's figures are zero before its first report, and outdated while it is away.
+fn reported(node: &MemberStatus, value: u64) -> Option<u64> {
+    (node.reachable && node.capacity_bytes > 0).then_some(value)
+}
+
+fn seconds(time_us: u64) -> f64 {
+    time_us as f64 / 1e6
+}
+
+fn labels(pairs: &[(&str, &str)]) -> String {
+    let pairs = pairs.iter().map(|(name, value)| {
+        let value = value
+            .replace('\\', r"\\")
+            .replace('"', "\\\"")
+            .replace('\n', r"\n");
+        format!("{name}=\"{value}\"")
+    });
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+#[derive(Default)]
+struct Exposition {
+    text: String,
+    /// The metric to which the next samples belong.
+    name: &'static str,
+}
+
+impl Exposition {
+    fn family(&mut self, name: &'static str, kind: &str, help: &str) {
+        self.name = name;
+        let _ = writeln!(
+            self.text,
+            "# HELP bramble_{name} {help}\n# TYPE bramble_{name} {kind}"
+        );
+    }
+
+    fn sample(&mut self, suffix: &str, labels: &str, value: impl Display) {
+        let _ = match labels {
+            "" => writeln!(self.text, "bramble_{}{suffix} {value}", self.name),
+            _ => writeln!(self.text, "bramble_{}{suffix}{{{labels}}} {value}", self.name),
+        };
+    }
+
+    /// Writes each metric for each of the labelled `subjects`.
+    fn table<T, V: Display>(&mut self, metrics: &[Metric<T, V>], subjects: &[(String, &T)]) {
+        for (name, help, value_of) in metrics {
+            let kind = if name.ends_with("_total") {
+                "counter"
+            } else {
+                "gauge"
+            };
+            self.family(name, kind, help);
+            for (labels, subject) in subjects {
+                if let Some(value) = value_of(subject) {
+                    self.sample("", labels, value);
+                }
+            }
+        }
+    }
+
+    fn histogram(&mut self, labels: &str, times: &Latencies) {
+        let bounds = BUCKET_BOUNDS_US.map(|bound_us| seconds(bound_us).to_string());
+        let mut total = 0_u64;
+        for (bound, count) in bounds.into_iter().chain(["+Inf".into()]).zip(times.buckets) {
+            total = total.saturating_add(count);
+            self.sample("_bucket", &format!("{labels},le=\"{bound}\""), total);
+        }
+        self.sample("_sum", labels, seconds(times.sum_us));
+        self.sample("_count", labels, total);
+    }
+}

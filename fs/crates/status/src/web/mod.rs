@@ -1,0 +1,91 @@
+//! The read-only HTTP server of a node: the status page at `/`, and metrics at `/metrics`.
+
+mod address;
+mod cache;
+mod chart;
+mod html;
+mod metrics;
+mod page;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+
+pub use self::address::WEB_VARIABLE;
+use self::cache::StatusCache;
+use super::{Inspector, WebStatus};
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::web_port::WebPort;
+
+/// The pause between two attempts to bind doubles from the first value to the second.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+#[derive(Debug, thiserror::Error)]
+enum WebPortError {
+    #[error("a node on this machine needs port {0}. Choose another port with {WEB_VARIABLE}")]
+    NodePort(u16),
+    #[error("cannot listen on {0}: {1}. Choose another address or port with {WEB_VARIABLE}")]
+    Bind(SocketAddr, io::Error),
+}
+
+/// Runs the server of the node that listens on `node`. `setting` is the value of [`WEB_VARIABLE`]. Problems go to the
+/// log and into the status, and never stop the node.
+pub async fn serve(inspector: Arc<Inspector>, node: NodeAddress, setting: String) {
+    let address = match address::choose(&setting, &node) {
+        Ok(Some(address)) => address,
+        Ok(None) => return,
+        Err(error) => return report_problem(&inspector, &error),
+    };
+    let reached_at = address::reached_at(address, &node).to_string();
+    let mut pause = RETRY_PAUSE_MIN;
+    loop {
+        let error = serve_on(address, &reached_at, Arc::clone(&inspector)).await;
+        report_problem(&inspector, &error);
+        if matches!(error, WebPortError::NodePort(_)) {
+            pause = RETRY_PAUSE_MAX;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_PAUSE_MAX);
+    }
+}
+
+/// Serves for as long as the port is available.
+async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspector>) -> WebPortError {
+    // A member with an older program cannot ask for its port.
+    if inspector.has_member_at(reached_at) {
+        return WebPortError::NodePort(address.port());
+    }
+    let port = match WebPort::bind(address).await {
+        Ok(port) => port,
+        Err(error) => return WebPortError::Bind(address, error),
+    };
+    let url = Some(format!("http://{reached_at}/"));
+    tracing::info!(url, "serving the status page and the metrics");
+    inspector.set_web(&WebStatus { url, problem: None });
+    let cache = StatusCache::new(move || {
+        let inspector = Arc::clone(&inspector);
+        async move { inspector.status().await }.boxed()
+    });
+    let requester = tokio::select! {
+        never = server::accept(&port.listener, &cache) => match never {},
+        requester = port.requested() => requester,
+    };
+    // The requester binds the port as soon as its stream closes.
+    drop(port);
+    drop(requester);
+    WebPortError::NodePort(address.port())
+}
+
+fn report_problem(inspector: &Inspector, error: &dyn std::error::Error) {
+    let problem = Some(error.to_string());
+    if inspector.set_web(&WebStatus { url: None, problem }) {
+        tracing::warn!(%error, "this node serves no status page and no metrics");
+    }
+}

@@ -1,0 +1,105 @@
+//! Copies a snapshot or a volume in steps, for a clone or a restore.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bramble_base::task;
+use raftstore::meta::{Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeOp};
+use tokio::sync::{RwLock, RwLockReadGuard};
+
+use super::service::{Volumes, VolumesError, known, unexpected};
+
+/// Rows that one log entry copies. Other changes wait meanwhile.
+const STEP_ROWS: u32 = 1024;
+/// Time between two searches for abandoned copies.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The copies that this daemon is working on.
+#[derive(Default)]
+pub(super) struct RunningCopies {
+    /// Each copy has a read lock until it has become a volume.
+    turns: RwLock<()>,
+    steps: AtomicU64,
+}
+
+/// A complete copy. If it does not become a volume, [`Volumes::drop_abandoned_copies`] removes it.
+pub(super) struct PreparedCopy<'a> {
+    /// [`TreeSource::Copy`], or the original if the last operation must copy it in one log entry.
+    pub(super) source: TreeSource,
+    _turn: RwLockReadGuard<'a, ()>,
+}
+
+impl Volumes {
+    /// Grows while a clone or a restore of this daemon makes progress.
+    pub fn copy_steps(&self) -> u64 {
+        self.copies.steps.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn prepare_copy(
+        &self,
+        reader: &Reader,
+        mut source: TreeSource,
+    ) -> Result<PreparedCopy<'_>, VolumesError> {
+        self.drop_abandoned_copies().await?;
+        let _turn = self.copies.turns.read().await;
+        let has_steps = match &source {
+            TreeSource::Volume(name) => reader.has_instant_snapshots(&known(reader, name)?)?,
+            _ => reader.feature_level()? >= SAVED_ROWS_LEVEL,
+        };
+        if has_steps {
+            source = self.copy_in_steps(source).await?;
+        }
+        Ok(PreparedCopy { source, _turn })
+    }
+
+    async fn copy_in_steps(&self, source: TreeSource) -> Result<TreeSource, VolumesError> {
+        if matches!(source, TreeSource::Volume(_)) {
+            // A clone contains what programs on this node have written, as a snapshot does.
+            self.flush().await?;
+        }
+        let copy = match self.submit(VolumeOp::BeginCopy { source }).await? {
+            Reply::Project(project) => project.id,
+            other => return Err(unexpected(&other)),
+        };
+        loop {
+            let rows_max = STEP_ROWS;
+            let reply = self.submit(VolumeOp::ContinueCopy { copy, rows_max }).await?;
+            self.copies.steps.fetch_add(1, Ordering::Relaxed);
+            match reply {
+                Reply::Partial { .. } => {}
+                Reply::Done => return Ok(TreeSource::Copy(copy)),
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+
+    /// Looks for abandoned copies until it is dropped.
+    pub async fn watch_copies(self: Arc<Self>) {
+        loop {
+            task::next_round(SEARCH_INTERVAL).await;
+            if let Err(error) = self.drop_abandoned_copies().await {
+                tracing::debug!(%error, "cannot drop an abandoned copy yet");
+            }
+        }
+    }
+
+    /// Removes the copies that nobody will finish: the command has failed or was interrupted, or its daemon is gone.
+    pub(super) async fn drop_abandoned_copies(&self) -> Result<(), VolumesError> {
+        let reader = self.parts.cluster.reader();
+        let mut abandoned = Vec::new();
+        {
+            let idle = self.copies.turns.try_write();
+            for copy in reader.copies()? {
+                let owner = reader.session(copy.session)?.map(|session| session.node);
+                if owner.is_none_or(|node| node == self.parts.node && idle.is_ok()) {
+                    abandoned.push(copy.project);
+                }
+            }
+        }
+        for copy in abandoned {
+            self.submit_without_result(VolumeOp::DropCopy { copy }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,22 @@
+//! Volumes, quotas, snapshots and clones, for the command line and Docker's plugin.
+//!
+//! The replicated state machine makes and checks each change. [`Volumes`] finds the
+//! directories for these operations, and reports the state of the volumes.
+
+mod copies;
+mod options;
+mod request;
+mod schedule;
+mod service;
+pub mod status;
+#[cfg(test)]
+mod tests;
+mod users;
+
+pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
+pub use request::NewVolume;
+pub use schedule::is_scheduled_name;
+pub use schedule::{ScheduleChoice, SnapshotScheduler};
+pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
+pub use status::{SnapshotStatus, VolumeList, VolumeStatus};
+pub use users::VolumeContainers;

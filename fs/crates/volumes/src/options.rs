@@ -1,0 +1,248 @@
+//! Parses the options of volumes.
+
+use std::collections::BTreeMap;
+
+use bramble_base::human::parse::{self, ValueError};
+use raftstore::meta::{ProjectLimits, VolumeChange, VolumeOptions};
+
+use super::ScheduleChoice;
+
+/// Marks a change as that of `bramble volume set --all`.
+pub const ALL_VOLUMES_OPTION: &str = "all";
+
+/// A smaller size without a unit is a mistake: it has no room for one block.
+const BARE_SIZE_BYTES_MIN: u64 = 4096;
+
+/// All options with their descriptions.
+pub const OPTIONS: [(&str, &str); 9] = [
+    ("size", "largest size of the volume, such as 500M, 1.5G or none"),
+    ("inodes", "largest number of files and directories"),
+    ("uid", "owner of the directory, as a user id or name"),
+    ("gid", "group of the directory, as a group id or name"),
+    (
+        "mode",
+        "permissions of the directory, as an octal number such as 0750",
+    ),
+    (
+        "path",
+        "directory of the volume, relative to the mount point, such as data/web; volumes/NAME by default",
+    ),
+    (
+        "replicas",
+        "number of copies, which must be the cluster's own number",
+    ),
+    (
+        "keep",
+        "true: keep the directory and its files when the volume is removed",
+    ),
+    (
+        "snapshots",
+        "schedule of snapshots, such as hourly:24,daily:7,weekly:4 or none",
+    ),
+];
+
+/// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's own record.
+pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
+    let choice = given.remove("snapshots").map(|value| value.parse());
+    choice.transpose().map_err(|error| format!("snapshots: {error}"))
+}
+
+/// Parses the options for a new volume.
+pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, String> {
+    let mut options = VolumeOptions::default();
+    let mut limits = ProjectLimits::default();
+    for (name, value) in given {
+        let named = |error| invalid(name, &error);
+        match name.as_str() {
+            "size" => limits.bytes = size_limit(value)?,
+            "inodes" => limits.inodes = limit(name, value, parse::count)?,
+            "uid" => options.uid = Some(parse::user(value).map_err(named)?),
+            "gid" => options.gid = Some(parse::group(value).map_err(named)?),
+            "mode" => options.mode = Some(parse_mode(value)?),
+            "path" => options.path = parse_path(value)?,
+            "replicas" => options.replicas = Some(parse::count(value).map_err(named)?),
+            "keep" => options.keep = parse_bool(name, value)?,
+            _ => return Err(unknown(name)),
+        }
+    }
+    options.limits = limits;
+    Ok(options)
+}
+
+/// Parses changes of an existing volume. The value `none` removes a limit.
+pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, String> {
+    let mut change = VolumeChange::default();
+    for (name, value) in given {
+        match name.as_str() {
+            "size" => change.bytes = Some(size_limit(value)?),
+            "inodes" => change.inodes = Some(limit(name, value, parse::count)?),
+            "keep" => change.keep = Some(parse_bool(name, value)?),
+            _ => {
+                return Err(format!(
+                    "{name} cannot be changed: only size, inodes and keep can, and the schedule of snapshots"
+                ));
+            }
+        }
+    }
+    Ok(change)
+}
+
+fn unknown(name: &str) -> String {
+    let known: Vec<String> = OPTIONS
+        .iter()
+        .map(|(name, takes)| format!("{name} ({takes})"))
+        .collect();
+    format!(
+        "there is no option {name:?}. The options are: {}",
+        known.join(", ")
+    )
+}
+
+fn invalid(name: &str, error: &ValueError) -> String {
+    format!("{name}: {error}")
+}
+
+fn size_limit(value: &str) -> Result<u64, String> {
+    let (bytes, number) = (limit("size", value, parse::size)?, parse::trim(value));
+    if bytes < BARE_SIZE_BYTES_MIN && !number.contains(char::is_alphabetic) {
+        return Err(format!(
+            "size: {number} has no unit: did you mean {number}G? For bytes, write {number}B"
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Parses a limit. The state stores "no limit" as 0.
+fn limit(name: &str, value: &str, parser: fn(&str) -> Result<u64, ValueError>) -> Result<u64, String> {
+    if parse::is_unlimited(value) {
+        return Ok(0);
+    }
+    match parser(value).map_err(|error| invalid(name, &error))? {
+        0 => Err(format!(
+            "{name}: a size of 0 would allow nothing: give a larger number, or none for no limit"
+        )),
+        limit => Ok(limit),
+    }
+}
+
+fn parse_mode(value: &str) -> Result<u32, String> {
+    let value = parse::trim(value);
+    let digits = value.strip_prefix("0o").unwrap_or(value);
+    let plain = digits.chars().all(|c| c.is_ascii_digit());
+    let mode = u32::from_str_radix(digits, 8)
+        .ok()
+        .filter(|mode| plain && *mode <= 0o7777);
+    mode.ok_or_else(|| format!("mode={value:?} is not an octal number of permissions such as 0750. In a compose file, put it in quotes"))
+}
+
+fn parse_bool(name: &str, value: &str) -> Result<bool, String> {
+    match value {
+        // `-o keep` without a value means true.
+        "" => Ok(true),
+        value => parse::boolean(value).map_err(|error| invalid(name, &error)),
+    }
+}
+
+/// Parses a path relative to the mount point, and removes slashes at both ends.
+fn parse_path(value: &str) -> Result<String, String> {
+    let path = value.trim_matches('/');
+    let parts = || path.split('/');
+    if path.is_empty() || parts().any(|part| matches!(part, "" | "." | "..") || part.contains('\0')) {
+        return Err(format!(
+            "path={value:?} is not valid: give a path relative to the mount point, without . and .."
+        ));
+    }
+    if path.starts_with(".snapshots") {
+        return Err(format!(
+            "path={value:?} is not allowed: .snapshots is reserved for snapshots"
+        ));
+    }
+    Ok(path.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<VolumeOptions, String> {
+        let pairs = text.split(',').filter(|pair| !pair.is_empty());
+        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let given: BTreeMap<String, String> = pairs.map(|(k, v)| (k.into(), v.into())).collect();
+        parse_options(&given)
+    }
+
+    #[test]
+    fn options_are_understood() {
+        assert_eq!(parse("").unwrap(), VolumeOptions::default());
+        let options = parse("size=10G,uid=33,gid=44,mode=0750,path=/data/web/,replicas=3,keep").unwrap();
+        assert_eq!(options.limits.bytes, 10 << 30);
+        assert_eq!(
+            (options.uid, options.gid, options.mode),
+            (Some(33), Some(44), Some(0o750))
+        );
+        assert_eq!(options.path, "data/web");
+        assert_eq!((options.replicas, options.keep), (Some(3), true));
+        assert_eq!(parse("size=none,inodes=None,keep=False"), parse(""));
+        let typed = parse("size=1.5 GB,uid=root,gid=root,mode=750 ,keep=True").unwrap();
+        assert_eq!(typed, parse("size=1536M,uid=0,gid=0,mode=0750,keep").unwrap());
+    }
+
+    #[test]
+    fn a_small_size_needs_a_unit() {
+        let bytes = |size| parse(&format!("size={size}")).map(|options| options.limits.bytes);
+        assert_eq!(["20B", "4096", "none"].map(bytes), [20, 4096, 0].map(Ok));
+        for size in ["20", "4095"] {
+            assert!(
+                bytes(size)
+                    .unwrap_err()
+                    .contains(&format!("did you mean {size}G?"))
+            );
+        }
+    }
+
+    #[test]
+    fn limits_can_be_taken_away() {
+        let change = |name: &str, value: &str| parse_change(&BTreeMap::from([(name.into(), value.into())]));
+        assert_eq!(change("size", "none").unwrap().bytes, Some(0));
+        assert_eq!(change("size", "1G").unwrap().bytes, Some(1 << 30));
+        assert_eq!(change("keep", "false").unwrap().keep, Some(false));
+        assert!(change("size", "0").is_err());
+        assert!(change("uid", "1").unwrap_err().contains("size, inodes and keep"));
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused_with_what_there_is() {
+        let unknown = parse("sise=10G").unwrap_err();
+        assert!(
+            OPTIONS.iter().all(|(name, _)| unknown.contains(name)),
+            "{unknown}"
+        );
+        for wrong in [
+            "size=0",
+            "size=",
+            "size=G",
+            "size=-1",
+            "size=1.500G",
+            "size=10X",
+            "size=99999999999T",
+            "uid=no such user",
+            "uid=-1",
+            "mode=0999",
+            "mode=10000",
+            "mode=rwx",
+            "mode=+7",
+            "path=",
+            "path=/",
+            "path=a/../b",
+            "path=a//b",
+            "path=.snapshots/v",
+            "replicas=all",
+            "keep=perhaps",
+            "inodes=0",
+        ] {
+            let error = parse(wrong).unwrap_err();
+            let name = wrong.split('=').next().unwrap();
+            assert!(error.contains(name) || error.contains("size"), "{wrong}: {error}");
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! Snapshot schedules: the leader takes snapshots of volumes at regular times, and removes the old ones.
+
+mod ledger;
+mod period;
+mod plan;
+mod records;
+mod scheduler;
+mod value;
+
+pub use period::is_scheduled_name;
+pub(super) use records::ScheduleTable;
+pub use scheduler::SnapshotScheduler;
+pub use value::ScheduleChoice;

@@ -1,0 +1,226 @@
+//! Carries out the plans on the leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::human::HOUR_S;
+use bramble_base::task;
+use raftstore::clock::Clock;
+use raftstore::meta::{Reader, VolumeError};
+
+use super::ledger::{RunningClock, SnapshotLedger};
+use super::plan::{
+    PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, SpacePressure, plan,
+};
+use super::records::{ScheduleRecord as _, ScheduleTable};
+use crate::{Volumes, VolumesError};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The space of a removed snapshot is free after about 40 seconds.
+const GIVE_UP_INTERVAL_S: u64 = 60;
+const RETRY_MIN_S: u64 = 60;
+const RETRY_MAX_S: u64 = HOUR_S;
+
+/// The pause after a failure. It doubles with each further failure.
+#[derive(Debug, Clone, Copy, Default)]
+struct SchedulePause {
+    length_s: u64,
+    until_s: u64,
+}
+
+impl SchedulePause {
+    fn extend(&mut self, now_s: u64) -> u64 {
+        self.length_s = (2 * self.length_s).clamp(RETRY_MIN_S, RETRY_MAX_S);
+        self.until_s = now_s + self.length_s;
+        self.length_s
+    }
+}
+
+/// Runs on each node, and acts only on the leader. All that the next leader needs is in the replicated state.
+pub struct SnapshotScheduler {
+    volumes: Arc<Volumes>,
+    clock: Arc<dyn Clock>,
+    leads: Box<dyn Fn() -> bool + Send + Sync>,
+    running: RunningClock,
+    /// After a failure that concerns all volumes.
+    pause: SchedulePause,
+    volume_pauses: BTreeMap<(String, SnapshotAction), SchedulePause>,
+    give_up_from_s: u64,
+}
+
+impl SnapshotScheduler {
+    /// `leads` tells whether this node is the leader.
+    pub fn new(
+        volumes: Arc<Volumes>,
+        clock: Arc<dyn Clock>,
+        leads: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            volumes,
+            clock,
+            leads: Box::new(leads),
+            running: RunningClock::default(),
+            pause: SchedulePause::default(),
+            volume_pauses: BTreeMap::new(),
+            give_up_from_s: 0,
+        }
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            task::next_round(CHECK_INTERVAL).await;
+            self.check().await;
+        }
+    }
+
+    pub(crate) async fn check(&mut self) {
+        if self.now_s() < self.pause.until_s {
+            return;
+        }
+        match self.try_check().await {
+            Ok(()) => self.pause = SchedulePause::default(),
+            Err(error) => {
+                let retry_s = self.pause.extend(self.now_s());
+                tracing::warn!(%error, retry_s, "cannot run the snapshot schedules");
+            }
+        }
+    }
+
+    fn now_s(&self) -> u64 {
+        self.clock.monotonic().as_secs()
+    }
+
+    async fn try_check(&mut self) -> Result<(), VolumesError> {
+        let cluster = Arc::clone(&self.volumes.parts.cluster);
+        if cluster.reader().shared_record(ScheduleTable::NAME)?.version == 0 {
+            return Ok(());
+        }
+        if !(self.leads)() {
+            // A follower counts the running time too, so that a change of the leader loses none.
+            return self.read_ledger(&cluster.reader()).map(drop);
+        }
+        let pressure = SpacePressure::of(cluster.space().await?);
+        // Most checks find nothing to do, and need no message to other nodes for that.
+        if self.plan(&cluster.reader(), pressure)?.0 == SnapshotPlan::default() {
+            return Ok(());
+        }
+        // A new leader may not have applied the last snapshots of its predecessor yet.
+        let reader = self.volumes.reader().await?;
+        let (plan, version) = self.plan(&reader, pressure)?;
+        drop(reader);
+        if let Some(ledger) = &plan.ledger {
+            if !self.volumes.replace_record(ledger, version).await? {
+                return Ok(());
+            }
+            self.running.read(ledger, version + 1, self.now_s());
+        }
+        for step in plan.steps {
+            if (self.leads)() && self.is_allowed_for(&step.volume, step.action) {
+                self.carry_out(step).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ledger, its version, and the running time.
+    fn read_ledger(&mut self, reader: &Reader) -> Result<(SnapshotLedger, u64, u64), VolumesError> {
+        let (ledger, version) = SnapshotLedger::read(reader)?;
+        let running_s = self.running.read(&ledger, version, self.now_s());
+        Ok((ledger, version, running_s))
+    }
+
+    /// Returns the plan, and the version of the ledger that it is based on.
+    fn plan(
+        &mut self,
+        reader: &Reader,
+        pressure: SpacePressure,
+    ) -> Result<(SnapshotPlan, u64), VolumesError> {
+        let (ledger, version, running_s) = self.read_ledger(reader)?;
+        let volumes = scheduled_volumes(reader)?;
+        self.volume_pauses
+            .retain(|(volume, _), _| volumes.contains_key(volume));
+        let may_give_up = self.now_s() >= self.give_up_from_s;
+        let input = PlanInput {
+            volumes: &volumes,
+            ledger: &ledger,
+            wall_s: self.clock.wall().sec,
+            running_s,
+            pressure,
+            is_allowed: &|volume, action| {
+                self.is_allowed_for(volume, action) && (may_give_up || action != SnapshotAction::GiveUp)
+            },
+        };
+        Ok((plan(&input), version))
+    }
+
+    fn is_allowed_for(&self, volume: &str, action: SnapshotAction) -> bool {
+        let pause = self.volume_pauses.get(&(volume.to_owned(), action));
+        pause.is_none_or(|pause| self.now_s() >= pause.until_s)
+    }
+
+    async fn carry_out(&mut self, step: SnapshotStep) {
+        let SnapshotStep { action, volume, name } = step;
+        let outcome = match action {
+            SnapshotAction::Take => self.volumes.take_snapshot(&volume, &name).await.map(drop),
+            SnapshotAction::Expire | SnapshotAction::GiveUp => {
+                self.volumes.remove_snapshot(&volume, &name).await
+            }
+        };
+        let now_s = self.now_s();
+        match (outcome, action) {
+            (Ok(()), SnapshotAction::Take) => tracing::debug!(volume, name, "the schedule took a snapshot"),
+            (Ok(()), SnapshotAction::Expire) => {
+                tracing::debug!(volume, name, "the schedule removed a snapshot")
+            }
+            (Ok(()), SnapshotAction::GiveUp) => {
+                self.give_up_from_s = now_s + GIVE_UP_INTERVAL_S;
+                tracing::warn!(
+                    volume,
+                    name,
+                    "the devices are nearly full: the schedule removed a snapshot early"
+                );
+            }
+            // The previous leader or the administrator was faster.
+            (
+                Err(VolumesError::Refused(VolumeError::Unknown(_) | VolumeError::UnknownSnapshot { .. })),
+                _,
+            ) => {}
+            (Err(error), _) => {
+                let pause = self.volume_pauses.entry((volume.clone(), action)).or_default();
+                let retry_s = pause.extend(now_s);
+                let verb = if action == SnapshotAction::Take {
+                    "take"
+                } else {
+                    "remove"
+                };
+                tracing::warn!(volume, name, %error, retry_s, "the schedule cannot {verb} a snapshot");
+                return;
+            }
+        }
+        self.volume_pauses.remove(&(volume, action));
+    }
+}
+
+fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume>, VolumesError> {
+    let mut volumes = BTreeMap::new();
+    for volume in reader.volumes()? {
+        volumes.insert(volume.name, ScheduledVolume::default());
+    }
+    for snapshot in reader.snapshots(None)? {
+        let volume = volumes.entry(snapshot.volume).or_insert_with(|| ScheduledVolume {
+            is_removed: true,
+            ..ScheduledVolume::default()
+        });
+        volume.snapshots.insert(snapshot.name);
+    }
+    let (table, _) = ScheduleTable::read(reader)?;
+    for (name, volume) in &mut volumes {
+        // Only a later version can have written a schedule that this one cannot parse.
+        volume.schedule = table
+            .of(name)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default();
+    }
+    Ok(volumes)
+}

@@ -1,0 +1,612 @@
+//! Creates, changes, removes and lists volumes and their snapshots.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bramble_backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
+use bramble_base::human::calendar::rfc3339;
+use bramble_base::human::human_bytes;
+use bramble_posix::{FsError, Vfs};
+use bytes::Bytes;
+use raftstore::kv::KvError;
+use raftstore::meta::{
+    FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
+    Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume, VolumeChange,
+    VolumeError, VolumeOp,
+};
+
+use super::copies::RunningCopies;
+use super::request::{NewVolume, below_mount};
+use super::schedule::{ScheduleTable, is_scheduled_name};
+use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
+use super::users::{VolumeContainers, VolumeDisruption};
+
+/// How many directory entries or inodes are checked at a time.
+const PAGE: usize = 1024;
+/// The kernel reports a closed file in the background. So a file counts as open only after this many more checks.
+const OPEN_RECHECKS_MAX: u32 = 5;
+const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a call has failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum VolumesError {
+    /// The replicated state machine refused the operation.
+    #[error(transparent)]
+    Refused(#[from] VolumeError),
+    /// The filesystem refused a call, or there is no quorum.
+    #[error("{0}")]
+    Filesystem(#[from] FsError),
+    /// Containers use the volume.
+    #[error("volume {volume} is in use on node {users}: end that first, or add --force")]
+    InUse {
+        volume: String,
+        /// Names of nodes, each with its containers.
+        users: String,
+    },
+    /// Files in the volume are open.
+    #[error("volume {volume} is in use: files in it are open on node {node}. Close them, or add --force")]
+    Open {
+        volume: String,
+        /// Name of a node on which files are open.
+        node: String,
+    },
+}
+
+impl VolumesError {
+    /// Whether the cluster has confirmed that there is no such volume.
+    #[must_use]
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Refused(VolumeError::Unknown(_)))
+    }
+}
+
+impl From<BackendError> for VolumesError {
+    fn from(error: BackendError) -> Self {
+        match error {
+            BackendError::Meta(MetaError::Volume(error)) => Self::Refused(error),
+            other => Self::Filesystem(other.into()),
+        }
+    }
+}
+
+impl From<KvError> for VolumesError {
+    fn from(error: KvError) -> Self {
+        Self::Filesystem(error.into())
+    }
+}
+
+/// Reports on the nodes of the cluster.
+#[async_trait]
+pub trait Nodes: Send + Sync + 'static {
+    /// Problems with copies, in a few words each. Empty if all copies exist.
+    fn problems(&self) -> Vec<String>;
+
+    /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or its Docker
+    /// does not answer.
+    async fn containers(
+        &self,
+        node: NodeId,
+        volume: &str,
+        directory: Option<&str>,
+    ) -> Option<VolumeContainers>;
+}
+
+/// Finds out which files are open on any node.
+#[async_trait]
+pub trait OpenFileSearch: Send + Sync + 'static {
+    /// Returns a node on which one of these inodes is open. Ignores nodes that do not answer.
+    async fn open_on(&self, inodes: &[Ino]) -> Option<NodeId>;
+}
+
+/// The components that [`Volumes`] uses.
+pub struct VolumesParts {
+    /// This node.
+    pub node: NodeId,
+    /// The committed state of the cluster, without this node's pending changes.
+    pub cluster: Arc<dyn Backend>,
+    /// How long a call waits for a quorum.
+    pub patience: QuorumTimeout,
+    /// The backend of the mounted filesystem, with this node's pending changes.
+    pub mounted: Arc<dyn Backend>,
+    /// The mounted filesystem.
+    pub vfs: Arc<Vfs>,
+    /// Its mount point.
+    pub mount: PathBuf,
+    /// Problems and containers of the nodes.
+    pub nodes: Arc<dyn Nodes>,
+    /// Open files on all nodes.
+    pub open: Arc<dyn OpenFileSearch>,
+}
+
+/// Manages the volumes of the cluster. Without a quorum, all calls wait, or fail if `on_quorum_loss` is
+/// `error`. The answers are the same on all nodes.
+pub struct Volumes {
+    pub(super) parts: VolumesParts,
+    pub(super) copies: RunningCopies,
+}
+
+impl Volumes {
+    #[must_use]
+    pub fn new(parts: VolumesParts) -> Self {
+        Self {
+            parts,
+            copies: RunningCopies::default(),
+        }
+    }
+
+    /// The committed state, after this node has caught up with the cluster.
+    pub(super) async fn reader(&self) -> Result<Reader, VolumesError> {
+        let refreshed = self.parts.cluster.refresh(ReadSet::whole(&[ROOT_INO]));
+        self.parts.patience.wait_for(refreshed).await?;
+        Ok(self.parts.cluster.reader())
+    }
+
+    pub(super) async fn submit(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
+        Ok(self.parts.mounted.submit(Op::Volume(op), Bytes::new()).await?)
+    }
+
+    async fn submit_for_volume(&self, op: VolumeOp) -> Result<VolumeStatus, VolumesError> {
+        match self.submit(op).await? {
+            Reply::Volume(volume) => self.status(&self.parts.cluster.reader(), &volume),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Creates a volume, or returns the existing one if its options are the same. Fails if they differ.
+    pub async fn create(
+        &self,
+        name: &str,
+        new: NewVolume,
+        labels: BTreeMap<String, String>,
+    ) -> Result<VolumeStatus, VolumesError> {
+        self.make(name, new, labels, None).await
+    }
+
+    /// Creates a volume with the files of another volume or of a snapshot. Shares the data, and copies only
+    /// metadata.
+    pub async fn clone_of(
+        &self,
+        source: TreeSource,
+        name: &str,
+        new: NewVolume,
+        labels: BTreeMap<String, String>,
+    ) -> Result<VolumeStatus, VolumesError> {
+        self.make(name, new, labels, Some(source)).await
+    }
+
+    async fn make(
+        &self,
+        name: &str,
+        new: NewVolume,
+        labels: BTreeMap<String, String>,
+        source: Option<TreeSource>,
+    ) -> Result<VolumeStatus, VolumesError> {
+        let reader = self.reader().await?;
+        let (is_purged, schedule) = (new.is_purged, new.schedule.clone());
+        if let Some(choice) = &schedule {
+            ScheduleTable::check_new(&reader, name, choice)?;
+        }
+        let options = new.resolve(&reader, &self.parts.mount)?;
+        self.check_size(options.limits).await?;
+        let path = options.path_for(name);
+        let (above, entry) = path.rsplit_once('/').unwrap_or(("", &path));
+        // The state machine refuses an invalid name. No directories are created before that.
+        let usable = raftstore::meta::is_volume_name(name);
+        let parent = match reader.volume(name)? {
+            Some(volume) if is_purged && volume.options.keep && source.is_none() => {
+                let (name, option) = (volume.name, "keep".into());
+                return Err(VolumeError::Differs { name, option }.into());
+            }
+            Some(volume) => reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent),
+            None if usable => self.directory(above).await?,
+            None => ROOT_INO,
+        };
+        // The state machine refuses a name that is taken. It need not wait for a long copy to do that.
+        let is_free =
+            usable && reader.volume(name)?.is_none() && reader.lookup(parent, entry.as_bytes())?.is_none();
+        let copy = match source.clone().filter(|_| is_free) {
+            Some(source) => Some(self.prepare_copy(&reader, source).await?),
+            None => None,
+        };
+        let source = copy.as_ref().map(|copy| copy.source.clone()).or(source);
+        let op = VolumeOp::Create {
+            name: name.to_owned(),
+            parent,
+            entry: Bytes::copy_from_slice(entry.as_bytes()),
+            options,
+            labels,
+            source,
+        };
+        let mut made = self.submit_for_volume(op).await?;
+        if let Some(choice) = &schedule {
+            self.set_schedule(name, choice).await?;
+            made = self.get(name).await?;
+        }
+        if is_purged && made.keep {
+            // The directory existed. The operation has no way to say that the user wants it deleted all the same.
+            let change = VolumeChange {
+                keep: Some(false),
+                ..VolumeChange::default()
+            };
+            return self.set(name, change).await;
+        }
+        Ok(made)
+    }
+
+    /// Refuses a size that is larger than the cluster.
+    async fn check_size(&self, limits: ProjectLimits) -> Result<(), VolumesError> {
+        let space = self.parts.cluster.space().await?;
+        if limits.bytes > space.capacity_bytes {
+            let what = format!(
+                "a size of {} is more than the cluster holds, which is {}",
+                human_bytes(limits.bytes),
+                human_bytes(space.capacity_bytes)
+            );
+            return Err(VolumeError::BadOption(what).into());
+        }
+        Ok(())
+    }
+
+    /// Returns the directory at `path`, and creates all that are missing.
+    async fn directory(&self, path: &str) -> Result<Ino, VolumesError> {
+        let mut at = ROOT_INO;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            let vfs = &self.parts.vfs;
+            let new = NewInode {
+                kind: FileKind::Directory,
+                mode: if (at, name) == (ROOT_INO, VOLUMES_DIRECTORY) {
+                    HIDDEN_MODE
+                } else {
+                    0o755
+                },
+                umask: 0,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+                target: Bytes::new(),
+            };
+            let found = match vfs.lookup(at, name.as_bytes()).await {
+                Err(FsError::Refused(Refusal::NotFound)) => match vfs.make(at, name.as_bytes(), new).await {
+                    Err(FsError::Refused(Refusal::Exists)) => vfs.lookup(at, name.as_bytes()).await?,
+                    made => {
+                        vfs.show_new_name(at, name.as_bytes()).await;
+                        made?
+                    }
+                },
+                found => found?,
+            };
+            at = found.ino;
+        }
+        Ok(at)
+    }
+
+    /// Returns all volumes, and the snapshots of removed volumes.
+    pub async fn list(&self) -> Result<VolumeList, VolumesError> {
+        let reader = self.reader().await?;
+        let mut volumes = Vec::new();
+        let schedules = ScheduleTable::read_or_empty(&reader);
+        for volume in reader.volumes()? {
+            volumes.push(self.status_with(&reader, &volume, &schedules)?);
+        }
+        let mut left_over = Vec::new();
+        for snapshot in reader.snapshots(None)? {
+            if reader.volume(&snapshot.volume)?.is_none() {
+                left_over.push(snapshot_status(&reader, snapshot)?);
+            }
+        }
+        Ok(VolumeList {
+            volumes,
+            left_over,
+            default_snapshot_schedule: schedules.default,
+        })
+    }
+
+    /// Returns [`VolumesError::is_unknown`] only if there is a quorum and the volume does not exist.
+    pub async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError> {
+        let reader = self.reader().await?;
+        let volume = known(&reader, name)?;
+        self.status(&reader, &volume)
+    }
+
+    pub async fn set(&self, name: &str, change: VolumeChange) -> Result<VolumeStatus, VolumesError> {
+        self.reader().await?;
+        self.check_size(ProjectLimits {
+            bytes: change.bytes.unwrap_or(0),
+            inodes: 0,
+        })
+        .await?;
+        let name = name.to_owned();
+        self.submit_for_volume(VolumeOp::Change { name, change }).await
+    }
+
+    /// Removes a volume, but not its snapshots. Deletes its files unless `keep` is true; `None` means the
+    /// volume's own option. Fails if the volume is in use, unless `force` is set.
+    pub async fn remove(&self, name: &str, keep: Option<bool>, force: bool) -> Result<(), VolumesError> {
+        let reader = self.reader().await?;
+        let volume = known(&reader, name)?;
+        if !force && keep.unwrap_or(volume.options.keep) {
+            self.check_no_containers(&reader, &volume, VolumeDisruption::Unregister)
+                .await?;
+        } else if !force {
+            self.check_no_containers(&reader, &volume, VolumeDisruption::Delete)
+                .await?;
+            self.check_not_open(&reader, &volume).await?;
+        }
+        self.submit_without_result(VolumeOp::Remove {
+            name: name.to_owned(),
+            keep,
+            force,
+        })
+        .await?;
+        self.drop_unused_schedule(name).await;
+        Ok(())
+    }
+
+    /// Takes a snapshot of a volume. It contains all changes of this node, and those that other nodes have
+    /// committed.
+    pub async fn snapshot(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
+        // Without schedules, scripts that use such names keep working.
+        if is_scheduled_name(name)
+            && ScheduleTable::read_or_empty(&self.reader().await?) != ScheduleTable::default()
+        {
+            let what = format!("schedules use names such as {name}: choose a name of another form");
+            return Err(VolumeError::BadOption(what).into());
+        }
+        self.take_snapshot(volume, name).await
+    }
+
+    /// As [`Volumes::snapshot`], but accepts the names of the schedules.
+    pub(super) async fn take_snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<SnapshotStatus, VolumesError> {
+        self.reader().await?;
+        let (volume, name) = (volume.to_owned(), name.to_owned());
+        match self.submit(VolumeOp::Snapshot { volume, name }).await? {
+            Reply::Snapshot(snapshot) => snapshot_status(&self.parts.cluster.reader(), snapshot),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), VolumesError> {
+        self.reader().await?;
+        self.drop_abandoned_copies().await?;
+        self.submit_without_result(VolumeOp::RemoveSnapshot {
+            volume: volume.to_owned(),
+            name: name.to_owned(),
+        })
+        .await?;
+        self.drop_unused_schedule(volume).await;
+        Ok(())
+    }
+
+    /// Replaces the files of a volume with those of a snapshot. Fails if the volume is in use, unless `force`
+    /// is set. Programs that have files open then keep the old ones, which are deleted when they are closed.
+    /// A volume that was removed is created again, with default options.
+    pub async fn restore(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        force: bool,
+    ) -> Result<VolumeStatus, VolumesError> {
+        let reader = self.reader().await?;
+        let source = TreeSource::Snapshot {
+            volume: volume.to_owned(),
+            name: snapshot.to_owned(),
+        };
+        if reader.volume(volume)?.is_none() && !reader.snapshots(Some(volume))?.is_empty() {
+            return self
+                .clone_of(source, volume, NewVolume::default(), BTreeMap::new())
+                .await;
+        }
+        self.check_may_restore(&reader, volume, force).await?;
+        let steps = self.copy_steps();
+        let copy = self.prepare_copy(&reader, source).await?;
+        if self.copy_steps() > steps + 1 {
+            // A program may have begun to use the volume during a long copy.
+            self.check_may_restore(&reader, volume, force).await?;
+        }
+        let (volume, snapshot) = (volume.to_owned(), snapshot.to_owned());
+        let op = match copy.source {
+            TreeSource::Copy(copy) => VolumeOp::RestoreCopy { volume, copy, force },
+            _ => VolumeOp::Restore {
+                volume,
+                snapshot,
+                force,
+            },
+        };
+        self.submit_for_volume(op).await
+    }
+
+    async fn check_may_restore(&self, reader: &Reader, name: &str, force: bool) -> Result<(), VolumesError> {
+        let volume = known(reader, name)?;
+        if !force {
+            self.check_no_containers(reader, &volume, VolumeDisruption::Restore)
+                .await?;
+            self.check_not_open(reader, &volume).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits all changes that programs on this node have made, in volumes and outside.
+    pub async fn flush(&self) -> Result<(), VolumesError> {
+        Ok(self.parts.mounted.sync(SyncWhat::Everything).await?)
+    }
+
+    /// Records one more use of a volume by `id` on this node. A volume in use is neither removed nor restored
+    /// without `force`.
+    pub async fn hold(&self, volume: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
+        self.reader().await?;
+        let (volume, id) = (volume.to_owned(), id.to_owned());
+        let node = self.parts.node;
+        self.submit_for_volume(VolumeOp::Hold { volume, node, id }).await
+    }
+
+    /// Ends one use that [`Volumes::hold`] recorded. Succeeds if there is none.
+    pub async fn release(&self, volume: &str, id: &str) -> Result<(), VolumesError> {
+        self.submit_without_result(VolumeOp::Release {
+            volume: volume.to_owned(),
+            node: self.parts.node,
+            id: id.to_owned(),
+            all: false,
+        })
+        .await
+    }
+
+    /// Limits the size of the directory at `path` with everything below it. 0 means no limit.
+    pub async fn set_quota(&self, path: &str, limits: ProjectLimits) -> Result<Project, VolumesError> {
+        let path = below_mount(&self.reader().await?, &self.parts.mount, path)?;
+        self.check_size(limits).await?;
+        let mut directory = ROOT_INO;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            directory = self.parts.vfs.lookup(directory, name.as_bytes()).await?.ino;
+        }
+        match self.submit(VolumeOp::SetQuota { directory, limits }).await? {
+            Reply::Project(project) => Ok(project),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn submit_without_result(&self, op: VolumeOp) -> Result<(), VolumesError> {
+        match self.submit(op).await? {
+            Reply::Done => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Fails if any file in the volume is open on any node. This protects against mistakes only: a program
+    /// can open a file right after the check.
+    async fn check_not_open(&self, reader: &Reader, volume: &Volume) -> Result<(), VolumesError> {
+        let inodes = self.inodes_of(volume.root).await?;
+        let mut rechecks = 0;
+        for some in inodes.chunks(PAGE) {
+            while let Some(node) = self.parts.open.open_on(some).await {
+                if rechecks == OPEN_RECHECKS_MAX {
+                    return Err(VolumesError::Open {
+                        volume: volume.name.clone(),
+                        node: node_name(reader, node)?,
+                    });
+                }
+                rechecks += 1;
+                tokio::time::sleep(OPEN_CHECK_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The inodes below `root`, with those that other nodes have just created. Stops at [`TREE_ROWS_MAX`], so
+    /// that a large volume does not delay the command for minutes.
+    async fn inodes_of(&self, root: Ino) -> Result<Vec<Ino>, VolumesError> {
+        let mut inodes = vec![root];
+        let mut directories = vec![root];
+        while let Some(directory) = directories.pop() {
+            self.parts.mounted.refresh(ReadSet::whole(&[directory])).await?;
+            let mut after = 0;
+            loop {
+                let items = self.parts.mounted.reader().list(directory, after, PAGE)?;
+                let complete = items.len() < PAGE;
+                for item in items {
+                    after = item.entry.cookie;
+                    inodes.push(item.entry.ino);
+                    if item.entry.kind == FileKind::Directory {
+                        directories.push(item.entry.ino);
+                    }
+                }
+                if inodes.len() >= TREE_ROWS_MAX {
+                    return Ok(inodes);
+                }
+                if complete {
+                    break;
+                }
+            }
+        }
+        Ok(inodes)
+    }
+
+    fn status(&self, reader: &Reader, volume: &Volume) -> Result<VolumeStatus, VolumesError> {
+        self.status_with(reader, volume, &ScheduleTable::read_or_empty(reader))
+    }
+
+    fn status_with(
+        &self,
+        reader: &Reader,
+        volume: &Volume,
+        schedules: &ScheduleTable,
+    ) -> Result<VolumeStatus, VolumesError> {
+        let usage = reader.project(volume.project)?.map(|project| project.usage);
+        let usage = usage.unwrap_or_default();
+        let pending = self.parts.mounted.pending(volume.project);
+        let limits = volume.options.limits;
+        let some = |limit: u64| (limit > 0).then_some(limit);
+        let mut users = Vec::new();
+        for hold in reader.holds(&volume.name)? {
+            users.push(UserStatus {
+                node: node_name(reader, hold.node)?,
+                id: hold.id,
+                count: hold.count,
+            });
+        }
+        let mut snapshots = Vec::new();
+        for snapshot in reader.snapshots(Some(&volume.name))? {
+            snapshots.push(snapshot_status(reader, snapshot)?);
+        }
+        let nodes = u32::try_from(reader.nodes()?.len()).unwrap_or(u32::MAX);
+        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
+        let problems = self.parts.nodes.problems();
+        Ok(VolumeStatus {
+            name: volume.name.clone(),
+            path: reader.volume_path(volume)?,
+            root: volume.root,
+            size_bytes: some(limits.bytes),
+            used_bytes: usage.allocated_bytes.saturating_add(pending.allocated_bytes),
+            inodes_max: some(limits.inodes),
+            inodes: usage.inodes.saturating_add(pending.inodes),
+            replicas: replicas.min(nodes),
+            health: if problems.is_empty() {
+                "ok".into()
+            } else {
+                problems.join(", ")
+            },
+            keep: volume.options.keep,
+            labels: volume.labels.clone(),
+            created: rfc3339(volume.created),
+            users,
+            snapshots,
+            snapshot_schedule: schedules.of(&volume.name).filter(|text| *text != "none").cloned(),
+            has_own_schedule: schedules.volumes.contains_key(&volume.name),
+        })
+    }
+}
+
+pub(super) fn unexpected(reply: &Reply) -> VolumesError {
+    VolumesError::Filesystem(FsError::UnexpectedReply(format!("{reply:?}")))
+}
+
+pub(super) fn known(reader: &Reader, name: &str) -> Result<Volume, VolumesError> {
+    let found = reader.volume(name)?;
+    found.ok_or_else(|| VolumeError::Unknown(name.to_owned()).into())
+}
+
+fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> {
+    let nodes = reader.nodes()?;
+    let node = nodes.into_iter().find(|node| node.id == id);
+    Ok(node.map_or_else(|| id.to_string(), |node| node.name))
+}
+
+fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus, VolumesError> {
+    let usage = reader.project(snapshot.project)?.map(|project| project.usage);
+    let usage = usage.unwrap_or_default();
+    Ok(SnapshotStatus {
+        saved_bytes: reader.snapshot_saved_bytes(&snapshot)?,
+        path: format!(".snapshots/{}/{}", snapshot.volume, snapshot.name),
+        volume: snapshot.volume,
+        name: snapshot.name,
+        created: rfc3339(snapshot.created),
+        bytes: usage.allocated_bytes,
+        inodes: usage.inodes,
+    })
+}

@@ -1,0 +1,182 @@
+//! The state of volumes, as JSON and as a table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use bramble_base::human::human_bytes;
+use raftstore::meta::Ino;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    pub name: String,
+    /// Directory of the volume, relative to the mount point. `None` if a directory above it was renamed after
+    /// the volume was created.
+    pub path: Option<String>,
+    /// Inode of that directory.
+    #[serde(skip)]
+    pub root: Ino,
+    /// Size limit, bytes.
+    pub size_bytes: Option<u64>,
+    /// Used size, bytes.
+    pub used_bytes: u64,
+    /// Limit for the number of inodes.
+    pub inodes_max: Option<u64>,
+    pub inodes: u64,
+    /// Number of copies of its data.
+    pub replicas: u32,
+    /// `ok`, or what is wrong with its copies.
+    pub health: String,
+    /// Whether its directory and files are kept when the volume is removed.
+    pub keep: bool,
+    /// Labels that the user gave it.
+    pub labels: BTreeMap<String, String>,
+    /// Time of creation: RFC 3339, UTC.
+    pub created: String,
+    /// Containers that use it.
+    pub users: Vec<UserStatus>,
+    /// Its snapshots, by name.
+    pub snapshots: Vec<SnapshotStatus>,
+    /// The schedule that holds for it, as in `hourly:24,daily:7`.
+    #[serde(default)]
+    pub snapshot_schedule: Option<String>,
+    /// False if it follows the default schedule.
+    #[serde(default)]
+    pub has_own_schedule: bool,
+}
+
+impl VolumeStatus {
+    /// The schedule, for people.
+    #[must_use]
+    pub fn schedule_text(&self) -> String {
+        match (&self.snapshot_schedule, self.has_own_schedule) {
+            (Some(schedule), true) => schedule.clone(),
+            (Some(schedule), false) => format!("{schedule} (default)"),
+            (None, _) => "none".into(),
+        }
+    }
+}
+
+/// A container that uses a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserStatus {
+    /// Name of the node on which it runs.
+    pub node: String,
+    /// Docker's id for the mount, and the id of the machine's boot.
+    pub id: String,
+    /// How many mounts have this id.
+    pub count: u32,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// Name of the volume, which may have been removed.
+    pub volume: String,
+    pub name: String,
+    /// Directory of the snapshot, relative to the mount point.
+    pub path: String,
+    /// Time of creation: RFC 3339, UTC.
+    pub created: String,
+    /// Size of its files, bytes. Data that the volume has not changed since is stored only once.
+    pub bytes: u64,
+    pub inodes: u64,
+    /// What the volume has replaced or removed between this snapshot and the next one, bytes. Removing the snapshot
+    /// frees at most this. `None` for a snapshot that is a copy.
+    #[serde(default)]
+    pub saved_bytes: Option<u64>,
+}
+
+/// What `bramble volume ls --json` prints.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeList {
+    /// All volumes, by name.
+    pub volumes: Vec<VolumeStatus>,
+    /// Snapshots of volumes that have been removed.
+    pub left_over: Vec<SnapshotStatus>,
+    /// The schedule of volumes that have none of their own.
+    #[serde(default)]
+    pub default_snapshot_schedule: Option<String>,
+}
+
+const COLUMNS: [&str; 9] = [
+    "VOLUME",
+    "USED",
+    "SIZE",
+    "FILES",
+    "COPIES",
+    "HEALTH",
+    "IN USE ON",
+    "PATH",
+    "SNAPSHOTS",
+];
+
+fn volume_row(volume: &VolumeStatus) -> [String; 9] {
+    let nodes: BTreeSet<&str> = volume.users.iter().map(|user| user.node.as_str()).collect();
+    let nodes: Vec<&str> = nodes.into_iter().collect();
+    [
+        volume.name.clone(),
+        human_bytes(volume.used_bytes),
+        volume.size_bytes.map_or_else(|| "no limit".into(), human_bytes),
+        volume.inodes.to_string(),
+        volume.replicas.to_string(),
+        volume.health.clone(),
+        if nodes.is_empty() {
+            "-".into()
+        } else {
+            nodes.join(" ")
+        },
+        volume.path.clone().unwrap_or_else(|| "moved".into()),
+        volume.schedule_text(),
+    ]
+}
+
+fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 9] {
+    let [size, files, path] = [
+        human_bytes(snapshot.bytes),
+        snapshot.inodes.to_string(),
+        snapshot.path.clone(),
+    ];
+    let name = format!("  {}@{}", snapshot.volume, snapshot.name);
+    let none = || "-".to_owned();
+    [
+        name,
+        size,
+        none(),
+        files,
+        none(),
+        none(),
+        none(),
+        path,
+        snapshot
+            .saved_bytes
+            .map_or_else(String::new, |bytes| format!("holds {}", human_bytes(bytes))),
+    ]
+}
+
+impl VolumeList {
+    /// Formats a table. The snapshots of a volume follow it.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        let mut rows = vec![COLUMNS.map(String::from)];
+        for volume in &self.volumes {
+            rows.push(volume_row(volume));
+            rows.extend(volume.snapshots.iter().map(snapshot_row));
+        }
+        rows.extend(self.left_over.iter().map(snapshot_row));
+        let mut widths = [0; 9];
+        for row in &rows {
+            for (width, cell) in widths.iter_mut().zip(row) {
+                *width = cell.chars().count().max(*width);
+            }
+        }
+        let mut text = String::new();
+        for row in &rows {
+            let mut line = String::new();
+            for (cell, width) in row.iter().zip(widths) {
+                let _ = write!(line, "{cell:<width$}  ");
+            }
+            let _ = writeln!(text, "{}", line.trim_end());
+        }
+        text
+    }
+}

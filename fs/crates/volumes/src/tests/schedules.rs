@@ -1,0 +1,154 @@
+//! Tests the scheduler and its records, with a clock that the test moves.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bramble_backend::ClusterSpace;
+use raftstore::clock::{Clock, Timestamp};
+use raftstore::meta::{FEATURE_LEVEL, SNAPSHOTS_MAX};
+
+use super::*;
+
+/// Seconds since 22 December 2026, 14:00 UTC.
+#[derive(Default)]
+struct MovedClock(AtomicU64);
+
+impl Clock for MovedClock {
+    fn wall(&self) -> Timestamp {
+        let sec = 1_797_948_000 + self.monotonic().as_secs().cast_signed();
+        Timestamp { sec, nsec: 0 }
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::from_secs(self.0.load(Ordering::Relaxed))
+    }
+}
+
+struct ScheduleBench {
+    cluster: Arc<LocalCluster>,
+    volumes: Arc<Volumes>,
+    clock: Arc<MovedClock>,
+    /// A leader and a follower.
+    schedulers: [SnapshotScheduler; 2],
+    leader: Arc<AtomicU64>,
+}
+
+impl ScheduleBench {
+    async fn new(schedule: &str) -> Self {
+        let bench = Bench::new();
+        bench
+            .cluster
+            .system(Op::SetFeatureLevel { level: FEATURE_LEVEL })
+            .unwrap();
+        bench.create("web", &[("snapshots", schedule)]).await.unwrap();
+        let (volumes, clock) = (Arc::new(bench.volumes), Arc::new(MovedClock::default()));
+        let leader = Arc::new(AtomicU64::new(0));
+        let schedulers = [0, 1].map(|node| {
+            let leader = Arc::clone(&leader);
+            let leads = move || leader.load(Ordering::Relaxed) == node;
+            SnapshotScheduler::new(volumes.clone(), clock.clone(), leads)
+        });
+        let cluster = bench.cluster;
+        Self {
+            cluster,
+            volumes,
+            clock,
+            schedulers,
+            leader,
+        }
+    }
+
+    async fn run(&mut self, checks: u64, interval_s: u64) {
+        for _ in 0..checks {
+            for scheduler in &mut self.schedulers {
+                scheduler.check().await;
+            }
+            self.clock.0.fetch_add(interval_s, Ordering::Relaxed);
+        }
+    }
+
+    fn names(&self, volume: &str) -> Vec<String> {
+        let snapshots = self.cluster.reader().snapshots(Some(volume)).unwrap();
+        snapshots.into_iter().map(|snapshot| snapshot.name).collect()
+    }
+
+    async fn create(&self, name: &str, schedule: Option<&str>) -> Result<VolumeStatus, VolumesError> {
+        let given = schedule.map(|text| ("snapshots".into(), text.into()));
+        let new = NewVolume::parse(&given.into_iter().collect()).unwrap();
+        self.volumes.create(name, new, BTreeMap::new()).await
+    }
+}
+
+#[tokio::test]
+async fn changing_leaders_keep_the_schedule() {
+    let mut bench = ScheduleBench::new("hourly:2").await;
+    for turn in 0..15 {
+        bench.leader.store(turn % 2, Ordering::Relaxed);
+        bench.run(20, 60).await;
+    }
+    assert_eq!(
+        bench.names("web"),
+        ["hourly-2026-12-22T1700Z", "hourly-2026-12-22T1800Z"]
+    );
+}
+
+#[tokio::test]
+async fn short_space_costs_one_snapshot_a_minute() {
+    let mut bench = ScheduleBench::new("hourly:24").await;
+    bench.run(28, 600).await;
+    assert_eq!(bench.names("web").len(), 5);
+    let space = |percent| ClusterSpace {
+        capacity_bytes: CAPACITY_BYTES,
+        available_bytes: CAPACITY_BYTES / 100 * percent,
+    };
+    bench.cluster.set_space(space(8));
+    bench.run(12, 10).await;
+    bench.cluster.set_space(space(12));
+    bench.run(12, 10).await;
+    let names = bench.names("web");
+    assert_eq!((names.len(), &*names[0]), (3, "hourly-2026-12-22T1600Z"));
+}
+
+#[tokio::test]
+async fn a_refused_snapshot_is_tried_again_after_pauses() {
+    let mut bench = ScheduleBench::new("daily:7").await;
+    for number in 0..SNAPSHOTS_MAX {
+        bench.volumes.snapshot("web", &number.to_string()).await.unwrap();
+    }
+    bench.create("www", Some("daily:7")).await.unwrap();
+    bench.run(60, 10).await;
+    assert_eq!(bench.names("www"), ["daily-2026-12-22T1400Z"]);
+    // Each attempt writes the ledger: after 0, 1, 3 and 7 minutes.
+    assert_eq!(
+        bench
+            .cluster
+            .reader()
+            .shared_record("snapshot-ledger")
+            .unwrap()
+            .version,
+        4
+    );
+    bench.volumes.remove_snapshot("web", "0").await.unwrap();
+    bench.run(60, 10).await;
+    assert!(bench.names("web").contains(&"daily-2026-12-22T1415Z".into()));
+}
+
+#[tokio::test]
+async fn a_schedule_lasts_as_long_as_its_volume_or_a_snapshot() {
+    let bench = ScheduleBench::new("daily:7").await;
+    let schedule = async |given| {
+        bench
+            .create("web", given)
+            .await
+            .map(|volume| volume.schedule_text())
+    };
+    assert_eq!(schedule(Some("7 daily")).await.unwrap(), "daily:7");
+    let error = schedule(Some("daily:8")).await.unwrap_err().to_string();
+    assert!(error.contains("another schedule"), "{error}");
+    bench.volumes.snapshot("web", "kept").await.unwrap();
+    bench.volumes.remove("web", None, false).await.unwrap();
+    assert_eq!(schedule(None).await.unwrap(), "daily:7");
+    bench.volumes.remove("web", None, false).await.unwrap();
+    bench.volumes.remove_snapshot("web", "kept").await.unwrap();
+    assert_eq!(schedule(None).await.unwrap(), "none");
+}

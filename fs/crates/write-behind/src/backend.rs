@@ -1,0 +1,676 @@
+//! [`LeasedBackend`]: answers calls under leases, and gets the leases that are missing.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bramble_backend::lease::cache::Granted;
+use bramble_backend::lease::{Lease, REQUEST_LEASES_MAX, range_of};
+use bramble_backend::mount_log::{EarlierLog, MountLog};
+use bramble_backend::{
+    Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
+    Losses, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
+};
+use bramble_base::task;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use raftstore::blocking;
+use raftstore::clock::Clock;
+use raftstore::meta::{
+    ChunkId, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
+};
+use tokio::sync::{Notify, watch};
+
+use super::WriteBehindOptions;
+use super::freed_space::OpenOrphans;
+use super::guards::{AwaitedLeases, InodeGate, PinGuard};
+use super::pending::Files;
+use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
+
+/// Inode numbers that a node reserves at a time.
+const RESERVED_INODES: u32 = 4096;
+/// How often a write close to a quota's limit waits for a flush, at most.
+const QUOTA_FLUSHES_MAX: u32 = 8;
+/// How often a change that a quota refuses waits for the space of removed files, at most.
+const QUOTA_WAITS_MAX: u32 = 8;
+/// A waiting call tries again after this time, even if no change of the state has woken it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The lock of the state is seldom held for longer.
+const LOCK_TIME: Duration = Duration::from_millis(1);
+
+/// State that the parts of a [`LeasedBackend`] share.
+pub(super) struct WriteBehindShared {
+    pub(super) inner: Arc<dyn Backend>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) options: WriteBehindOptions,
+    pub(super) log: Arc<MountLog>,
+    state: Mutex<WriteBehindState>,
+    pub(super) losses: Arc<Losses>,
+    /// Notified when the state has changed, so that waiting calls try again.
+    pub(super) changed: Notify,
+    pub(super) wake_flusher: Notify,
+    pub(super) open_orphans: OpenOrphans,
+    reader: Reader,
+    reserving_inodes: tokio::sync::Mutex<()>,
+    pub(super) kernel_cache: OnceLock<Weak<dyn KernelCache>>,
+}
+
+impl WriteBehindShared {
+    pub(super) fn state(&self) -> MutexGuard<'_, WriteBehindState> {
+        // `parking_lot` does not poison the lock after a panic. Every change of the state is complete before
+        // anything can panic.
+        //
+        // A thread that reads requests may wait for the device while it has the lock.
+        let lock = self.state.try_lock_for(LOCK_TIME);
+        lock.unwrap_or_else(|| blocking::in_place(|| self.state.lock()))
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    pub(super) fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
+        self.kernel_cache.get().and_then(Weak::upgrade)
+    }
+
+    fn applied(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    async fn wait_applied(&self, index: u64) -> Result<(), BackendError> {
+        let reached = self
+            .applied
+            .clone()
+            .wait_for(|applied| *applied >= index)
+            .await
+            .map(drop);
+        reached.map_err(|_| BackendError::stopped("the daemon is shutting down"))
+    }
+
+    /// Repeats `try_once` until it succeeds or fails. Between two attempts, this gets what is missing
+    /// (leases, inode numbers, log entries), or waits for a change of the state.
+    async fn attempt<T>(
+        self: &Arc<Self>,
+        mut try_once: impl FnMut(&mut WriteBehindState, &[Ino]) -> Result<Result<T, Attempt>, BackendError>,
+    ) -> Result<T, BackendError> {
+        let mut pins: Option<PinGuard> = None;
+        let mut request: Option<AwaitedLeases> = None;
+        let mut flushes = 0;
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            // Registered before the attempt, so that it misses no change.
+            changed.as_mut().enable();
+            let outcome = {
+                let mut state = self.state();
+                // Leases of an earlier session do not count: other nodes may have changed these inodes since.
+                let pins = pins.as_ref().filter(|pins| state.leases.are_pinned(&pins.pinned));
+                try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.inodes))?
+            };
+            match outcome {
+                Ok(done) => return Ok(done),
+                Err(Attempt::Acquire(leases)) => {
+                    // The call must not keep leases while it waits for others. Otherwise two nodes could wait
+                    // for each other.
+                    drop(pins.take());
+                    let mut awaited = match request.take() {
+                        Some(awaited) if awaited.leases == leases => awaited,
+                        _ => self.request(leases),
+                    };
+                    // The change may become possible without the lease: see
+                    // [`WriteBehindState::may_write_back`].
+                    tokio::select! {
+                        biased;
+                        granted = &mut awaited.answer => pins = self.take_over(granted.ok()).await?,
+                        () = changed => request = Some(awaited),
+                    }
+                }
+                Err(Attempt::CatchUp(index)) => self.wait_applied(index).await?,
+                Err(Attempt::ReserveInodes) => self.reserve_inodes().await?,
+                Err(Attempt::Flush(files)) => {
+                    drop(pins.take());
+                    flushes += 1;
+                    if flushes > QUOTA_FLUSHES_MAX {
+                        // Other calls keep writing, so the exact usage stays unknown. The upper limit of the
+                        // pending changes decides.
+                        return Err(BackendError::Meta(Refusal::QuotaExceeded.into()));
+                    }
+                    self.flush(&Files::These(files)).await?;
+                }
+                Err(_) => {
+                    let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
+                }
+            }
+        }
+    }
+
+    fn request(self: &Arc<Self>, leases: Vec<Lease>) -> AwaitedLeases {
+        let mut state = self.state();
+        let (message, answer) = state.leases.request(leases.clone());
+        state.send_to_leader(message);
+        self.evict(&mut state);
+        drop(state);
+        AwaitedLeases {
+            shared: Arc::clone(self),
+            leases,
+            answer,
+        }
+    }
+
+    /// Waits until this node may use the granted leases, and returns them pinned. `None` if the session ended
+    /// meanwhile.
+    async fn take_over(self: &Arc<Self>, granted: Option<Granted>) -> Result<Option<PinGuard>, BackendError> {
+        let Some(granted) = granted else {
+            return Ok(None);
+        };
+        let pins = PinGuard {
+            shared: Arc::clone(self),
+            pinned: granted.pinned,
+        };
+        self.wait_applied(granted.since).await?;
+        Ok(Some(pins))
+    }
+
+    /// Releases unused leases if this node holds too many.
+    pub(super) fn evict(&self, state: &mut WriteBehindState) {
+        let kernel_cache = self.kernel_cache();
+        state.evict(self.now(), |ino| {
+            kernel_cache
+                .as_ref()
+                .is_some_and(|kernel_cache| kernel_cache.may_be_mapped(ino))
+        });
+    }
+
+    async fn reserve_inodes(&self) -> Result<(), BackendError> {
+        let _turn = self.reserving_inodes.lock().await;
+        if !self.state().needs_reserved_inodes() {
+            return Ok(());
+        }
+        let op = Op::ReserveInodes {
+            count: RESERVED_INODES,
+        };
+        match self.inner.submit(op, Bytes::new()).await? {
+            Reply::Reserved { first } => {
+                self.state().add_reserved_inodes(first, RESERVED_INODES);
+                Ok(())
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Waits until the flusher has committed the queue and the bytes of these files.
+    ///
+    /// # Errors
+    /// If the session ended first: then the changes are lost. Losses of single files are only in
+    /// [`WriteBehindShared::losses`].
+    pub(super) async fn flush(&self, files: &Files) -> Result<(), BackendError> {
+        let answer = {
+            let mut state = self.state();
+            state.failure()?;
+            let number = state.pending.number();
+            state.flush_requests.add(number, files.clone())
+        };
+        self.wake_flusher.notify_one();
+        answer.await.unwrap_or_else(|_| Err(stopping()))
+    }
+
+    /// Proposes a change that only the cluster can decide, after it has committed all earlier changes.
+    async fn propose_direct(
+        self: Arc<Self>,
+        gate: InodeGate,
+        session: SessionId,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError> {
+        let files = match op {
+            // A snapshot must contain everything that was written on this node before.
+            Op::Volume(_) => Files::All,
+            _ => Files::These(gate.pinned.inodes.iter().copied().collect()),
+        };
+        self.flush(&files).await?;
+        self.state().note_renamed(&op, self.now());
+        let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
+        if let Err(error) = &answer
+            && self.state().is_for_successor(error)
+        {
+            // The change may still commit, and the next daemon then reports its success. A node that got the leases
+            // meanwhile would still answer from the old state.
+            gate.keep_closed();
+            return answer;
+        }
+        self.state().remove_contended_lock(&op);
+        let changed = gate.pinned.inodes.clone();
+        let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);
+        drop(gate);
+        if matches!(op, Op::Volume(_)) {
+            // The kernel does not know of this change and may still show the old state.
+            for ino in changed {
+                self.forget_kernel_answers(ino, kernel_cached_until).await;
+            }
+        }
+        answer
+    }
+
+    async fn submit(
+        self: &Arc<Self>,
+        required_session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+        writes_back: bool,
+    ) -> Result<Reply, BackendError> {
+        if let Some(reply) = self.log.earlier_answer(&op) {
+            return Ok(reply);
+        }
+        let mut waits_left = QUOTA_WAITS_MAX;
+        loop {
+            match self
+                .submit_once(required_session, &op, &payload, writes_back)
+                .await
+            {
+                Err(BackendError::Meta(MetaError::Refused(Refusal::QuotaExceeded))) if waits_left > 0 => {
+                    let may_free_more = Box::pin(self.wait_for_freed_space(&op)).await?;
+                    waits_left = if may_free_more { waits_left - 1 } else { 0 };
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn submit_once(
+        self: &Arc<Self>,
+        required_session: Option<SessionId>,
+        op: &Op,
+        payload: &Bytes,
+        writes_back: bool,
+    ) -> Result<Reply, BackendError> {
+        let done = self.attempt(|state, pinned| {
+            let attempt = state.attempt(&RequestedChange {
+                required_session,
+                op,
+                payload,
+                writes_back,
+                pinned,
+                time: self.clock.wall(),
+                now: self.now(),
+                applied: self.applied(),
+            })?;
+            if state.is_writer_waiting {
+                self.wake_flusher.notify_one();
+            }
+            Ok(match attempt {
+                Attempt::Acquire(_)
+                | Attempt::CatchUp(_)
+                | Attempt::ReserveInodes
+                | Attempt::Flush(_)
+                | Attempt::Wait => Err(attempt),
+                done => Ok(done),
+            })
+        });
+        match done.await? {
+            Attempt::Done(reply, events) => {
+                if let Some(kernel_cache) = self.kernel_cache() {
+                    kernel_cache.changed_here(&events);
+                }
+                if self.state().is_urgent() {
+                    self.wake_flusher.notify_one();
+                }
+                Ok(reply)
+            }
+            Attempt::Refused(error) => Err(BackendError::Meta(error)),
+            Attempt::Direct(session, pinned) => {
+                let gate = InodeGate {
+                    shared: Arc::clone(self),
+                    pinned,
+                };
+                task::outlive_caller(Arc::clone(self).propose_direct(
+                    gate,
+                    session,
+                    op.clone(),
+                    payload.clone(),
+                ))
+                .await
+            }
+            _ => {
+                self.inner
+                    .submit_within(required_session, op.clone(), payload.clone())
+                    .await
+            }
+        }
+    }
+
+    async fn refresh(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
+        if read_set.inodes().count() <= REQUEST_LEASES_MAX {
+            return self.refresh_part(read_set).await;
+        }
+        let whole = read_set.whole.chunks(REQUEST_LEASES_MAX).map(ReadSet::whole);
+        let attributes = read_set.attributes.chunks(REQUEST_LEASES_MAX);
+        for part in whole.chain(attributes.map(ReadSet::attributes)) {
+            self.refresh_part(part).await?;
+        }
+        Ok(())
+    }
+
+    /// Refreshes at most as many inodes as one message can request.
+    async fn refresh_part(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
+        self.attempt(|state, pinned| {
+            state.failure()?;
+            if !pinned.is_empty() && state.is_valid(self.now()) {
+                // These leases have just been granted. That is enough for one read, even if they are already
+                // recalled.
+                return Ok(Ok(()));
+            }
+            Ok(match state.check_read(read_set, self.now(), self.applied()) {
+                Attempt::Done(..) => Ok(()),
+                other => Err(other),
+            })
+        })
+        .await
+    }
+
+    async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
+        let files = match what {
+            SyncWhat::Everything => Files::All,
+            SyncWhat::Inode(ino) => {
+                let needs_flush = {
+                    let mut state = self.state();
+                    state.note_synced(ino);
+                    state.pending.needs_flush(ino)
+                };
+                if !needs_flush {
+                    return self.inner.sync(what).await;
+                }
+                Files::These(BTreeSet::from([ino]))
+            }
+        };
+        self.flush(&files).await?;
+        self.inner.sync(what).await
+    }
+}
+
+fn unexpected(reply: &Reply) -> BackendError {
+    BackendError::Meta(MetaError::Malformed(format!("unexpected answer: {reply:?}")))
+}
+
+/// A backend that reads and changes files under leases, and commits the changes later.
+pub struct LeasedBackend {
+    shared: Arc<WriteBehindShared>,
+    quorum_timeout: QuorumTimeout,
+}
+
+impl LeasedBackend {
+    /// Creates a backend on top of `inner`. `applied` is the last log index that the state of `inner`
+    /// contains. The caller must connect [`super::holder`] to the leader and run [`LeasedBackend::run`].
+    #[must_use]
+    pub fn new(
+        inner: Arc<dyn Backend>,
+        applied: watch::Receiver<u64>,
+        clock: Arc<dyn Clock>,
+        options: WriteBehindOptions,
+        quorum_timeout: QuorumTimeout,
+        log: Arc<MountLog>,
+    ) -> Arc<Self> {
+        let state = WriteBehindState::new(&inner.reader(), options, Arc::clone(&log));
+        Arc::new(Self {
+            shared: Arc::new(WriteBehindShared {
+                reader: state.reader(),
+                losses: Arc::clone(&state.losses),
+                state: Mutex::new(state),
+                inner,
+                clock,
+                applied,
+                options,
+                log,
+                changed: Notify::new(),
+                wake_flusher: Notify::new(),
+                open_orphans: OpenOrphans::default(),
+                reserving_inodes: tokio::sync::Mutex::default(),
+                kernel_cache: OnceLock::new(),
+            }),
+            quorum_timeout,
+        })
+    }
+
+    /// Continues what an earlier daemon did under `session`, which is still open. This node must have applied
+    /// everything that the session has committed.
+    ///
+    /// # Errors
+    /// If the log or this node's state cannot be read.
+    pub fn continue_session(&self, session: SessionId, earlier: &EarlierLog) -> Result<(), BackendError> {
+        let (applied, now) = (self.shared.applied(), self.shared.now());
+        let changes = self
+            .shared
+            .state()
+            .continue_session(session, earlier, applied, now)?;
+        tracing::info!(
+            changes,
+            leases = earlier.mount.leases.len(),
+            "continuing what the last daemon did"
+        );
+        Ok(())
+    }
+
+    /// Continues to report what earlier daemons have lost. Must be called before the session is continued.
+    pub fn take_over_losses(&self, earlier: &EarlierLog) {
+        self.shared.losses.take_over(&earlier.mount.losses);
+    }
+
+    /// Records what an earlier daemon had acknowledged and not committed when its session ended.
+    pub fn note_lost(&self, session: SessionId, earlier: &EarlierLog) {
+        self.shared.state().note_lost(session, earlier);
+    }
+
+    /// Sets the kernel cache that must be cleared before leases are released.
+    pub fn set_kernel_cache(&self, kernel_cache: Weak<dyn KernelCache>) {
+        let _ = self.shared.kernel_cache.set(kernel_cache);
+    }
+
+    pub(super) fn shared(&self) -> &Arc<WriteBehindShared> {
+        &self.shared
+    }
+
+    /// Refuses new changes from now on. The flusher still commits pending ones. For a daemon that stops while
+    /// its mount may still be in use.
+    pub fn refuse_changes(&self) {
+        self.shared.state().is_stopping = true;
+        self.shared.changed.notify_waiters();
+    }
+
+    /// Refuses all calls from now on, including reads. Must be called before the session ends: then other
+    /// nodes can make changes of which this node does not know.
+    pub fn close(&self) {
+        self.shared.state().fail(stopping());
+        self.shared.changed.notify_waiters();
+    }
+}
+
+#[async_trait]
+impl Propose for LeasedBackend {
+    async fn submit(&self, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
+        self.quorum_timeout
+            .wait_for(self.shared.submit(None, op, payload, false))
+            .await
+    }
+}
+
+#[async_trait]
+impl Backend for LeasedBackend {
+    async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
+        self.quorum_timeout.wait_for(self.shared.refresh(read_set)).await
+    }
+
+    fn is_fresh(&self, read_set: ReadSet<'_>) -> bool {
+        let (now, applied) = (self.shared.now(), self.shared.applied());
+        self.shared.state().is_fresh(read_set, now, applied)
+    }
+
+    fn reader(&self) -> Reader {
+        self.shared.reader.clone()
+    }
+
+    fn session(&self) -> SessionId {
+        self.shared.inner.session()
+    }
+
+    async fn submit_within(
+        &self,
+        session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError> {
+        self.quorum_timeout
+            .wait_for(self.shared.submit(session, op, payload, false))
+            .await
+    }
+
+    async fn write_back(
+        &self,
+        session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError> {
+        self.quorum_timeout
+            .wait_for(self.shared.submit(session, op, payload, true))
+            .await
+    }
+
+    async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError> {
+        self.shared.inner.write_chunk(data).await
+    }
+
+    async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
+        self.shared.inner.read_chunk(id, offset, len).await
+    }
+
+    async fn space(&self) -> Result<ClusterSpace, BackendError> {
+        let space = self.shared.inner.space().await?;
+        let pending = u64::try_from(self.shared.state().pending.dirty_bytes()).unwrap_or(u64::MAX);
+        Ok(ClusterSpace {
+            available_bytes: space.available_bytes.saturating_sub(pending),
+            ..space
+        })
+    }
+
+    async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
+        self.quorum_timeout.wait_for(self.shared.sync(what)).await
+    }
+
+    fn unflushed(&self, ino: Ino, start: u64, end: u64) -> Unflushed {
+        self.shared.state().pending.unflushed(ino, start, end)
+    }
+
+    fn pending(&self, project: ProjectId) -> Usage {
+        self.shared.state().pending.project_usage(project)
+    }
+
+    fn losses(&self) -> Option<&Losses> {
+        Some(&self.shared.losses)
+    }
+
+    fn stamp(&self) -> CacheStamp {
+        let state = self.shared.state();
+        CacheStamp {
+            grants: state.leases.grants(),
+            number: state.pending.number(),
+        }
+    }
+
+    fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
+        let shared = &self.shared;
+        let can_forget = shared
+            .kernel_cache()
+            .is_some_and(|kernel_cache| kernel_cache.can_forget(answer.kind()));
+        let now = shared.now();
+        let mut state = shared.state();
+        let is_recorded = can_forget && state.leases.can_record_answer(now);
+        let permit = state.cache_permit(&answer, is_recorded, stamp, now);
+        drop(state);
+        let Some((time, leases)) = permit else {
+            return CachePermit::none();
+        };
+        let shared = Arc::clone(shared);
+        let recorded = is_recorded.then_some(answer);
+        let on_drop = move || {
+            let now = shared.now();
+            if shared.state().leases.note_cached(&leases, recorded, now, time) {
+                shared.changed.notify_waiters();
+            }
+        };
+        CachePermit::new(time, Box::new(on_drop))
+    }
+
+    fn forget_unreadable(&self, ino: Ino, is_open: &dyn Fn() -> bool) {
+        let forgotten = self.shared.state().forget_unreadable(ino, is_open);
+        match forgotten {
+            // A writer may be waiting for this memory.
+            Ok(true) => self.shared.changed.notify_waiters(),
+            Ok(false) => {}
+            // The flusher commits the bytes then, which does no harm.
+            Err(error) => tracing::warn!(ino, %error, "cannot check whether a file's data is still needed"),
+        }
+    }
+}
+
+impl Observer for LeasedBackend {
+    fn applied(&self, _index: u64, events: &[Event]) {
+        if events.is_empty() {
+            return;
+        }
+        let mut state = self.shared.state();
+        for event in events {
+            match event {
+                Event::LockWanted { ino, by } if state.session != Some(*by) => state.add_contended_lock(*ino),
+                // Another node had to return its lease before the kernel wrote back mapped pages. These are
+                // committed without a lease, so they change what this node's kernel has cached.
+                Event::Data { ino, by } if state.session != Some(*by) => {
+                    for lease in [*ino, range_of(*ino)] {
+                        let until = state.leases.kernel_cached_until(&[lease]);
+                        if until > self.shared.now() {
+                            let shared = Arc::clone(&self.shared);
+                            task::spawn(async move { shared.forget_kernel_answers(lease, until).await });
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use raftstore::clock::SystemClock;
+
+    use super::*;
+    use bramble_posix::testing::LocalCluster;
+
+    /// A thread that reads requests has the lock, and waits for a slow device.
+    #[test]
+    fn only_tasks_that_need_the_lock_wait_for_it() {
+        let cluster = LocalCluster::new(1 << 30).unwrap();
+        let (inner, applied) = (cluster.node().unwrap(), cluster.store().applied());
+        let options = WriteBehindOptions::default();
+        let (timeout, log) = (QuorumTimeout::default(), Arc::default());
+        let backend = LeasedBackend::new(inner, applied, Arc::new(SystemClock), options, timeout, log);
+        let runtime = bramble_base::task::one_thread("test").unwrap();
+        let (lock, is_locked) = mpsc::channel();
+        let (go_on, goes_on) = mpsc::channel();
+        let reader = {
+            let backend = Arc::clone(&backend);
+            thread::spawn(move || {
+                let _state = backend.shared().state();
+                lock.send(()).unwrap();
+                goes_on.recv_timeout(Duration::from_secs(20))
+            })
+        };
+        is_locked.recv().unwrap();
+        let waiting = runtime.spawn(async move { drop(backend.shared().state()) });
+        runtime.spawn(async move { go_on.send(()) });
+        runtime.block_on(waiting).unwrap();
+        reader.join().unwrap().expect("no other task ran");
+    }
+}

@@ -1,0 +1,155 @@
+//! Written bytes of one file.
+
+use std::collections::BTreeMap;
+
+use bramble_backend::{LayerView, index};
+use bytes::{Bytes, BytesMut};
+
+/// Estimated memory for a range, in addition to its bytes.
+pub(super) const RANGE_OVERHEAD_BYTES: usize = 128;
+
+/// Changes of a file's contents: first a truncation, then writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Layer {
+    /// The file was truncated here: nothing of the layers below is visible from this offset on.
+    cut: Option<u64>,
+    /// Written bytes by offset. They do not overlap.
+    ranges: BTreeMap<u64, Bytes>,
+    bytes: usize,
+}
+
+impl Layer {
+    pub(super) fn is_empty(&self) -> bool {
+        self.cut.is_none() && self.ranges.is_empty()
+    }
+
+    /// Estimated memory.
+    pub(super) fn cost_bytes(&self) -> usize {
+        self.bytes + self.ranges.len() * RANGE_OVERHEAD_BYTES
+    }
+
+    pub(super) fn cut(&self) -> Option<u64> {
+        self.cut
+    }
+
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        self.ranges.iter().map(|(offset, data)| (*offset, data))
+    }
+
+    /// Written bytes alone.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn write(&mut self, offset: u64, data: Bytes) {
+        if data.is_empty() {
+            return;
+        }
+        self.clear(offset, offset + data.len() as u64);
+        self.bytes += data.len();
+        self.ranges.insert(offset, data);
+    }
+
+    pub(super) fn truncate(&mut self, size: u64) {
+        self.clear(size, u64::MAX);
+        self.cut = Some(self.cut.map_or(size, |cut| cut.min(size)));
+    }
+
+    /// Drops the written bytes in `start..end`.
+    fn clear(&mut self, start: u64, end: u64) {
+        let before = self.ranges.range(..start).next_back().map(|(offset, _)| *offset);
+        let inside = self.ranges.range(start..end).map(|(offset, _)| *offset);
+        let touched: Vec<u64> = before.into_iter().chain(inside).collect();
+        for offset in touched {
+            let Some(data) = self.ranges.get(&offset).cloned() else {
+                continue;
+            };
+            let data_end = offset + data.len() as u64;
+            if data_end <= start {
+                continue;
+            }
+            self.ranges.remove(&offset);
+            self.bytes -= data.len();
+            let mut keep = |from: u64, to: u64| {
+                if from < to {
+                    let part = data.slice(index(from - offset)..index(to - offset));
+                    self.bytes += part.len();
+                    self.ranges.insert(from, part);
+                }
+            };
+            keep(offset, start.min(data_end));
+            keep(end.max(offset), data_end);
+        }
+    }
+
+    /// The part of the layer that is visible in `start..end`.
+    pub(super) fn view(&self, start: u64, end: u64) -> LayerView {
+        let end = end.max(start);
+        let before = self.ranges.range(..start).next_back();
+        let pieces = before
+            .into_iter()
+            .chain(self.ranges.range(start..end))
+            .filter(|(offset, data)| **offset + data.len() as u64 > start)
+            .map(|(offset, data)| (*offset, data.clone()))
+            .collect();
+        LayerView::new(self.cut.filter(|cut| *cut < end), pieces)
+    }
+}
+
+/// Joins consecutive ranges into runs of at most `bytes_max`. Copies bytes only if it joins ranges.
+pub(super) fn runs<'a>(
+    ranges: impl Iterator<Item = (u64, &'a Bytes)>,
+    bytes_max: usize,
+) -> Vec<(u64, Bytes)> {
+    let mut runs = Vec::new();
+    let mut parts: Vec<Bytes> = Vec::new();
+    let (mut start, mut len) = (0, 0);
+    for (mut offset, data) in ranges {
+        let mut data = data.clone();
+        while !data.is_empty() {
+            if start + len as u64 != offset || len >= bytes_max {
+                runs.extend(join(start, &mut parts));
+                (start, len) = (offset, 0);
+            }
+            let part = data.split_to(data.len().min(bytes_max - len));
+            offset += part.len() as u64;
+            len += part.len();
+            parts.push(part);
+        }
+    }
+    runs.extend(join(start, &mut parts));
+    runs
+}
+
+/// Joins `parts` into one run.
+fn join(start: u64, parts: &mut Vec<Bytes>) -> Option<(u64, Bytes)> {
+    if parts.len() < 2 {
+        return Some((start, parts.pop()?));
+    }
+    let mut run = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
+    for part in parts.drain(..) {
+        run.extend_from_slice(&part);
+    }
+    Some((start, run.freeze()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consecutive_ranges_become_runs_of_bounded_length() {
+        let ranges: Vec<(u64, Bytes)> = vec![
+            (0, Bytes::from_static(b"abc")),
+            (3, Bytes::from_static(b"defgh")),
+            (10, Bytes::from_static(b"z")),
+        ];
+        let found = runs(ranges.iter().map(|(offset, data)| (*offset, data)), 4);
+        let expected: Vec<(u64, Bytes)> = vec![
+            (0, Bytes::from_static(b"abcd")),
+            (4, Bytes::from_static(b"efgh")),
+            (10, Bytes::from_static(b"z")),
+        ];
+        assert_eq!(found, expected);
+    }
+}

@@ -1,0 +1,108 @@
+//! Lets a change that a quota has refused wait for space that programs have just freed.
+//!
+//! A truncation reduces the use of its project when it commits. A removed file counts until the leader has found that no
+//! node has it open.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bramble_backend::BackendError;
+use parking_lot::Mutex;
+use raftstore::kv::KvError;
+use raftstore::meta::{Ino, Op, Project, ProjectId, Reader};
+
+use super::backend::WriteBehindShared;
+use super::pending::Files;
+
+/// The leader frees removed files twice a second. A file that still exists after this time is open.
+const REAP_TIMEOUT: Duration = Duration::from_secs(3);
+/// For this time, no further change waits for such a file.
+const OPEN_ORPHAN_TTL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Removed files that are read for one refused change.
+const ORPHANS_MAX: usize = 1024;
+
+/// Removed files that the leader did not free while a change waited, each with the time of that wait.
+#[derive(Default)]
+pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Duration>>);
+
+impl WriteBehindShared {
+    /// Waits until the removals in the project of `op` have taken effect, or until one of them has freed space.
+    /// Returns whether more of them can follow.
+    pub(super) async fn wait_for_freed_space(&self, op: &Op) -> Result<bool, BackendError> {
+        let limited = grown_inode(op).map(|ino| self.state().limited_project(ino));
+        let Some((_, before)) = limited.transpose()?.flatten() else {
+            return Ok(false);
+        };
+        self.flush_project(before.id).await?;
+        let reader = self.inner.reader();
+        let mut orphans = orphans_of(&reader, &before)?;
+        {
+            let mut open = self.open_orphans.0.lock();
+            open.retain(|_, since| self.now().saturating_sub(*since) < OPEN_ORPHAN_TTL);
+            orphans.retain(|ino| !open.contains_key(ino));
+        }
+        if orphans.is_empty() {
+            return Ok(false);
+        }
+        let freed = async {
+            while !reader
+                .project(before.id)?
+                .is_none_or(|now| has_shrunk(&before, &now))
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(true)
+        };
+        tokio::time::timeout(REAP_TIMEOUT, freed)
+            .await
+            .unwrap_or_else(|_| {
+                let mut open = self.open_orphans.0.lock();
+                let room = ORPHANS_MAX.saturating_sub(open.len());
+                open.extend(orphans.into_iter().take(room).map(|ino| (ino, self.now())));
+                Ok(false)
+            })
+    }
+
+    async fn flush_project(&self, project: ProjectId) -> Result<(), BackendError> {
+        let files = {
+            let pending = &self.state().pending;
+            if !pending.affects(project) {
+                return Ok(());
+            }
+            pending.files_of_project(project)
+        };
+        self.flush(&Files::These(files)).await
+    }
+}
+
+/// The inode whose project is charged for `op`.
+fn grown_inode(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Create { parent, .. } | Op::Link { parent, .. } | Op::Rename { parent, .. } => Some(*parent),
+        Op::Write { ino, .. } | Op::Fallocate { ino, .. } | Op::SetXattr { ino, .. } => Some(*ino),
+        Op::CopyRange { target, .. } => Some(*target),
+        _ => None,
+    }
+}
+
+fn has_shrunk(before: &Project, now: &Project) -> bool {
+    now.usage.inodes < before.usage.inodes || now.usage.allocated_bytes < before.usage.allocated_bytes
+}
+
+/// The removed files that count for a limit of `project`.
+fn orphans_of(reader: &Reader, project: &Project) -> Result<Vec<Ino>, KvError> {
+    let mut orphans = Vec::new();
+    for ino in reader.orphans(0, ORPHANS_MAX)? {
+        if let Some(inode) = reader.inode(ino)?
+            && inode.project == project.id
+            && (inode.allocated_bytes > 0
+                || inode.has_xattrs
+                || !inode.target.is_empty()
+                || project.limits.inodes > 0)
+        {
+            orphans.push(ino);
+        }
+    }
+    Ok(orphans)
+}

@@ -1,0 +1,103 @@
+//! Turns a batch into proposals. Each one has at most the payload that a log entry can carry.
+
+use std::sync::Arc;
+
+use bramble_backend::ChunkGuard;
+use bramble_backend::mount_log::LoggedBatch;
+use bytes::{Bytes, BytesMut};
+use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, FLUSH_PIECES_MAX, Op, Piece, PieceData};
+
+use super::dirty_file::{Contents, FileFlush};
+use super::pending::{Batch, Entry};
+
+/// The contents of a proposal that commits a batch, or a part of it.
+#[derive(Default)]
+pub(super) struct BatchProposal {
+    pub(super) items: Vec<BatchItem>,
+    pub(super) payload: BytesMut,
+    /// What the next daemon must know if this one ends before the answer.
+    pub(super) logged: LoggedBatch,
+    /// Protects the chunks to which the items refer.
+    pub(super) chunks: Vec<Arc<Vec<ChunkGuard>>>,
+}
+
+impl BatchProposal {
+    fn add_flush(&mut self, flush: &mut FileFlush, pieces: &[Piece]) {
+        self.items.extend(flush_ops(flush, pieces));
+        self.logged.items.resize(self.items.len(), 0);
+        // Further pieces must not cut these off.
+        flush.cut = None;
+    }
+}
+
+/// The proposals for `batch`, in their order. There are several only if it has bytes that no chunk could take.
+pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
+    let (mut proposals, mut last) = (Vec::new(), BatchProposal::default());
+    for entry in batch.entries {
+        let mut flush = match entry {
+            Entry::Change(number, item) => {
+                last.items.push(item);
+                last.logged.items.push(number);
+                last.logged.upto = number;
+                continue;
+            }
+            Entry::Bytes(flush) => flush,
+        };
+        let mut pieces = Vec::new();
+        match std::mem::replace(&mut flush.contents, Contents::InMemory(Vec::new())) {
+            Contents::Stored(stored) => {
+                last.chunks.push(stored.chunks);
+                pieces = stored.pieces;
+            }
+            Contents::InMemory(runs) => {
+                for run in &runs {
+                    if last.payload.len() + run.1.len() > CHUNK_BYTES_MAX as usize {
+                        if !pieces.is_empty() {
+                            last.add_flush(&mut flush, &std::mem::take(&mut pieces));
+                        }
+                        proposals.push(std::mem::take(&mut last));
+                    }
+                    let offset = u32::try_from(last.payload.len()).unwrap_or(u32::MAX);
+                    last.payload.extend_from_slice(&run.1);
+                    pieces.push(piece_of(run, PieceData::Inline { offset }));
+                }
+            }
+        }
+        last.add_flush(&mut flush, &pieces);
+    }
+    (last.logged.upto, last.logged.files) = (batch.upto, batch.files);
+    proposals.push(last);
+    proposals
+}
+
+/// Describes a run whose bytes are in `data`.
+pub(super) fn piece_of((offset, run): &(u64, Bytes), data: PieceData) -> Piece {
+    Piece {
+        offset: *offset,
+        len: u32::try_from(run.len()).unwrap_or(u32::MAX),
+        data,
+    }
+}
+
+/// The operations that commit a file's bytes. A file with many pieces needs several.
+fn flush_ops(file: &FileFlush, pieces: &[Piece]) -> Vec<BatchItem> {
+    let mut cut = file.cut;
+    let mut items = Vec::new();
+    let mut rest = pieces;
+    loop {
+        let (now, later) = rest.split_at(rest.len().min(FLUSH_PIECES_MAX));
+        items.push(BatchItem {
+            time: file.state.mtime.max(file.state.ctime),
+            op: Op::Flush {
+                ino: file.ino,
+                cut: cut.take(),
+                pieces: now.to_vec(),
+                state: file.state,
+            },
+        });
+        rest = later;
+        if rest.is_empty() {
+            return items;
+        }
+    }
+}

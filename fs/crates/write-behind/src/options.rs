@@ -1,0 +1,135 @@
+//! Limits of write-behind, and how they depend on the device.
+
+use std::time::Duration;
+
+use bramble_base::device::DeviceSpeed;
+use raftstore::meta::CHUNK_BYTES_MAX;
+
+/// A batch for which nobody waits has as many bytes as the device writes in this time. The two syncs that a
+/// batch costs are a small part of this on any device.
+const BATCH_TIME: Duration = Duration::from_millis(150);
+/// The smallest such batch, for slow devices.
+const BATCH_BYTES_MIN: usize = 512 << 10;
+/// The largest such batch, for fast devices. While one batch is being committed, there is always memory for
+/// the next.
+const BATCH_BYTES_MAX: usize = 2 << 20;
+/// Memory that a batch takes in addition to its bytes, if each write has at least a page.
+const BATCH_OVERHEAD_BYTES: usize = 128 << 10;
+/// Limits of `inline_bytes_max`.
+const INLINE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=512 << 10;
+/// Data that is synced in small amounts is often overwritten soon. About one part in this many still exists
+/// when it would be moved from the log to a chunk.
+const OVERWRITTEN_PARTS: u32 = 2;
+
+/// With a fast device, the network carries the next bytes of a file while the devices sync the last ones.
+const OVERLAPPING_STORES: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteBehindOptions {
+    /// Written bytes that may always be pending.
+    pub dirty_bytes_min: usize,
+    /// Written bytes that may be pending if memory allows. Beyond that, writers wait.
+    pub dirty_bytes_max: usize,
+    /// Additional written bytes for files that programs sync. So a database does not wait for memory that
+    /// other programs have filled.
+    pub synced_bytes_max: usize,
+    /// Bytes that one store operation takes, and that may be pending in one file meanwhile.
+    pub large_bytes_max: usize,
+    /// From this number of pending bytes on, the flusher commits them although nobody waits.
+    pub background_bytes: usize,
+    /// Changes that may wait in the queue, if the cluster commits them quickly.
+    pub queued_max: usize,
+    /// Memory that the queue and the overlay's rows may always take.
+    pub queue_bytes_min: usize,
+    /// Memory that they may take if there is enough.
+    pub queue_bytes_max: usize,
+    /// If the process uses more memory than this, only the minimum may be pending.
+    pub memory_bytes_aim: usize,
+    /// A pending change is committed at this age, although nobody waits.
+    pub age_max: Duration,
+    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks.
+    pub inline_bytes_max: usize,
+    pub chunk_bytes_max: usize,
+    /// Chunks that one store operation writes in parallel.
+    pub chunk_writes_max: usize,
+    /// Store operations that run at a time, without those for renames and links.
+    pub file_stores_max: usize,
+    /// Leases that this node holds at most.
+    pub leases_max: usize,
+    /// The kernel may cache an answer for at most this time, if it can be made to forget it earlier.
+    pub cache_ttl_max: Duration,
+    /// The kernel may cache any other answer for at most this time.
+    pub unrecorded_ttl_max: Duration,
+}
+
+impl Default for WriteBehindOptions {
+    fn default() -> Self {
+        Self {
+            dirty_bytes_min: 2 * (BATCH_BYTES_MAX + BATCH_OVERHEAD_BYTES),
+            dirty_bytes_max: 12 << 20,
+            synced_bytes_max: 256 << 10,
+            large_bytes_max: 4 << 20,
+            background_bytes: 3 << 19,
+            queued_max: 8192,
+            queue_bytes_min: 4 << 20,
+            queue_bytes_max: 8 << 20,
+            memory_bytes_aim: 80 << 20,
+            age_max: Duration::from_secs(5),
+            inline_bytes_max: 256 << 10,
+            chunk_bytes_max: CHUNK_BYTES_MAX as usize,
+            chunk_writes_max: 3,
+            file_stores_max: 1,
+            leases_max: 6_144,
+            cache_ttl_max: Duration::from_secs(4),
+            unrecorded_ttl_max: Duration::from_millis(250),
+        }
+    }
+}
+
+impl WriteBehindOptions {
+    /// Options with batches that suit `device`.
+    #[must_use]
+    pub fn for_device(device: &DeviceSpeed) -> Self {
+        let mut options = Self::default();
+        let bytes_in = |time| usize::try_from(device.bytes_in(time)).unwrap_or(usize::MAX);
+        // A slow device is busy with one store operation, and other programs' syncs would wait behind more chunks.
+        if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
+            options.file_stores_max = OVERLAPPING_STORES;
+            // The chunks in flight need the memory, and a fast device takes a burst as quickly as it comes.
+            options.dirty_bytes_max = OVERLAPPING_STORES * (BATCH_BYTES_MAX + BATCH_OVERHEAD_BYTES);
+        }
+        Self {
+            background_bytes: bytes_in(BATCH_TIME).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
+            // Data in the log is written a second time if it survives. Data in a chunk costs one more sync.
+            inline_bytes_max: bytes_in(device.sync_latency * OVERWRITTEN_PARTS)
+                .clamp(*INLINE_BYTES.start(), *INLINE_BYTES.end()),
+            ..options
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_follow_the_device_within_bounds() {
+        let sizes = |sync_us, write_bytes_per_s| {
+            let sync_latency = Duration::from_micros(sync_us);
+            let options = WriteBehindOptions::for_device(&DeviceSpeed {
+                sync_latency,
+                write_bytes_per_s,
+            });
+            assert!(options.background_bytes * 2 <= options.dirty_bytes_min);
+            (options.background_bytes >> 10, options.inline_bytes_max >> 10)
+        };
+        // On a USB stick syncs are expensive, on an SD card bytes are.
+        assert_eq!(sizes(33_000, 10 << 20), (1536, 512));
+        assert_eq!(sizes(4_000, 15 << 20), (2048, 122));
+        // A worn-out card, a disk, and speeds that no device has.
+        assert_eq!(sizes(200_000, 1 << 19), (512, 204));
+        assert_eq!(sizes(100, 400 << 20), (2048, 81));
+        assert_eq!(sizes(1, 1), (512, 64));
+        assert_eq!(sizes(600_000_000, u64::MAX), (2048, 512));
+    }
+}

@@ -1,0 +1,209 @@
+//! Checks quotas on this node, before it acknowledges a change.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bramble_backend::BackendError;
+use raftstore::kv::KvError;
+use raftstore::meta::{
+    CHARGED_ROWS_LEVEL, EXTENT_CHARGE_BYTES, Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId,
+    Reader, Refusal, Usage, WriteAt, name_charge_bytes,
+};
+
+use super::state::{Attempt, RequestedChange, WriteBehindState};
+
+/// A project whose usage is this close to its limit is *close*: its pending changes are committed soon. All
+/// nodes together have fewer pending bytes than this. So none of them can exceed the limit by much while
+/// others use the rest of it.
+const CLOSE_BYTES: u64 = 64 << 20;
+/// The same for the number of inodes.
+const CLOSE_INODES: u64 = 65_536;
+/// Pending changes of a close project are committed when they are this old and the flusher checks them.
+const CLOSE_AGE_MAX: Duration = Duration::from_millis(250);
+/// Extents that are read to find out how much new space a write takes. If the range has more of them, it
+/// counts as new as a whole.
+const EXTENTS_MAX: usize = 256;
+/// Writes of whole sectors split a file into so few extents that they can always replace existing bytes.
+const SECTOR_BYTES: u64 = 512;
+
+impl WriteBehindState {
+    /// Checks whether a quota forbids the change. `None` if it does not.
+    pub(super) fn check_quota(
+        &self,
+        requested: &RequestedChange<'_>,
+    ) -> Result<Option<Attempt>, BackendError> {
+        match requested.op {
+            Op::Write { ino, at, .. } => {
+                let Some((inode, project)) = self.limited_project(*ino)? else {
+                    return Ok(None);
+                };
+                let offset = match at {
+                    WriteAt::Offset(offset) => *offset,
+                    WriteAt::Append => inode.size,
+                };
+                let len = u64::try_from(requested.payload.len()).unwrap_or(u64::MAX);
+                Ok(self.check_bytes(&inode, &project, offset, len)?)
+            }
+            Op::Create {
+                parent, name, new, ..
+            } => {
+                let Some(project) = self.project_of_new_name(*parent, name)? else {
+                    return Ok(None);
+                };
+                let pending = self.pending.project_usage(project.id).inodes;
+                let limit = project.limits.inodes;
+                if limit > 0 && project.usage.inodes.saturating_add(pending) >= limit {
+                    return Ok(Some(self.quota_exceeded(project.id, pending > 0)));
+                }
+                let more = self.row_charge(name_charge_bytes(name))? + new.target.len();
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
+            }
+            Op::Link { parent, name, .. } => {
+                let Some(project) = self.project_of_new_name(*parent, name)? else {
+                    return Ok(None);
+                };
+                let more = self.row_charge(name_charge_bytes(name))?;
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
+            }
+            Op::Rename {
+                name,
+                new_parent,
+                new_name,
+                ..
+            } if new_name.len() > name.len() => {
+                let Some(project) = self.project_of_new_name(*new_parent, new_name)? else {
+                    return Ok(None);
+                };
+                let more = self.row_charge(name_charge_bytes(new_name) - name_charge_bytes(name))?;
+                Ok(self.check_growth(&project, more as u64, project.limits.rewrite_bytes_max()))
+            }
+            Op::SetXattr { ino, name, value, .. } => {
+                let Some((_, project)) = self.limited_project(*ino)? else {
+                    return Ok(None);
+                };
+                let old = self.reader_ref().xattr(*ino, name)?;
+                let old_bytes = old.map_or(0, |old| name.len() + old.len());
+                let more = (name.len() + value.len()).saturating_sub(old_bytes);
+                Ok(self.check_growth(&project, more as u64, project.limits.bytes))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// `bytes` if the cluster charges for names and extents, and otherwise 0.
+    fn row_charge(&self, bytes: usize) -> Result<usize, KvError> {
+        let is_charged = self.reader_ref().feature_level()? >= CHARGED_ROWS_LEVEL;
+        Ok(if is_charged { bytes } else { 0 })
+    }
+
+    /// Checks that `bytes` more stay within `limit`. A limit of 0 allows everything.
+    fn check_growth(&self, project: &Project, bytes: u64, limit: u64) -> Option<Attempt> {
+        let without_pending = project.usage.allocated_bytes.saturating_add(bytes);
+        let with_pending = without_pending.saturating_add(self.pending.growth_bytes_max(project.id));
+        (limit > 0 && bytes > 0 && with_pending > limit)
+            .then(|| self.quota_exceeded(project.id, without_pending <= limit))
+    }
+
+    /// The project of `parent`, if it has a limit and `name` does not exist yet.
+    fn project_of_new_name(&self, parent: Ino, name: &[u8]) -> Result<Option<Project>, KvError> {
+        Ok(match self.limited_project(parent)? {
+            Some((_, project)) if self.reader_ref().lookup(parent, name)?.is_none() => Some(project),
+            _ => None,
+        })
+    }
+
+    /// The inode and its project, if the project has a limit.
+    pub(super) fn limited_project(&self, ino: Ino) -> Result<Option<(Inode, Project)>, KvError> {
+        let reader = self.reader_ref();
+        let Some(inode) = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT) else {
+            return Ok(None);
+        };
+        let project = reader.project(inode.project)?;
+        let limited_project = project.filter(|project| project.limits.any());
+        Ok(limited_project.map(|project| (inode, project)))
+    }
+
+    fn check_bytes(
+        &self,
+        inode: &Inode,
+        project: &Project,
+        offset: u64,
+        len: u64,
+    ) -> Result<Option<Attempt>, KvError> {
+        if self.check_growth(project, len, project.limits.bytes).is_none() {
+            return Ok(None);
+        }
+        // Bytes that replace others take no more space. Most writes of a database do that.
+        let end = offset.saturating_add(len);
+        let written = self.pending.unflushed(inode.ino, offset, end);
+        let more = new_bytes(self.reader_ref(), inode.ino, (offset, end), written.written())?;
+        if more > 0 || offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) {
+            return Ok(self.check_growth(project, more, project.limits.bytes));
+        }
+        let split = self.row_charge(2 * EXTENT_CHARGE_BYTES)?;
+        Ok(self.check_growth(project, split as u64, project.limits.rewrite_bytes_max()))
+    }
+
+    /// The change would exceed the limit. If that is only so because pending changes count with their upper
+    /// limit, they are flushed first to get the exact usage.
+    fn quota_exceeded(&self, project: ProjectId, is_pending: bool) -> Attempt {
+        if is_pending {
+            Attempt::Flush(self.pending.files_of_project(project))
+        } else {
+            Attempt::Refused(MetaError::Refused(Refusal::QuotaExceeded))
+        }
+    }
+
+    /// Whether a close project has changes that must be committed now, so that other nodes see how little of
+    /// the quota is left.
+    pub(super) fn is_quota_flush_due(&self, now: Duration) -> Result<bool, KvError> {
+        for (id, since) in self.pending.projects() {
+            if now.saturating_sub(since) < CLOSE_AGE_MAX {
+                continue;
+            }
+            let pending = self.pending.project_usage(id);
+            if self
+                .reader_ref()
+                .project(id)?
+                .is_some_and(|project| is_close(&project, pending))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn is_close(project: &Project, pending: Usage) -> bool {
+    let close = |limit: u64, used: u64, pending: u64, margin: u64| {
+        limit > 0 && used.saturating_add(pending).saturating_add(margin) > limit
+    };
+    let Project { limits, usage, .. } = project;
+    close(
+        limits.bytes,
+        usage.allocated_bytes,
+        pending.allocated_bytes,
+        CLOSE_BYTES,
+    ) || close(limits.inodes, usage.inodes, pending.inodes, CLOSE_INODES)
+}
+
+/// How many bytes of `start..end` are neither in the file's extents nor in `written` (offsets and lengths).
+fn new_bytes(
+    reader: &Reader,
+    ino: Ino,
+    (start, end): (u64, u64),
+    written: impl Iterator<Item = (u64, u64)>,
+) -> Result<u64, KvError> {
+    let extents = reader.extents(ino, start, end, EXTENTS_MAX)?;
+    if extents.len() >= EXTENTS_MAX {
+        return Ok(end - start);
+    }
+    let there = extents.iter().map(|extent| (extent.offset, extent.len));
+    let ranges: BTreeSet<(u64, u64)> = there.chain(written).collect();
+    let (mut at, mut new) = (start, 0);
+    for (offset, len) in ranges {
+        new += offset.min(end).saturating_sub(at);
+        at = at.max(offset.saturating_add(len));
+    }
+    Ok(new + end.saturating_sub(at))
+}

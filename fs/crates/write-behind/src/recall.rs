@@ -1,0 +1,223 @@
+//! Handles the leader's messages about leases: grants, recalls and validity.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::lease::cache::{Closing, ForgetStep};
+use bramble_backend::lease::{HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, ToLeader};
+use bramble_base::task;
+use raftstore::meta::{Ino, SessionId};
+
+use super::backend::{LeasedBackend, WriteBehindShared};
+use super::pending::Files;
+
+/// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
+/// pages into the cache.
+const FORGET_TRIES: u32 = 8;
+
+/// Handles the leader's messages for a [`LeasedBackend`].
+pub struct WriteBehindHolder(Arc<LeasedBackend>);
+
+/// Returns the receiver of the leader's messages for `backend`.
+#[must_use]
+pub fn holder(backend: &Arc<LeasedBackend>) -> Arc<WriteBehindHolder> {
+    Arc::new(WriteBehindHolder(Arc::clone(backend)))
+}
+
+impl WriteBehindHolder {
+    fn shared(&self) -> &Arc<WriteBehindShared> {
+        self.0.shared()
+    }
+}
+
+impl LeaseHolder for WriteBehindHolder {
+    fn connected(&self, session: SessionId, link: LeaseLink) -> Vec<Lease> {
+        let held = self.shared().state().connected(session, link);
+        self.shared().changed.notify_waiters();
+        held
+    }
+
+    fn refused(&self, inodes: Vec<Ino>) {
+        tracing::error!(
+            ?inodes,
+            "another node holds leases that this node had: this node drops them"
+        );
+        self.shared().state().leases.drop_held(&inodes);
+        self.shared().changed.notify_waiters();
+    }
+
+    fn granted(&self, id: u64, log_index: u64) {
+        let now = self.shared().now();
+        self.shared().state().leases.granted(id, log_index, now);
+        self.shared().changed.notify_waiters();
+    }
+
+    fn recalled(&self, leases: Vec<KeptLease>) {
+        for (ino, keep) in leases {
+            let mut state = self.shared().state();
+            if !state.leases.holds(ino) {
+                // This node has released the lease already, but the leader ignored that: it looked older than
+                // the grant. So release it again.
+                state.send_to_leader(ToLeader::Release {
+                    leases: vec![(ino, None)],
+                });
+            } else if state.leases.recalled(ino, keep) {
+                task::spawn(give_up(Arc::clone(self.shared()), ino));
+            }
+        }
+        self.shared().changed.notify_waiters();
+    }
+
+    fn valid_until(&self, session: SessionId, at: Duration) {
+        let became_valid = {
+            let mut state = self.shared().state();
+            let was_valid = state.is_valid(self.shared().now());
+            state.renew(session, at);
+            !was_valid && state.is_valid(self.shared().now())
+        };
+        if became_valid {
+            self.shared().changed.notify_waiters();
+        }
+    }
+
+    fn session_over(&self, session: SessionId) {
+        {
+            let mut state = self.shared().state();
+            if state.session != Some(session) {
+                return;
+            }
+            state.session_over();
+        }
+        if let Some(kernel_cache) = self.shared().kernel_cache() {
+            kernel_cache.drop_all_pages();
+        }
+        self.shared().changed.notify_waiters();
+        self.shared().wake_flusher.notify_one();
+    }
+
+    fn status(&self) -> HolderStatus {
+        let now = self.shared().now();
+        self.shared().state().status(now)
+    }
+}
+
+/// Returns a recalled lease to the leader, in these steps:
+/// 1. Make the kernel drop the file's pages. It may write some of them back, so the lease can still be used.
+/// 2. Make the kernel forget names and attributes.
+/// 3. Let no new call use the lease, and wait for those that use it.
+/// 4. Commit the changes that were made under it.
+/// 5. Release it.
+async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
+    let mut tries = 0;
+    loop {
+        let kernel_cache = shared.kernel_cache();
+        if let Some(kernel_cache) =
+            kernel_cache.filter(|kernel_cache| tries < FORGET_TRIES && kernel_cache.may_have_pages(ino))
+        {
+            tries += 1;
+            // The kernel waits for pages that it is reading, and these reads need the lease.
+            shared.reopen(ino);
+            kernel_cache.drop_pages(ino).await;
+        }
+        let mut changed = std::pin::pin!(shared.changed.notified());
+        changed.as_mut().enable();
+        match shared.try_release(ino, tries < FORGET_TRIES) {
+            RecallStep::Gone => break,
+            RecallStep::PagesCached => {}
+            RecallStep::InUse => changed.await,
+            RecallStep::Cached => shared.forget_kernel_answers(ino, Duration::MAX).await,
+            RecallStep::Flush(files) => {
+                // The session has ended, and the lease with it.
+                if let Err(error) = shared.flush(&files).await {
+                    tracing::debug!(ino, %error, "a recalled lease ended before its changes were committed");
+                    break;
+                }
+            }
+        }
+    }
+    shared.changed.notify_waiters();
+}
+
+/// What must happen before a recalled lease can be released.
+enum RecallStep {
+    /// Nothing: this node does not hold it any more.
+    Gone,
+    /// The kernel has read pages into its cache again. They must be dropped.
+    PagesCached,
+    /// Calls that use the lease must end.
+    InUse,
+    /// The kernel must forget answers that rely on it.
+    Cached,
+    /// Changes that were made under the lease must be committed.
+    Flush(Files),
+}
+
+impl WriteBehindShared {
+    /// Returns once the kernel has forgotten all names and attributes that rely on the lease of `ino`, or at
+    /// `latest`.
+    pub(super) async fn forget_kernel_answers(&self, ino: Ino, latest: Duration) {
+        loop {
+            let now = self.now();
+            if now >= latest {
+                return;
+            }
+            let step = self.state().leases.forget_step(ino, now);
+            match step {
+                ForgetStep::Done => return,
+                ForgetStep::Wait(time) => tokio::time::sleep(time).await,
+                ForgetStep::Tell(entries, left) => {
+                    let deadline = tokio::time::Instant::now() + left;
+                    let told = async {
+                        match self.kernel_cache() {
+                            Some(kernel_cache) => kernel_cache.forget(entries).await,
+                            None => false,
+                        }
+                    };
+                    // A program that changes the same directory can hold this up, and may itself wait for the
+                    // lease.
+                    if tokio::time::timeout_at(deadline, told).await != Ok(true) {
+                        tokio::time::sleep_until(deadline).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Lets new calls use a recalled lease until it is closed again.
+    fn reopen(&self, ino: Ino) {
+        self.state().leases.reopen(ino);
+        self.changed.notify_waiters();
+    }
+
+    /// Releases a recalled lease if nothing prevents it. Otherwise returns what must happen first.
+    /// `check_pages` says whether pages in the kernel's cache prevent it.
+    fn try_release(&self, ino: Ino, check_pages: bool) -> RecallStep {
+        let now = self.now();
+        let mut state = self.state();
+        let number = match state.leases.close(ino, now) {
+            Closing::Gone => return RecallStep::Gone,
+            Closing::InUse => return RecallStep::InUse,
+            Closing::Cached => return RecallStep::Cached,
+            Closing::Ready(number) => number,
+        };
+        // The lease is closed, so the kernel cannot get more pages after this check.
+        let pages = self
+            .kernel_cache()
+            .is_some_and(|kernel_cache| kernel_cache.may_have_pages(ino));
+        if pages && check_pages {
+            return RecallStep::PagesCached;
+        }
+        if state.pending.has_uncommitted(ino, number) {
+            return RecallStep::Flush(Files::These(state.pending.dirty_files_under(ino)));
+        }
+        // Once this lease is released, other nodes can find new files by name. So the leader must know their
+        // leases first.
+        if let Some(claim) = state.leases.claim() {
+            state.send_to_leader(claim);
+        }
+        if let Some(release) = state.leases.release(ino, now) {
+            state.send_to_leader(release);
+        }
+        RecallStep::Gone
+    }
+}

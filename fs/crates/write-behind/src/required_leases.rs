@@ -1,0 +1,228 @@
+//! Which leases a change needs, and whether it can wait in the queue.
+
+use bramble_backend::lease::{Lease, LeaseMode, project_lease};
+use raftstore::kv::KvError;
+use raftstore::meta::{
+    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ROOT_INO, Reader, SNAPSHOTS_DIRECTORY,
+    SessionId, VolumeOp,
+};
+
+/// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
+/// batches can commit in between.
+const QUEUED_EXTENTS_MAX: usize = 4096;
+
+/// How a change reaches the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    /// This node applies it in memory, and the flusher commits it later.
+    Queue,
+    /// Only the cluster can decide it. This node proposes it at once, while it holds the leases.
+    Direct,
+    /// It needs no lease, so this node proposes it at once.
+    Unleased,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RequiredLeases {
+    pub(super) leases: Vec<Lease>,
+    /// For a queued change: the shared lease of its project.
+    pub(super) project: Option<Lease>,
+    pub(super) route: Route,
+}
+
+/// The leases that `op` needs, judging by `reader`. The result is reliable only while this node holds these
+/// leases. `is_contended` says whether another node waits for a lock on the file.
+pub(super) fn of(
+    op: &Op,
+    reader: &Reader,
+    session: SessionId,
+    is_contended: bool,
+) -> Result<RequiredLeases, KvError> {
+    let mut leases = LeaseList::default();
+    let route = match op {
+        Op::Create {
+            parent,
+            name,
+            exclusive,
+            ..
+        } => {
+            leases.add_exclusive(*parent);
+            if let Some(entry) = reader.lookup(*parent, name)?.filter(|_| !exclusive) {
+                leases.add_shared(entry.ino);
+            }
+            Route::Queue
+        }
+        Op::Link { ino, parent, .. } => {
+            leases.add_exclusive(*parent);
+            leases.add_exclusive(*ino);
+            Route::Queue
+        }
+        Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
+            leases.add_entry(reader, *parent, name)?;
+            Route::Queue
+        }
+        Op::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            ..
+        } => {
+            let moved = leases.add_entry(reader, *parent, name)?;
+            let replaced = leases.add_entry(reader, *new_parent, new_name)?;
+            let is_directory = |entry: Option<Dirent>| entry.is_some_and(|e| e.kind == FileKind::Directory);
+            // A directory must not move into itself. To check this, `apply` needs all directories above, and
+            // this node may have no lease of them.
+            if parent != new_parent && (is_directory(moved) || is_directory(replaced)) {
+                Route::Direct
+            } else {
+                Route::Queue
+            }
+        }
+        Op::SetAttr {
+            ino,
+            change: AttrChange { size: Some(size), .. },
+        } if reader.has_more_extents(*ino, *size, QUEUED_EXTENTS_MAX)? => {
+            leases.add_exclusive(*ino);
+            Route::Direct
+        }
+        Op::SetAttr { ino, .. }
+        | Op::SetXattr { ino, .. }
+        | Op::RemoveXattr { ino, .. }
+        | Op::Write {
+            ino,
+            data: Data::Inline,
+            ..
+        } => {
+            leases.add_exclusive(*ino);
+            Route::Queue
+        }
+        Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
+            leases.add_exclusive(*ino);
+            // If other nodes hold locks on this file or wait for one, they must see the change at once.
+            let foreign = reader.file_locks(*ino)?.has_other_session(session);
+            if is_contended || foreign {
+                Route::Direct
+            } else {
+                Route::Queue
+            }
+        }
+        Op::Write { ino, .. } | Op::Fallocate { ino, .. } | Op::Flush { ino, .. } => {
+            leases.add_exclusive(*ino);
+            Route::Direct
+        }
+        Op::CopyRange { source, target, .. } => {
+            leases.add_exclusive(*target);
+            // The source's bytes must be committed before files can share them.
+            leases.add_exclusive(*source);
+            Route::Direct
+        }
+        Op::Volume(op) => leases.add_volume(op, reader)?,
+        _ => Route::Unleased,
+    };
+    // `apply` checks the project of the first inode: the changed one, or the directory of a name.
+    let owner = match (op, route, leases.0.first()) {
+        (Op::Lock { .. } | Op::Unlock { .. }, ..) => None,
+        (_, Route::Queue, Some(first)) => reader.inode(first.ino)?,
+        _ => None,
+    };
+    Ok(RequiredLeases {
+        leases: leases.0,
+        project: owner.map(|inode| Lease {
+            ino: project_lease(inode.project),
+            mode: LeaseMode::Shared,
+        }),
+        route,
+    })
+}
+
+#[derive(Default)]
+struct LeaseList(Vec<Lease>);
+
+impl LeaseList {
+    fn add(&mut self, ino: Ino, mode: LeaseMode) {
+        match self.0.iter_mut().find(|lease| lease.ino == ino) {
+            Some(lease) => lease.mode = lease.mode.max(mode),
+            None => self.0.push(Lease { ino, mode }),
+        }
+    }
+
+    fn add_exclusive(&mut self, ino: Ino) {
+        self.add(ino, LeaseMode::Exclusive);
+    }
+
+    fn add_shared(&mut self, ino: Ino) {
+        self.add(ino, LeaseMode::Shared);
+    }
+
+    /// Adds the directories whose entries an operation on volumes changes, and the project that loses inodes. The
+    /// files that it copies need no lease: `apply` reads them from the committed state, and no node knows the
+    /// copies before.
+    fn add_volume(&mut self, op: &VolumeOp, reader: &Reader) -> Result<Route, KvError> {
+        match op {
+            VolumeOp::Create { parent, entry, .. } => {
+                if let Some(existing) = self.add_entry(reader, *parent, entry)? {
+                    self.add_project_root(reader, existing.ino)?;
+                }
+            }
+            VolumeOp::Remove { name, .. }
+            | VolumeOp::Restore { volume: name, .. }
+            | VolumeOp::RestoreCopy { volume: name, .. } => {
+                if let Some(volume) = reader.volume(name)? {
+                    self.add_exclusive(project_lease(volume.project));
+                    self.add_exclusive(volume.root);
+                    self.add_exclusive(reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent));
+                }
+            }
+            VolumeOp::Snapshot { volume, .. } => {
+                // An exclusive lease of the root directory would make programs on all nodes wait.
+                self.add_shared(ROOT_INO);
+                match reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
+                    Some(top) => _ = self.add_entry(reader, top.ino, volume.as_bytes())?,
+                    None => self.add_exclusive(ROOT_INO),
+                }
+            }
+            VolumeOp::RemoveSnapshot { volume, name } => {
+                self.add_shared(ROOT_INO);
+                if let Some(top) = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?
+                    && let Some(directory) = self.add_entry(reader, top.ino, volume.as_bytes())?
+                {
+                    self.add_entry(reader, directory.ino, name.as_bytes())?;
+                }
+            }
+            VolumeOp::SetQuota { directory, .. } => self.add_project_root(reader, *directory)?,
+            VolumeOp::Change { .. }
+            | VolumeOp::Hold { .. }
+            | VolumeOp::Release { .. }
+            | VolumeOp::ReleaseAll { .. }
+            | VolumeOp::Prune { .. }
+            | VolumeOp::BeginCopy { .. }
+            | VolumeOp::ContinueCopy { .. }
+            | VolumeOp::DropCopy { .. }
+            | VolumeOp::Sweep { .. }
+            | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
+        }
+        Ok(Route::Direct)
+    }
+
+    /// Adds a directory that becomes a project, unless it is in one already.
+    fn add_project_root(&mut self, reader: &Reader, directory: Ino) -> Result<(), KvError> {
+        self.add_exclusive(directory);
+        if reader
+            .inode(directory)?
+            .is_some_and(|inode| inode.project == NO_PROJECT)
+        {
+            self.add_exclusive(project_lease(NO_PROJECT));
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<Option<Dirent>, KvError> {
+        self.add_exclusive(parent);
+        let entry = reader.lookup(parent, name)?;
+        if let Some(entry) = entry {
+            self.add_exclusive(entry.ino);
+        }
+        Ok(entry)
+    }
+}

@@ -1,0 +1,769 @@
+//! The leases and pending changes of one node. One lock protects them, so each function here decides in one
+//! step.
+
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::lease::cache::{LeaseCache, Pinned};
+use bramble_backend::lease::{
+    CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader, leased_project,
+};
+use bramble_backend::mount_log::{EarlierLog, MountLog};
+use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
+use bytes::Bytes;
+use raftstore::clock::Timestamp;
+use raftstore::kv::KvError;
+use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, RenameMode, Reply, SessionId};
+
+use super::WriteBehindOptions;
+use super::flush_requests::FlushRequests;
+use super::memory_budget::MemoryBudget;
+use super::pending::Pending;
+use super::preallocation;
+use super::queue_limit::QueueLimit;
+use super::refusals;
+use super::removal_runs::RemovalRun;
+use super::required_leases::{self, Route};
+
+/// Inodes that are remembered because other nodes wait for their locks. If this node forgets one, the other
+/// node gets the lock a little later, when it asks again.
+const CONTENDED_LOCKS_MAX: usize = 1024;
+/// If this node holds too many leases, it releases this share of them (one in 32) at once.
+const EVICTED_SHARE: usize = 32;
+/// Pause after a search that left too many leases. A search through fewer leases is cheap enough without it.
+const EVICTION_PAUSE: Duration = Duration::from_millis(50);
+const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
+
+/// From this number of files with waiting bytes on, the flusher commits them, however small they are. Each batch visits
+/// all dirty files, so thousands of them would slow down every fsync.
+const BACKGROUND_FILES: usize = 1000;
+/// With this number of such files, further changes wait.
+const ACTIVE_FILES_MAX: usize = 3 * BACKGROUND_FILES;
+/// Files that are remembered because programs sync them.
+const SYNCED_MAX: usize = 64;
+
+/// The outcome of an attempt to answer a call.
+#[derive(Debug)]
+pub(super) enum Attempt {
+    /// This node has applied the change and commits it later. The reply and the events are those that the
+    /// cluster will produce. For a read: its leases are held.
+    Done(Reply, Vec<Event>),
+    /// The state machine refuses the change.
+    Refused(MetaError),
+    /// This node needs these leases first.
+    Acquire(Vec<Lease>),
+    /// Something else must end first. The caller tries again after the next change of the state.
+    Wait,
+    /// This node must apply the log up to this index first.
+    CatchUp(u64),
+    /// This node must reserve numbers for new inodes first.
+    ReserveInodes,
+    /// Only the cluster can decide this change. The caller must propose it under this session. Until it has
+    /// the answer, the inodes are gated (no other change may touch them) and their leases are pinned.
+    Direct(SessionId, Pinned),
+    /// The change needs no lease. The caller must propose it.
+    Unleased,
+    /// These files must be flushed first. Then this node knows their exact usage, and whether they found room.
+    Flush(BTreeSet<Ino>),
+}
+
+/// A requested change, and the circumstances in which it is to be made.
+pub(super) struct RequestedChange<'a> {
+    /// The only session under which the change may be made. `None` allows any.
+    pub(super) required_session: Option<SessionId>,
+    pub(super) op: &'a Op,
+    pub(super) payload: &'a Bytes,
+    /// Whether the kernel writes back pages of a mapping.
+    pub(super) writes_back: bool,
+    /// Inodes whose leases the caller has pinned.
+    pub(super) pinned: &'a [Ino],
+    /// Wall clock, for timestamps.
+    pub(super) time: Timestamp,
+    /// Monotonic clock.
+    pub(super) now: Duration,
+    /// Last log index that this node has applied.
+    pub(super) applied: u64,
+}
+
+pub(super) struct WriteBehindState {
+    log: Arc<MountLog>,
+    pub(super) options: WriteBehindOptions,
+    pub(super) budget: MemoryBudget,
+    pub(super) queue_limit: QueueLimit,
+    removal_run: RemovalRun,
+    /// When this node last searched for unused leases, and how many leases were left.
+    last_eviction: (Duration, usize),
+    pub(super) session: Option<SessionId>,
+    link: Option<LeaseLink>,
+    /// Leases may be used until this moment of the monotonic clock.
+    valid_until: Duration,
+    pub(super) leases: LeaseCache,
+    pub(super) pending: Pending,
+    reader: Reader,
+    /// Inodes that a direct change is about to touch. Until it has ended, no other change may touch them.
+    gated: BTreeSet<Ino>,
+    /// Reserved numbers for new inodes.
+    reserved_inodes: Range<Ino>,
+    contended_locks: HashSet<Ino>,
+    /// Files that programs sync, the most recent one last.
+    synced: VecDeque<Ino>,
+    /// Changes that this node acknowledged and then lost.
+    pub(super) losses: Arc<Losses>,
+    /// The daemon is stopping: it refuses new changes, and the flusher still commits pending ones.
+    pub(super) is_stopping: bool,
+    /// If set, all calls fail with this error.
+    failed: Option<BackendError>,
+    pub(super) flush_requests: FlushRequests,
+    /// Files that the flusher must commit although nobody waits for them.
+    pub(super) due: BTreeSet<Ino>,
+    /// Queued changes up to this number must be committed, too.
+    pub(super) queue_due: u64,
+    /// A writer waits for memory. Only a flush frees it, even if there is less than a full batch.
+    pub(super) is_writer_waiting: bool,
+    /// The last store operation has failed.
+    pub(super) is_storing_refused: bool,
+}
+
+impl WriteBehindState {
+    pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
+        let pending = Pending::new(base, Arc::clone(&log));
+        Self {
+            budget: MemoryBudget::minimum(&options),
+            queue_limit: QueueLimit::new(options.queued_max),
+            removal_run: RemovalRun::default(),
+            last_eviction: (Duration::ZERO, 0),
+            options,
+            session: None,
+            link: None,
+            valid_until: Duration::ZERO,
+            leases: LeaseCache::new(Arc::clone(&log)),
+            losses: Arc::new(Losses::new(Arc::clone(&log))),
+            log,
+            reader: pending.reader(),
+            pending,
+            gated: BTreeSet::new(),
+            reserved_inodes: 0..0,
+            contended_locks: HashSet::new(),
+            synced: VecDeque::new(),
+            is_stopping: false,
+            failed: None,
+            flush_requests: FlushRequests::default(),
+            due: BTreeSet::new(),
+            queue_due: 0,
+            is_writer_waiting: false,
+            is_storing_refused: false,
+        }
+    }
+
+    /// Reads the committed state with the pending changes over it.
+    pub(super) fn reader(&self) -> Reader {
+        self.reader.clone()
+    }
+
+    pub(super) fn reader_ref(&self) -> &Reader {
+        &self.reader
+    }
+
+    /// Whether this node may use its leases. Only its own monotonic clock decides.
+    pub(super) fn is_valid(&self, now: Duration) -> bool {
+        self.session.is_some() && now < self.valid_until
+    }
+
+    pub(super) fn renew(&mut self, session: SessionId, until: Duration) {
+        if self.session == Some(session) {
+            self.valid_until = self.valid_until.max(until);
+            self.log.leases_valid_until(self.valid_until);
+        }
+    }
+
+    /// A link to a leader is up for `session`. Returns the leases that this node holds.
+    pub(super) fn connected(&mut self, session: SessionId, link: LeaseLink) -> Vec<Lease> {
+        if self.session != Some(session) {
+            self.session_over();
+            self.session = Some(session);
+            self.log.session(session);
+            // This must not happen earlier. Now this node has applied the opening of the new session, and so
+            // everything that the last session committed.
+            self.settle_incomplete();
+        }
+        let (held, requests) = self.leases.reconnected();
+        for request in requests {
+            link.send(request);
+        }
+        self.link = Some(link);
+        held
+    }
+
+    fn settle_incomplete(&self) {
+        let data_version = |ino| Ok(self.reader.inode(ino)?.map(|inode| inode.data_version));
+        if let Err(error) = self.losses.settle_incomplete::<KvError>(data_version) {
+            tracing::error!(%error, "cannot check which files lost data with the last session");
+        }
+    }
+
+    /// Releases unused leases if there are more than `leases_max`. It releases many at once, so that not
+    /// every new lease costs a message about an old one.
+    ///
+    /// Leases of files for which `is_mapped` is true stay. Without a lease, mapped pages would show the
+    /// writes of other nodes late.
+    pub(super) fn evict(&mut self, now: Duration, is_mapped: impl Fn(Ino) -> bool) {
+        let leases_max = self.options.leases_max;
+        let (searched_at, left) = self.last_eviction;
+        // If many leases were in use a moment ago, another search through all of them would find few.
+        let is_futile =
+            left > leases_max.max(EVICTION_PAUSE_LEASES_MIN) && now < searched_at + EVICTION_PAUSE;
+        if self.leases.count() <= leases_max || is_futile {
+            return;
+        }
+        let pending = &self.pending;
+        let keep = leases_max - leases_max / EVICTED_SHARE;
+        let is_needed = |ino, last_change| pending.has_uncommitted(ino, last_change) || is_mapped(ino);
+        if let Some(release) = self.leases.evict(keep, now, is_needed) {
+            self.send_to_leader(release);
+        }
+        self.last_eviction = (now, self.leases.count());
+    }
+
+    /// How long the kernel may cache `answer`, and the leases on which this relies. They are pinned until
+    /// [`LeaseCache::note_cached`]. `None` if the kernel may cache nothing. `is_recorded` says whether the
+    /// kernel can be made to forget the answer.
+    pub(super) fn cache_permit(
+        &mut self,
+        answer: &CachedAnswer,
+        is_recorded: bool,
+        stamp: CacheStamp,
+        now: Duration,
+    ) -> Option<(Duration, Pinned)> {
+        if self.session.is_none() || self.failed.is_some() {
+            return None;
+        }
+        // If the caller of a direct change is killed, the kernel does not learn when the change takes effect.
+        if answer.read_set().inodes().any(|ino| self.gated.contains(&ino)) {
+            return None;
+        }
+        let longest = if is_recorded {
+            self.options.cache_ttl_max
+        } else {
+            self.options.unrecorded_ttl_max
+        };
+        let longest = longest.min(self.valid_until.saturating_sub(now));
+        let leases: Vec<Ino> = self.leases.covering(answer.read_set()).collect();
+        let stamp = (stamp.grants, stamp.number);
+        let permit = self.leases.cache_ttl(leases, stamp, now, longest)?;
+        if let (AnswerKind::Name, true, [directory, ..]) = (answer.kind(), is_recorded, &permit.1.inodes[..])
+        {
+            self.leases.note_name(*directory, now, permit.0);
+        }
+        Some(permit)
+    }
+
+    /// The kernel moves what it knows of a name when a program renames it. Must be called while the leases of both
+    /// directories cannot end.
+    pub(super) fn note_renamed(&mut self, op: &Op, now: Duration) {
+        if let Op::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            mode,
+        } = op
+        {
+            self.leases.note_renamed(*parent, *new_parent, new_name, now);
+            if *mode == RenameMode::Exchange {
+                self.leases.note_renamed(*new_parent, *parent, name, now);
+            }
+        }
+    }
+
+    /// Sends a message to the leader. Without a link the message is dropped: the next link starts with a list
+    /// of all leases that this node holds.
+    pub(super) fn send_to_leader(&self, message: ToLeader) {
+        if let Some(link) = &self.link {
+            link.send(message);
+        }
+    }
+
+    /// The session has ended, and with it all leases and uncommitted changes.
+    pub(super) fn session_over(&mut self) {
+        let gone = self.session.unwrap_or_default();
+        self.lose_session(&BackendError::Meta(MetaError::SessionExpired(gone)));
+    }
+
+    /// Drops all uncommitted changes. Flushes that wait for them fail, and later fsyncs report the loss.
+    fn lose_session(&mut self, cause: &BackendError) {
+        let gone = self.session.take();
+        self.link = None;
+        self.valid_until = Duration::ZERO;
+        self.leases.clear();
+        self.flush_requests.complete(&self.pending);
+        let (queued, names) = (self.pending.queued(), self.pending.has_names());
+        let files = self.pending.uncommitted_files();
+        let lost = self.pending.clear();
+        if !lost.is_empty() {
+            tracing::error!(
+                changes = queued,
+                files = lost.len(),
+                "the session of this node has ended: changes that were not fsynced are lost"
+            );
+            self.losses.add(lost, names, cause.clone());
+            self.losses.add_incomplete(files);
+        }
+        // After the losses: this record makes the log forget the changes.
+        if let Some(gone) = gone {
+            self.log.session_over(gone);
+        }
+        self.flush_requests.fail(cause);
+    }
+
+    /// The cluster has refused a change because `session` has ended.
+    pub(super) fn end_session(&mut self, session: SessionId) {
+        if self.session == Some(session) {
+            self.session_over();
+        }
+    }
+
+    /// Completes the flushes whose changes are committed. Returns their number.
+    pub(super) fn complete_flushes(&mut self) -> usize {
+        if self.flush_requests.iter().next().is_some() {
+            self.pending.drop_committed_rows();
+        }
+        self.flush_requests.complete(&self.pending)
+    }
+
+    /// Whether this daemon ends because of `error`, and the next one commits what this one could not.
+    pub(super) fn is_for_successor(&self, error: &BackendError) -> bool {
+        self.log.is_enabled() && error.is_end_of_daemon()
+    }
+
+    /// The flusher has ended with `error`, and all later calls fail with it.
+    pub(super) fn flusher_failed(&mut self, error: BackendError) {
+        if !self.is_for_successor(&error) {
+            return self.fail(error);
+        }
+        // Until the next daemon has committed the changes, no other node may have the leases.
+        self.link = None;
+        self.flush_requests.fail(&error);
+        self.failed.get_or_insert(error);
+    }
+
+    /// Makes all later calls fail with `error`. Keeps the link, so that this node can still answer recalls.
+    pub(super) fn fail(&mut self, error: BackendError) {
+        let link = self.link.take();
+        self.lose_session(&error);
+        self.link = link;
+        self.failed.get_or_insert(error);
+    }
+
+    pub(super) fn failure(&self) -> Result<(), BackendError> {
+        self.failed.clone().map_or(Ok(()), Err)
+    }
+
+    /// Adds `count` reserved inode numbers, beginning with `first`.
+    pub(super) fn add_reserved_inodes(&mut self, first: Ino, count: u32) {
+        self.reserved_inodes = first..first.saturating_add(u64::from(count));
+    }
+
+    pub(super) fn needs_reserved_inodes(&self) -> bool {
+        self.reserved_inodes.is_empty()
+    }
+
+    /// Remembers that another node waits for a lock on this inode.
+    pub(super) fn add_contended_lock(&mut self, ino: Ino) {
+        if self.contended_locks.len() >= CONTENDED_LOCKS_MAX {
+            self.contended_locks.clear();
+        }
+        self.contended_locks.insert(ino);
+    }
+
+    /// Whether [`WriteBehindState::check_read`] would allow the read. Requests nothing.
+    pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> bool {
+        self.failure().is_ok()
+            && self.is_valid(now)
+            && self
+                .leases
+                .usable(shared(self.leases.covering(read_set)), &[])
+                .is_some_and(|since| since <= applied)
+    }
+
+    /// Whether this node may answer a read of the `read_set` now.
+    pub(super) fn check_read(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> Attempt {
+        if !self.is_valid(now) {
+            return Attempt::Wait;
+        }
+        match self.leases.usable(shared(self.leases.covering(read_set)), &[]) {
+            None => {
+                if let Some(range) = self.leases.note_misses(read_set.attributes) {
+                    self.send_to_leader(range);
+                }
+                Attempt::Acquire(shared(read_set.inodes()).collect())
+            }
+            Some(since) if since > applied => Attempt::CatchUp(since),
+            Some(_) => Attempt::Done(Reply::Done, Vec::new()),
+        }
+    }
+
+    /// Makes a requested change in memory, if leases, memory and quota allow it. Otherwise returns what must
+    /// happen first.
+    pub(super) fn attempt(&mut self, requested: &RequestedChange<'_>) -> Result<Attempt, BackendError> {
+        self.failure()?;
+        if self.is_stopping {
+            return Err(stopping());
+        }
+        // Session numbers only grow. An older session has ended, and a newer one will be announced here soon.
+        let session = match (self.session, requested.required_session) {
+            (Some(session), Some(gone)) if gone < session => {
+                return Ok(Attempt::Refused(MetaError::SessionExpired(gone)));
+            }
+            (Some(session), required) if required.is_none_or(|required| required == session) => session,
+            _ => return Ok(Attempt::Wait),
+        };
+        if !self.is_valid(requested.now) {
+            return Ok(Attempt::Wait);
+        }
+        if let Some((op, payload)) = &preallocation::as_write(requested.op, &self.reader)? {
+            let write = RequestedChange {
+                op,
+                payload,
+                ..*requested
+            };
+            return Ok(match self.attempt(&write)? {
+                Attempt::Done(Reply::Written { inode, .. }, events) => {
+                    Attempt::Done(Reply::Inode(inode), events)
+                }
+                other => other,
+            });
+        }
+        let required = required_leases::of(
+            requested.op,
+            &self.reader,
+            session,
+            self.is_lock_contended(requested.op),
+        )?;
+        if required.route == Route::Unleased {
+            return Ok(Attempt::Unleased);
+        }
+        let all = required.leases.iter().copied().chain(required.project);
+        let mut inodes: Vec<Ino> = required.leases.iter().map(|lease| lease.ino).collect();
+        match self.leases.usable(all, requested.pinned) {
+            None if requested.writes_back && self.may_write_back(&required.leases, requested.applied) => {
+                return Ok(self.gate(session, inodes));
+            }
+            None => {
+                self.request_ahead(requested.op)?;
+                // A repeated grant of the project's lease would make all changes in the project wait for the log.
+                let groups = [&required.leases[..], required.project.as_slice()].into_iter();
+                let missing = groups.filter(|group| self.leases.usable(group.iter().copied(), &[]).is_none());
+                return Ok(Attempt::Acquire(missing.flatten().copied().collect()));
+            }
+            Some(since) if since > requested.applied => return Ok(Attempt::CatchUp(since)),
+            Some(_) => {}
+        }
+        inodes.extend(required.project.map(|lease| lease.ino));
+        if inodes.iter().any(|ino| self.gated.contains(ino)) {
+            return Ok(Attempt::Wait);
+        }
+        if let Some(attempt) = self.check_new_names(requested.op)? {
+            return Ok(attempt);
+        }
+        if required.route == Route::Direct {
+            return Ok(self.gate(session, inodes));
+        }
+        if !self.has_room(requested) {
+            self.is_writer_waiting = true;
+            return Ok(Attempt::Wait);
+        }
+        if let Some(attempt) = self.check_quota(requested)? {
+            return Ok(attempt);
+        }
+        Ok(self.change(session, requested, &inodes)?)
+    }
+
+    /// Requests the leases that the calls after `op` will probably need. No call waits for this request.
+    fn request_ahead(&mut self, op: &Op) -> Result<(), KvError> {
+        if let Op::Unlink { parent, name } = op {
+            let leases =
+                self.removal_run
+                    .leases_ahead(&self.reader, (*parent, name), self.options.leases_max / 4)?;
+            if !leases.is_empty() {
+                let (message, _) = self.leases.request(leases);
+                self.send_to_leader(message);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_lock_contended(&self, op: &Op) -> bool {
+        match op {
+            Op::Lock { ino, .. } | Op::Unlock { ino, .. } => self.contended_locks.contains(ino),
+            _ => false,
+        }
+    }
+
+    /// Whether the kernel may write back pages of a mapping under a recalled shared lease.
+    ///
+    /// This is safe: no other node can get the exclusive lease before this node releases its own, and this
+    /// node releases it only after the kernel has written the pages back. So the change is proposed at once.
+    fn may_write_back(&self, leases: &[Lease], applied: u64) -> bool {
+        let inodes = || leases.iter().map(|lease| lease.ino);
+        let is_held = self.leases.usable(shared(inodes()), &[]);
+        is_held.is_some_and(|since| since <= applied)
+            && inodes().all(|ino| self.leases.is_recalled(ino) && !self.gated.contains(&ino))
+    }
+
+    fn gate(&mut self, session: SessionId, inodes: Vec<Ino>) -> Attempt {
+        self.gated.extend(&inodes);
+        Attempt::Direct(session, self.leases.pin(inodes))
+    }
+
+    /// Ends what [`Attempt::Direct`] began.
+    pub(super) fn ungate(&mut self, inodes: &[Ino]) {
+        for ino in inodes {
+            self.gated.remove(ino);
+        }
+    }
+
+    /// The cluster has answered an unlock, so the nodes that waited for the lock know of it.
+    pub(super) fn remove_contended_lock(&mut self, op: &Op) {
+        if let Op::Unlock { ino, .. } = op {
+            self.contended_locks.remove(ino);
+        }
+    }
+
+    /// Remembers that a program syncs this file.
+    pub(super) fn note_synced(&mut self, ino: Ino) {
+        if self.pending.is_dirty(ino) && self.synced.back() != Some(&ino) {
+            self.synced.retain(|synced| *synced != ino);
+            self.synced.push_back(ino);
+            if self.synced.len() > SYNCED_MAX {
+                self.synced.pop_front();
+            }
+        }
+    }
+
+    /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
+    fn has_room(&self, requested: &RequestedChange<'_>) -> bool {
+        let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
+        if let Op::Write { ino, .. } = requested.op
+            && self.synced.contains(ino)
+            && fits(self.pending.active_bytes_of(*ino), self.options.synced_bytes_max)
+            && fits(
+                self.pending.dirty_bytes(),
+                self.budget.dirty_bytes + self.options.synced_bytes_max,
+            )
+        {
+            // This write adds nothing to the queue, so the queue may be full.
+            return true;
+        }
+        // One store operation takes all waiting bytes of a file. So their number is limited.
+        let file_fits = match requested.op {
+            Op::Write { ino, .. } => fits(
+                self.pending.active_bytes_of(*ino),
+                self.budget.large_bytes(&self.options),
+            ),
+            // Every later fsync waits for the bytes that renames and links need.
+            Op::Rename { .. } | Op::Link { .. } => {
+                self.pending.named_bytes() <= self.budget.large_bytes(&self.options)
+            }
+            _ => true,
+        };
+        file_fits
+            && fits(self.pending.dirty_bytes(), self.budget.dirty_bytes)
+            && self.pending.active_files() < ACTIVE_FILES_MAX
+            && self.pending.queued() < self.queue_limit.changes()
+            && self.pending.queue_bytes() < self.budget.queue_bytes
+    }
+
+    /// Adapts the memory limits to the size of the process.
+    pub(super) fn update_budget(&mut self, resident_bytes: u64) {
+        let pending_bytes = self.pending.dirty_bytes() + self.pending.queue_bytes();
+        self.budget = MemoryBudget::for_process(&self.options, resident_bytes, pending_bytes);
+    }
+
+    /// Applies the change in memory.
+    fn change(
+        &mut self,
+        session: SessionId,
+        requested: &RequestedChange<'_>,
+        inodes: &[Ino],
+    ) -> Result<Attempt, KvError> {
+        let mut op = requested.op.clone();
+        if let Op::Create { ino, .. } = &mut op {
+            if self.reserved_inodes.is_empty() {
+                return Ok(Attempt::ReserveInodes);
+            }
+            *ino = Some(self.reserved_inodes.start);
+        }
+        let proposal = Proposal {
+            session,
+            seq: 0,
+            ack_floor: 0,
+            chunk_floor: 0,
+            time: requested.time,
+            op,
+            payload: requested.payload.clone(),
+        };
+        let (reply, events) = match self.pending.change(&proposal, inodes, requested.now)? {
+            Ok(done) => done,
+            Err(error) => return Ok(Attempt::Refused(error)),
+        };
+        self.record(&proposal, inodes, &reply);
+        self.note_renamed(&proposal.op, requested.now);
+        if let Op::SetAttr { ino, change } = &proposal.op
+            && change.size == Some(0)
+        {
+            self.losses.note_emptied(*ino);
+        }
+        if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
+            self.reserved_inodes.start += 1;
+            self.leases.add_created(inode.ino, requested.now);
+            self.leases
+                .note_change(std::iter::once(inode.ino), self.pending.number());
+        }
+        self.leases
+            .note_change(inodes.iter().copied(), self.pending.number());
+        Ok(Attempt::Done(reply, events))
+    }
+
+    /// Records the last change in the mount's log.
+    fn record(&self, proposal: &Proposal, inodes: &[Ino], reply: &Reply) {
+        self.log.change(
+            self.pending.number(),
+            proposal.time,
+            inodes,
+            &proposal.op,
+            &proposal.payload,
+            reply,
+        );
+    }
+
+    /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes again.
+    /// This node must have applied everything that the session has committed, up to the log index `applied`.
+    pub(super) fn continue_session(
+        &mut self,
+        session: SessionId,
+        earlier: &EarlierLog,
+        applied: u64,
+        now: Duration,
+    ) -> Result<usize, BackendError> {
+        self.session = Some(session);
+        self.log.session(session);
+        // The last daemon may have ended right after it opened this session.
+        self.settle_incomplete();
+        let leases = earlier.leases.take();
+        let leases = leases.iter().map(Lease::logged);
+        // The kernel caches no answer beyond the validity of its leases.
+        let cached_until = earlier.leases.valid_until(now + self.options.cache_ttl_max) + CACHE_DELAY_MAX;
+        self.leases.take_over(leases, applied, now, cached_until);
+        let changes = earlier.mount.uncommitted_changes();
+        for change in &changes {
+            let payload = earlier.payload(change);
+            let proposal = Proposal {
+                session,
+                seq: 0,
+                ack_floor: 0,
+                chunk_floor: 0,
+                time: change.time,
+                op: change.op.clone(),
+                payload: payload.map_err(BackendError::stopped)?,
+            };
+            match self.pending.change(&proposal, &change.inodes, now)? {
+                Ok((reply, _)) => self.record(&proposal, &change.inodes, &reply),
+                Err(error) => refusals::note(&self.losses, &self.reader, &change.op, error),
+            }
+            self.leases
+                .note_change(change.inodes.iter().copied(), self.pending.number());
+        }
+        Ok(changes.len())
+    }
+
+    /// The session of an earlier daemon has ended, and its uncommitted changes are lost.
+    pub(super) fn note_lost(&mut self, session: SessionId, earlier: &EarlierLog) {
+        let (mut files, mut others) = earlier.mount.uncommitted_inodes();
+        for leases in [&mut files, &mut others] {
+            leases.retain(|lease| leased_project(*lease).is_none());
+        }
+        if files.is_empty() && others.is_empty() {
+            return;
+        }
+        tracing::error!(
+            files = files.len(),
+            others = others.len(),
+            "the session of this node ended while no daemon ran: changes that were not fsynced are lost"
+        );
+        let cause = BackendError::Meta(MetaError::SessionExpired(session));
+        let names = !others.is_empty();
+        self.losses.add(files.iter().copied().chain(others), names, cause);
+        self.losses.add_incomplete(files.into_iter().collect());
+    }
+
+    /// Drops the uncommitted bytes of a file that nobody can read any more: it has no name, it is not open on
+    /// this node, and no other node has ever been able to open it. Returns whether it had such bytes.
+    pub(super) fn forget_unreadable(
+        &mut self,
+        ino: Ino,
+        is_open: impl FnOnce() -> bool,
+    ) -> Result<bool, KvError> {
+        if !self.pending.is_dirty(ino) || !self.leases.is_created_here(ino) {
+            return Ok(false);
+        }
+        // `is_open` must come second. A call that opens the file by name registers this before it reads the
+        // name.
+        let unnamed = self.reader.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
+        let unreadable = unnamed && !is_open();
+        if unreadable {
+            self.pending.forget_bytes(ino);
+        }
+        Ok(unreadable)
+    }
+
+    /// Whether the flusher must commit pending changes although nobody waits for them.
+    pub(super) fn is_due(&self, now: Duration) -> bool {
+        let is_old = |since| now.saturating_sub(since) >= self.options.age_max;
+        self.is_filling_up() || self.pending.waiting_since().is_some_and(is_old)
+    }
+
+    fn is_filling_up(&self) -> bool {
+        self.is_writer_waiting
+            || self.pending.active_bytes() >= self.options.background_bytes
+            || self.pending.active_files() >= BACKGROUND_FILES
+            || self.pending.unbatched() >= self.queue_limit.changes() / 2
+            || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
+    }
+
+    /// Whether a change must wake the flusher. Either many changes are pending, or the newest rename or link
+    /// needs more bytes than a batch can carry, and all later changes of names wait for it.
+    pub(super) fn is_urgent(&self) -> bool {
+        // Each plan of the flusher visits all dirty files. It makes the next one anyway when its running task ends.
+        let is_working_on_it = !self.due.is_empty() || self.pending.has_queued(self.queue_due);
+        (self.is_filling_up() && !is_working_on_it)
+            || self.pending.newest_name_bytes() > self.options.inline_bytes_max
+    }
+
+    /// What `bramble status` shows of leases and pending changes.
+    pub(super) fn status(&self, now: Duration) -> HolderStatus {
+        let (shared, exclusive) = self.leases.counts();
+        let oldest = self.pending.oldest();
+        HolderStatus {
+            shared,
+            exclusive,
+            pending_bytes: self.pending.written_bytes(),
+            pending_changes: self.pending.queued(),
+            oldest: oldest.map(|at| now.saturating_sub(at)),
+            batch_bytes: self.options.background_bytes,
+            inline_bytes_max: self.options.inline_bytes_max,
+        }
+    }
+}
+
+/// The error of calls that arrive while the daemon stops.
+pub(super) fn stopping() -> BackendError {
+    BackendError::stopped("the daemon is shutting down")
+}
+
+/// Shared leases of these inodes.
+fn shared(inodes: impl Iterator<Item = Ino>) -> impl Iterator<Item = Lease> {
+    let mode = LeaseMode::Shared;
+    inodes.map(move |ino| Lease { ino, mode })
+}
