@@ -1,4 +1,4 @@
-//! FUSE: translates between the kernel and [`bramble_posix`], and decides nothing.
+//! FUSE: translates between the kernel and [`bramble_posix`], and ends the locks of dead processes.
 //!
 //! A few threads read requests, mostly one at a time. A request that must wait, for example for a lock or a
 //! quorum, continues as a tokio task, so that it delays no other request. Invalidations of the kernel's cache
