@@ -13,7 +13,7 @@ lines limits | while read -r file text; do
 done 2>/dev/null
 # All processes in the lab's network namespaces belong to the lab. The kernel unmounts a host's filesystems
 # when the last process of the host exits.
-for round in 1 2 3; do
+for _ in 1 2 3; do
     for netns in $(lines netns); do
         [ ! -e "/run/netns/$netns" ] || ip netns pids "$netns"
     done | xargs -r kill -9

@@ -56,7 +56,6 @@ mod sqlite_wal;
 mod stacks;
 mod successors;
 mod suites;
-mod tiers;
 mod tokens;
 mod units;
 mod upgrades;

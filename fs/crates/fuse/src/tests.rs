@@ -31,14 +31,23 @@ struct Mounts {
 }
 
 impl Mounts {
-    /// Returns `None` where mounting is impossible, and prints the reason.
+    /// Returns `None` where mounting is impossible, and reports the test as left out. In CI, the test fails.
     fn new() -> Option<Self> {
         Self::with(MountOptions::default())
     }
 
     fn with(options: MountOptions) -> Option<Self> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
-            println!("skipped: mounting needs root and /dev/fuse");
+            let line = format!(
+                "left out: fuse::{}, which needs root and /dev/fuse\n",
+                std::thread::current().name().unwrap()
+            );
+            assert!(
+                std::env::var_os("CI").is_none_or(|value| value.is_empty()),
+                "{line}"
+            );
+            // The harness would hide the output of `eprintln!`.
+            std::io::stderr().write_all(line.as_bytes()).unwrap();
             return None;
         }
         let runtime = Runtime::new().unwrap();
@@ -293,10 +302,7 @@ fn a_process_that_waits_can_be_killed() {
             .stdin(Stdio::null())
             .spawn()
     };
-    let Ok(mut blocked) = waiter(mounts.other("f")) else {
-        println!("skipped: no flock program");
-        return;
-    };
+    let mut blocked = waiter(mounts.other("f")).unwrap();
     std::thread::sleep(Duration::from_millis(200));
     assert!(blocked.try_wait().unwrap().is_none());
     blocked.kill().unwrap();

@@ -5,7 +5,7 @@ use bramble_tests::run::try_sh;
 
 /// Applies `entries` to three tests, of which `a::long` is ignored.
 fn assign(entries: &str) -> Result<String, String> {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let script = format!(
         "echo '{entries}' >tiers; echo 'a::long: test' >ignored; printf '%s: test\n' a::long a::short ba::other >tests
          awk -f '{}/../scripts/testing/tiers.awk' tiers ignored tests",
