@@ -249,12 +249,26 @@ impl Writer {
             core.log
                 .set_location(*index, *ticket, segment.generation, *offset);
         }
-        core.pending_bytes = core.pending_bytes.saturating_sub(pending_bytes);
+        // A failure empties the queue, and resets its bytes.
+        if core.failure.is_none() {
+            core.pending_bytes -= pending_bytes;
+            if first_record_bytes(&core.queue).is_none() {
+                debug_assert_eq!(core.pending_bytes, 0);
+                let durable = (self.tail.state.vote, self.tail.state.bounds.next);
+                assert_eq!(
+                    durable,
+                    (core.vote, core.bounds().next),
+                    "the device lacks a vote or an entry"
+                );
+            }
+        }
         core.trim_cache(self.shared.options.cache_bytes_max);
         while let Some(entry) = core.live.first_entry()
             && *entry.key() < self.tail.oldest_generation
         {
             let freed = entry.remove();
+            let oldest_used = core.log.oldest_generation().unwrap_or(segment.generation);
+            assert!(freed.generation < oldest_used, "{} is still in use", freed.name());
             core.free.push_back(freed);
             self.shared.prepare.notify_all();
         }

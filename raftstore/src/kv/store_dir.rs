@@ -275,6 +275,10 @@ impl StoreDir {
 impl StoreDir {
     /// Removes all generations except `current`. The caller must know that nobody uses the others.
     pub(crate) fn remove_others(&self, current: &Generation) -> Result<(), KvError> {
+        assert!(
+            current.is_current.load(Ordering::Acquire),
+            "the current generation would be removed"
+        );
         let Some(location) = &self.location else {
             return Ok(());
         };

@@ -2,7 +2,7 @@
 //! chunks.
 //!
 //! Two types implement them. The backend in `cluster` commits every change before it answers.
-//! [`bramble_write_behind::LeasedBackend`] lies on top of it: it works under leases and commits in batches.
+//! `LeasedBackend` of `bramble-write-behind` lies on top of it: it works under leases and commits in batches.
 
 mod kernel_cache;
 pub mod lease;

@@ -116,6 +116,11 @@ impl<'a> Replication<'a> {
                 }
             }
         }
+        assert!(
+            self.durable.len() > targets.homes.len() / 2,
+            "chunk {} has too few copies",
+            self.id
+        );
         self.replicator
             .finish_in_background(std::mem::take(&mut self.copies), self.data.len());
         Ok(true)

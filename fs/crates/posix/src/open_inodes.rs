@@ -86,7 +86,11 @@ impl OpenInodes {
 
     /// A handle was closed.
     pub(super) fn close(&self, ino: Ino) {
-        self.change(ino, |count| count.open = count.open.saturating_sub(1));
+        self.change(ino, |count| {
+            // With too low a count, the leader would free a file that a program has open.
+            assert!(count.open > 0, "inode {ino} is not open");
+            count.open -= 1;
+        });
     }
 
     /// Records that this inode number is in use or was.
@@ -145,8 +149,7 @@ impl Drop for KeptInode {
 
 impl Drop for Opening {
     fn drop(&mut self) {
-        self.table
-            .change(self.ino, |count| count.opening = count.opening.saturating_sub(1));
+        self.table.change(self.ino, |count| count.opening -= 1);
     }
 }
 

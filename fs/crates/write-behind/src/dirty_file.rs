@@ -126,7 +126,10 @@ pub(super) struct Sizes {
 impl Sizes {
     /// The new total after one file has changed from `before` to `after`.
     pub(super) fn with(self, before: Self, after: Self) -> Self {
-        let change = |sum: usize, before: usize, after: usize| (sum + after).saturating_sub(before);
+        let change = |sum: usize, before: usize, after: usize| {
+            debug_assert!(sum >= before, "a total lacks the bytes of a file");
+            (sum + after).saturating_sub(before)
+        };
         Self {
             written_bytes: change(self.written_bytes, before.written_bytes, after.written_bytes),
             cost_bytes: change(self.cost_bytes, before.cost_bytes, after.cost_bytes),

@@ -65,6 +65,7 @@ impl FlushRequests {
         let before = self.waiting.len();
         let is_committed = |request: &mut FlushRequest| pending.is_committed(&request.files, request.number);
         for request in self.waiting.extract_if(.., is_committed) {
+            pending.assert_committed(&request.files, request.number);
             // The caller may have gone away.
             let _ = request.done.send(Ok(()));
         }

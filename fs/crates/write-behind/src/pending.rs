@@ -511,6 +511,7 @@ impl Pending {
 
     /// Batch `batch` is committed, with all queued changes up to `upto`, and this node has applied it.
     pub(super) fn commit(&mut self, batch: u64, upto: u64) {
+        debug_assert_eq!(self.sizes, self.counted_sizes());
         while self.queue.front().is_some_and(|queued| queued.number <= upto) {
             let Some(queued) = self.queue.pop_front() else {
                 break;
@@ -519,7 +520,8 @@ impl Pending {
                 self.projects.entry(project).or_default().dequeue(added);
             }
             self.remove_touched(&queued);
-            self.batched = self.batched.saturating_sub(1);
+            assert!(self.batched > 0, "change {} was in no batch", queued.number);
+            self.batched -= 1;
         }
         let mut files = Vec::new();
         for (ino, file) in &mut self.dirty {
@@ -554,6 +556,28 @@ impl Pending {
         self.committed = self.committed.max(upto);
         self.overlay
             .committed(self.committed, |ino| dirty.contains_key(&ino));
+    }
+
+    /// What `sizes` must be.
+    fn counted_sizes(&self) -> Sizes {
+        let add = |sum: Sizes, file: &DirtyFile| sum.with(Sizes::default(), file.sizes());
+        self.dirty.values().fold(Sizes::default(), add)
+    }
+
+    /// Checks a flush against `touched` and `names`, which [`Pending::is_committed`] does not read.
+    pub(super) fn assert_committed(&self, files: &Files, number: u64) {
+        let name = self.names.first().map(|(change, _)| change);
+        assert!(
+            name.is_none_or(|change| *change > number),
+            "a new name is not committed"
+        );
+        if let Files::These(files) = files {
+            let mut changes = files.iter().filter_map(|ino| self.touched.get(ino));
+            assert!(
+                changes.all(|change| *change > number),
+                "a change of {files:?} is not committed"
+            );
+        }
     }
 
     /// Computes all totals from scratch, after many dirty files have changed.

@@ -111,6 +111,8 @@ pub struct Pinned {
     /// Value of [`LeaseCache::grants`] at that time. It tells these leases from later ones of the same
     /// inodes, under another session.
     grants: u64,
+    /// Its entry in [`LeaseCache::open_pins`].
+    number: u64,
 }
 
 /// Leases that were granted together. They are pinned for the call that waits for them.
@@ -153,6 +155,9 @@ pub struct LeaseCache {
     /// Value of `grants` when this node last gave up an exclusive lease. Other nodes may know the names of inodes
     /// that it created before.
     revealed_grants: u64,
+    next_pin: u64,
+    /// Only debug builds fill this. A counter alone would not show that one call has ended another call's pin.
+    open_pins: HashSet<u64>,
 }
 
 impl LeaseCache {
@@ -219,8 +224,16 @@ impl LeaseCache {
                 held.pins += 1;
             }
         }
-        let grants = self.grants;
-        Pinned { inodes, grants }
+        self.next_pin += 1;
+        let (grants, number) = (self.grants, self.next_pin);
+        if cfg!(debug_assertions) {
+            self.open_pins.insert(number);
+        }
+        Pinned {
+            inodes,
+            grants,
+            number,
+        }
     }
 
     /// Whether this node still holds all these leases.
@@ -232,11 +245,18 @@ impl LeaseCache {
     /// A call has ended its use of these leases. Returns whether the release of one of them may be waiting for
     /// this.
     pub fn unpin(&mut self, pinned: &Pinned) -> bool {
+        if cfg!(debug_assertions) {
+            assert!(
+                self.open_pins.remove(&pinned.number),
+                "{pinned:?} has ended twice"
+            );
+        }
         let mut last = false;
         for ino in &pinned.inodes {
             let held = self.held.get_mut(ino);
             if let Some(held) = held.filter(|held| held.grant <= pinned.grants) {
-                held.pins = held.pins.saturating_sub(1);
+                assert!(held.pins > 0, "the lease of {ino} is not pinned");
+                held.pins -= 1;
                 last |= held.pins == 0 && held.recall.is_some();
             }
         }
@@ -567,6 +587,7 @@ impl LeaseCache {
     pub fn release(&mut self, ino: Ino, now: Duration) -> Option<ToLeader> {
         let held = self.held.get_mut(&ino)?;
         let keep = held.recall.take()?.keep;
+        assert_eq!(held.pins, 0, "a call still uses the lease of {ino}");
         held.uncontended_since = now;
         match keep {
             Some(mode) => {

@@ -368,6 +368,13 @@ impl LeaseTable {
             return BTreeSet::new();
         };
         let (session, id) = (request.session, request.id);
+        for (&ino, &mode) in &request.leases {
+            let is_taken = |key| self.has_conflicting_holder(session, key, mode);
+            assert!(
+                !is_taken(ino) && !is_taken(range_of(ino)),
+                "another session holds the lease of {ino}"
+            );
+        }
         let Some(granted) = self.sessions.get_mut(&session) else {
             return to_check;
         };

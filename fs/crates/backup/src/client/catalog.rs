@@ -202,6 +202,10 @@ impl BackupCatalog {
                 expired.extend([backup.id.as_str(), backup.description_id.as_str()]);
             }
         }
+        assert!(
+            expired.is_empty() || !kept.is_empty(),
+            "all backups of {volume} would be deleted"
+        );
         // After `restic rewrite`, two backups can share one description.
         for backup in kept {
             expired.remove(backup.description_id.as_str());

@@ -104,6 +104,11 @@ impl Maintainer {
             if homes.len() < self.replicator.durable_copies(homes.len())? {
                 continue;
             }
+            let are_others = !homes.is_empty() && !homes.contains(&self.replicator.node);
+            assert!(
+                are_others,
+                "copies on the nodes {homes:?} do not replace this node's"
+            );
             let asked = Instant::now();
             let surplus = self.on_all(&homes, chunks).await;
             if asked.elapsed() < self.replicator.promises.reliable_for() {

@@ -52,6 +52,8 @@ pub struct Pack {
     pub record_blocks: u32,
     /// Blocks of records that the index points to.
     pub live_blocks: u32,
+    /// The number of these records. It checks `live_blocks` before the file is deleted.
+    live_chunks: u32,
     /// Nothing more will be appended.
     pub sealed: bool,
 }
@@ -137,7 +139,9 @@ impl Index {
     pub fn insert(&mut self, id: ChunkId, location: Location) {
         self.remove(id);
         self.chunks.insert(id, location);
-        self.packs.entry(location.pack).or_default().live_blocks += record_blocks(location.len());
+        let pack = self.packs.entry(location.pack).or_default();
+        pack.live_blocks += record_blocks(location.len());
+        pack.live_chunks += 1;
     }
 
     /// Removes a chunk. Returns whether there was one.
@@ -149,7 +153,14 @@ impl Index {
             self.damaged.remove(&id);
         }
         if let Some(pack) = self.packs.get_mut(&old.pack) {
-            pack.live_blocks = pack.live_blocks.saturating_sub(record_blocks(old.len()));
+            let blocks = record_blocks(old.len());
+            assert!(
+                pack.live_blocks >= blocks,
+                "pack {} has not counted chunk {id}",
+                old.pack
+            );
+            pack.live_blocks -= blocks;
+            pack.live_chunks -= 1;
             if pack.live_blocks == 0 {
                 self.empty.insert(old.pack);
             }
@@ -197,6 +208,8 @@ impl Index {
         let mut dead = Vec::new();
         self.empty.retain(|number| match packs.get(number) {
             Some(pack) if pack.live_blocks == 0 && pack.sealed => {
+                assert_eq!(pack.live_chunks, 0, "pack {number} still has chunks");
+                debug_assert!(self.chunks.values().all(|at| at.pack != *number));
                 packs.remove(number);
                 dead.push(*number);
                 false
@@ -257,6 +270,18 @@ mod tests {
     #[test]
     fn a_location_is_small() {
         assert_eq!(size_of::<Location>(), 12);
+    }
+
+    #[test]
+    #[should_panic(expected = "pack 1 still has chunks")]
+    fn a_miscounted_pack_is_not_deleted() {
+        let mut index = Index::default();
+        index.insert(id(1), Location::new(1, 1, 10));
+        index.insert(id(2), Location::new(1, 3, 10));
+        index.pack_mut(1).sealed = true;
+        index.pack_mut(1).live_blocks /= 2;
+        index.remove(id(1));
+        index.take_dead_packs();
     }
 
     #[test]

@@ -178,6 +178,8 @@ impl Writer {
         while let Some((jobs, dead_packs)) = self.shared.queue.next() {
             self.commit(jobs);
             for pack in dead_packs {
+                let active = self.active.as_ref().map(|active| active.pack);
+                assert_ne!(Some(pack), active, "the active pack would be deleted");
                 if let Err(error) = self.shared.files.remove(pack) {
                     tracing::warn!(pack, %error, "cannot remove a pack that has no chunk in use");
                 }
@@ -436,6 +438,10 @@ impl Writer {
     fn publish(&mut self, written: &[(ChunkId, Location, Purpose)]) {
         let mut index = self.shared.index();
         for &(id, location, purpose) in written {
+            // `seal` has synced all other packs.
+            if let Some(active) = self.active.as_ref().filter(|active| active.pack == location.pack) {
+                assert!(location.block < active.durable_to, "chunk {id} is not synced");
+            }
             let wanted = match purpose {
                 Purpose::Store => !index.is_good(id),
                 Purpose::Move(from) => index.get(id).is_some_and(|now| now.same_record(from)),

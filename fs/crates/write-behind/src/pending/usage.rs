@@ -31,9 +31,9 @@ impl PendingUsage {
     }
 
     pub(super) fn dequeue(&mut self, added: Usage) {
-        self.changes = self.changes.saturating_sub(1);
-        self.queued.inodes = self.queued.inodes.saturating_sub(added.inodes);
-        self.queued.allocated_bytes = self.queued.allocated_bytes.saturating_sub(added.allocated_bytes);
+        self.changes -= 1;
+        self.queued.inodes -= added.inodes;
+        self.queued.allocated_bytes -= added.allocated_bytes;
     }
 }
 

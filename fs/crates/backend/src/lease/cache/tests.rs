@@ -151,3 +151,14 @@ fn pins_of_an_earlier_session_do_not_count_for_later_leases() {
     assert!(cache.unpin(&new));
     assert_eq!(cache.close(1, ms(0)), Closing::Ready(0));
 }
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "has ended twice")]
+fn a_call_cannot_end_the_pin_of_another() {
+    let mut cache = LeaseCache::default();
+    cache.add_created(7, Duration::ZERO);
+    let [first, _second] = [(), ()].map(|()| cache.pin(vec![7]));
+    cache.unpin(&first);
+    cache.unpin(&first);
+}
