@@ -58,7 +58,7 @@ pub fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
-            eprintln!("bramble: {message}");
+            daemon::process::logging::print_error(&format!("bramble: {message}"));
             failure
         }
     }

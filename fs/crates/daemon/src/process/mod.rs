@@ -3,7 +3,7 @@
 pub mod failed_starts;
 pub mod fd_store;
 pub mod instance_locks;
-pub(crate) mod logging;
+pub mod logging;
 pub(crate) mod malloc;
 pub(crate) mod panics;
 pub(crate) mod pid_file;
