@@ -21,9 +21,11 @@ use crate::import::ImportArgs;
 use crate::vip::VipArgs;
 use crate::vip::check::DockerArgs;
 
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BRAMBLE_COMMIT"), ")");
+
 /// A replicated POSIX filesystem for small clusters of Raspberry Pis.
 #[derive(Debug, Parser)]
-#[command(name = "bramble", version, about, arg_required_else_help = true)]
+#[command(name = "bramble", version = VERSION, about, arg_required_else_help = true)]
 pub(super) struct Cli {
     #[command(subcommand)]
     pub(super) command: Command,

@@ -42,6 +42,7 @@ use crate::{bootstrap, import, vip};
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
     let cli = Cli::parse();
     let (outcome, failure) = match cli.command {
         Command::Status {

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub version: String,
+    #[serde(default)]
+    pub commit: String,
     pub node: NodeStatus,
     pub cluster: ClusterStatus,
     pub raft: RaftStatus,
@@ -236,6 +238,8 @@ pub struct MemberStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeVitals {
+    /// The commit of its program.
+    pub commit: String,
     pub mounted: bool,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,

@@ -31,6 +31,7 @@ use raftstore::meta::{MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 
 use super::alerts::AlertState;
+use super::commit::commit;
 use super::copies;
 use super::device_space::full_devices;
 use super::document::{
@@ -136,6 +137,7 @@ impl Inspector {
         let held = parts.daemon.leases();
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: commit(),
             node: self.node(),
             cluster: self.cluster(quorum.err().map(|error| error.to_string()), probed),
             raft: self.raft(),
@@ -193,6 +195,7 @@ impl Inspector {
             },
         });
         NodeVitals {
+            commit: commit(),
             mounted: parts.daemon.is_mounted(),
             store_in_memory: self.store_in_memory,
             warnings: self

@@ -3,6 +3,7 @@
 //! `inspect` collects one value, the [`Status`]. `findings` judges it. Text, JSON, metrics, page and alerts show both.
 
 pub mod alerts;
+mod commit;
 mod copies;
 mod device_space;
 mod document;
@@ -21,3 +22,4 @@ pub mod web;
 
 pub use self::document::*;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
+pub use commit::set_commit;

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use bramble_base::human::{human_bytes, human_millis, human_time};
 
+use crate::commit::version_text;
 use crate::document::{DeviceStatus, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::findings::FindingKind;
 use crate::outlook::FaultTolerance;
@@ -55,7 +56,7 @@ impl Status {
             "this node {} (id {}), {mounted} at {mount}",
             self.node.name, self.node.id
         );
-        text.push('\n');
+        let _ = writeln!(text, "version   {}\n", self.versions());
         text.push_str(&self.nodes_table());
         let _ = writeln!(
             text,
@@ -210,6 +211,22 @@ impl Status {
         }
         text
     }
+
+    /// This node's program, and each node that is known to run another one.
+    fn versions(&self) -> String {
+        let here = version_text(&self.version, &self.commit);
+        let mut text = here.clone();
+        for node in self.cluster.nodes.iter().filter(|node| !node.version.is_empty()) {
+            let there = node
+                .vitals
+                .as_ref()
+                .map(|vitals| version_text(&node.version, &vitals.commit));
+            if let Some(there) = there.filter(|there| *there != here) {
+                let _ = write!(text, "; {} runs {there}", node.name);
+            }
+        }
+        text
+    }
 }
 
 impl WebStatus {
@@ -345,5 +362,18 @@ mod tests {
         status.device.leftovers = (1..=6).map(leftover).collect();
         let line = "set aside 3.0 MiB of damaged data, for examination: damaged-1, damaged-2, damaged-3, damaged-4 and 2 more\n";
         assert!(status.to_text().contains(line), "{}", status.to_text());
+    }
+
+    #[test]
+    fn nodes_with_another_program_are_named() {
+        let mut status = crate::testing::three();
+        (status.version, status.commit) = ("0.2.0".into(), "aaaaaaa".into());
+        let programs = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "")];
+        for (node, (version, commit)) in status.cluster.nodes.iter_mut().zip(programs) {
+            node.version = version.into();
+            node.vitals.as_mut().unwrap().commit = commit.into();
+        }
+        let line = "\nversion   0.2.0 (aaaaaaa); pi-2 runs 0.2.0 (bbbbbbb); pi-3 runs 0.1.0\n";
+        assert!(status.to_text().contains(line));
     }
 }

@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::chart;
 use super::html::Html;
+use crate::commit::version_text;
 use crate::findings::{Finding, FindingKind};
 use crate::text::node_row;
 use crate::{DeviceSample, MemberStatus, Status, Urgency, WearStatus};
@@ -45,7 +46,7 @@ pub(super) fn render(status: &Status) -> String {
     page.events();
     page.html.add(
         "</div></div><p class=foot><small>Version {} · Refreshes every {} seconds · <a href=metrics>Metrics</a></small>\n",
-        &[&status.version, &REFRESH_S],
+        &[&version_text(&status.version, &status.commit), &REFRESH_S],
     );
     page.html.finish()
 }

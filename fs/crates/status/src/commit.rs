@@ -1,0 +1,22 @@
+//! The commit from which this program was built.
+
+use std::sync::OnceLock;
+
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// The program calls this at its start. A constant would compile this crate again after each commit.
+pub fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
+}
+
+pub(crate) fn commit() -> String {
+    COMMIT.get().copied().unwrap_or_default().to_owned()
+}
+
+/// Version 0.1.0 reports no commit.
+pub(crate) fn version_text(version: &str, commit: &str) -> String {
+    match commit {
+        "" => version.to_owned(),
+        _ => format!("{version} ({commit})"),
+    }
+}
