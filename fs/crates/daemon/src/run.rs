@@ -64,7 +64,7 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
             if had_mount && failed_starts::give_up_if_hopeless(&memory) {
                 predecessor::forget_mount();
             }
-            eprintln!("bramble: {error}");
+            logging::print_error(&format!("bramble: {error}"));
         }
     }
     // Tasks may still use the store, so the locks must last as long as the process.

@@ -97,7 +97,9 @@ fn end_polling(taken: &BTreeMap<String, OwnedFd>) {
         && let Err(error) = keep(CONNECTION, connection.as_fd())
     {
         // The log has not started yet.
-        eprintln!("bramble: nobody keeps the mount if this process ends: {error}");
+        super::logging::print_error(&format!(
+            "bramble: nobody keeps the mount if this process ends: {error}"
+        ));
     }
 }
 
