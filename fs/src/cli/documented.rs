@@ -114,7 +114,14 @@ fn refused(documented: &Documented) -> Option<String> {
 fn documented_commands_are_accepted() {
     let root = Path::new("..");
     let mut found = Vec::new();
-    for part in ["README.md", "ARCHITECTURE.md", "docs", "scripts", "fs/src"] {
+    for part in [
+        "README.md",
+        "ARCHITECTURE.md",
+        "docs",
+        "scripts",
+        "fs/src",
+        "fs/crates",
+    ] {
         collect(&root.join(part), &mut found);
     }
     assert!(found.iter().filter(|command| command.complete).count() > 10);
