@@ -18,7 +18,9 @@ end_run() {
     # Background programs ignore Ctrl-C. The janitors of the cluster tests clean up after them.
     for job in $running; do kill "${job#*:}" 2>/dev/null || true; done
     wait
-    slowest=$(sed -n 's/^test \([^ ]*\) .*<\([0-9.]*\)s>$/\2 \1/p' "$logs"/*.out | LC_ALL=C sort -rn | sed 10q)
+    # The output of a child process can stand between a test's name and its duration.
+    slowest=$(awk '/^test [^ ]* / { name = $2 } /(ok|FAILED) <[0-9.]*s>$/ { gsub(/[<s>]/, "", $NF); print $NF, name }' "$logs"/*.out |
+        LC_ALL=C sort -rn | sed 10q)
     if [ -n "$slowest" ]; then
         say "the slowest tests"
         echo "$slowest" | LC_ALL=C awk '{ printf "%8.1f s  %s\n", $1, $2 }'
