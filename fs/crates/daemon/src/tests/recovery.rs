@@ -89,6 +89,12 @@ async fn an_older_copy_of_a_store_comes_back_under_a_new_id() {
     }
 }
 
+/// Whether an export has only failed to give a copy to its owner, because this test does not run as root.
+fn lacks_root(problem: &str) -> bool {
+    !rustix::process::geteuid().is_root()
+        && problem.starts_with("not all attributes were copied: Operation not permitted")
+}
+
 async fn write(node: &RunningNode, name: &str, data: Bytes) {
     let ino = create(node, name).await;
     let guard = node.backend().write_chunk(data.clone()).await.unwrap();
@@ -143,7 +149,7 @@ async fn a_cluster_goes_on_from_its_last_store() {
     assert_eq!((survey.missing_chunks, survey.usage.inodes), (0, 2));
     assert!(survey.last_time.is_some() && survey.last_index >= survey.applied_index);
     let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
-        panic!("{}: {what}", path.display())
+        assert!(lacks_root(what), "{}: {what}", path.display());
     });
     assert_eq!(report.unwrap().names, 1);
     drop(closed);
@@ -205,7 +211,7 @@ async fn damaged_log_is_salvaged(lab: &Lab, store: &Path, expected: &[u8]) {
     let closed = ClosedStore::open_read_only(closed, &scratch).await.unwrap();
     assert_eq!(closed.warnings().len(), 1);
     let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
-        panic!("{}: {what}", path.display())
+        assert!(lacks_root(what), "{}: {what}", path.display());
     });
     assert_eq!(report.unwrap().names, 1);
     assert!(std::fs::read(target.join("file")).unwrap() == expected);
@@ -230,8 +236,10 @@ async fn what_is_missing_is_named() {
     let target = lab.dir.path().join("files");
     std::fs::create_dir(&target).unwrap();
     let mut told = Vec::new();
-    let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, _| {
-        told.push(path.to_owned());
+    let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
+        if !lacks_root(what) {
+            told.push(path.to_owned());
+        }
     });
     assert_eq!(report.unwrap().incomplete, 1);
     assert_eq!(told, [target.join("broken")]);
