@@ -387,7 +387,7 @@ fn the_manual_and_the_templates_have_each_alert() {
         "scripts/monitoring/prometheus-rules.yml",
         "scripts/monitoring/zabbix-template.yaml",
     ] {
-        let text = std::fs::read_to_string(Path::new("..").join(path)).unwrap();
+        let text = std::fs::read_to_string(Path::new("../../..").join(path)).unwrap();
         for name in rules::RULES.map(|rule| rule.kind.name()) {
             assert!(text.contains(name), "{path} lacks {name}");
         }
