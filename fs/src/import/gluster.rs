@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use bramble_base::mount::mount_table;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::UnmountFlags;
 
@@ -51,19 +52,11 @@ impl GlusterDirectory {
 
     /// Finds the volume of a canonical path in the text of a mountinfo file.
     pub(super) fn mounted_at(table: &str, path: &Path) -> Option<Self> {
-        let mounts = table.lines().filter_map(|line| {
-            let (mount, filesystem) = line.split_once(" - ")?;
-            let mut fields = mount.split(' ').skip(3).map(unescape);
-            let (root, point) = (fields.next()?, fields.next()?);
-            let below = Path::new(root.trim_start_matches('/')).join(path.strip_prefix(&point).ok()?);
-            Some((point.len(), below, filesystem))
-        });
-        // Of several mounts at one place, this takes the last, which hides the others.
-        let (_, below, filesystem) = mounts.max_by_key(|(length, ..)| *length)?;
-        let mut fields = filesystem.split(' ');
-        let (kind, volume) = (fields.next()?, unescape(fields.next()?));
-        (kind == GLUSTER_TYPE).then(|| Self {
-            volume,
+        let mount = mount_table::containing(table, path)?;
+        let below =
+            Path::new(mount.root().trim_start_matches('/')).join(path.strip_prefix(mount.point()).ok()?);
+        (mount.kind == GLUSTER_TYPE).then(|| Self {
+            volume: mount.source(),
             below: below.components().collect(),
         })
     }
@@ -150,12 +143,6 @@ fn may_lack_files(graph: &Path) -> bool {
         }
     }
     is_distributed && is_offline
-}
-
-/// mountinfo writes these characters as octal numbers.
-fn unescape(field: &str) -> String {
-    let field = field.replace("\\040", " ").replace("\\011", "\t");
-    field.replace("\\012", "\n").replace("\\134", "\\")
 }
 
 #[cfg(test)]

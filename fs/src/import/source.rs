@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use bramble_base::mount::mount_table;
 use rustix::fs::{Mode, OFlags};
 
 use super::error::{ImportError, ImportResult};
@@ -13,7 +14,6 @@ use super::listing::{OpenTree, TreeListing};
 
 /// GlusterFS sets this attribute on the root of each brick.
 const BRICK_XATTR: &str = "trusted.glusterfs.volume-id";
-const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 
 pub(super) enum ImportSource {
     Directory {
@@ -60,9 +60,9 @@ impl ImportSource {
         if store.canonicalize().is_ok_and(|store| store.starts_with(&path)) {
             return Err(ImportError::SourceHasStore(path));
         }
-        let table =
-            fs::read(MOUNT_TABLE).map_err(|error| ImportError::io("read", Path::new(MOUNT_TABLE), error))?;
-        if let Some(directory) = GlusterDirectory::mounted_at(&String::from_utf8_lossy(&table), &path) {
+        let table = mount_table::read_own()
+            .map_err(|error| ImportError::io("read", Path::new(mount_table::OWN_PATH), error))?;
+        if let Some(directory) = GlusterDirectory::mounted_at(&table, &path) {
             return Ok(Self::Gluster {
                 name: path,
                 directory,

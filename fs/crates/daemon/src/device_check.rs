@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bramble_base::mount::mount_table;
 use bramble_data_dir::config::ConfigError;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Identity, Layout, StoreError};
@@ -97,12 +98,12 @@ fn first_line(error: &dyn Display) -> String {
 /// Unmounts the filesystem that contains `path` if its device is gone, for example because somebody has unplugged it.
 /// No other device can be mounted there before.
 pub(super) fn unmount_if_gone(path: &Path) {
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = mount_table::read_own().unwrap_or_default();
     let exists = |device: &str| Path::new("/sys/dev/block").join(device).exists();
     let Some(mount) = gone_mount(&mounts, path, exists) else {
         return;
     };
-    match rustix::mount::unmount(mount, UnmountFlags::DETACH) {
+    match rustix::mount::unmount(&mount, UnmountFlags::DETACH) {
         Ok(()) => tracing::warn!(mount, "unmounted the filesystem of a device that is gone"),
         Err(error) => tracing::warn!(mount, %error, "cannot unmount the filesystem of a device that is gone"),
     }
@@ -110,14 +111,9 @@ pub(super) fn unmount_if_gone(path: &Path) {
 
 /// Returns the mount point that contains `path` if its device does not exist any more. `mounts` has the format of
 /// `/proc/self/mountinfo`.
-fn gone_mount<'m>(mounts: &'m str, path: &Path, exists: impl Fn(&str) -> bool) -> Option<&'m str> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(2);
-        let (device, _, at) = (fields.next()?, fields.next()?, fields.next()?);
-        path.starts_with(at).then_some((device, at))
-    });
-    // Of several mounts at one place, the last one is on top.
-    let (device, at) = mounts.max_by_key(|(_, at)| at.len())?;
+fn gone_mount(mounts: &str, path: &Path, exists: impl Fn(&str) -> bool) -> Option<String> {
+    let mount = mount_table::containing(mounts, path)?;
+    let (device, at) = (mount.device, mount.point());
     // Filesystems without a device have the major number 0.
     (at != "/" && !device.starts_with("0:") && !exists(device)).then_some(at)
 }
@@ -136,10 +132,20 @@ mod tests {
 ";
         let store = Path::new("/var/lib/bramble/store");
         let gone = |path: &str, device: &str| gone_mount(MOUNTS, Path::new(path), |found| found != device);
-        assert_eq!(gone("/var/lib/bramble/store", "8:1"), Some("/var/lib/bramble"));
+        assert_eq!(
+            gone("/var/lib/bramble/store", "8:1"),
+            Some("/var/lib/bramble".into())
+        );
         assert_eq!(gone("/var/lib/bramble/store", "8:17"), None);
         assert_eq!(gone("/srv/store", "179:2"), None);
         assert_eq!(gone("/run/store", "0:20"), None);
         assert_eq!(gone_mount("", store, |_| false), None);
+    }
+
+    #[test]
+    fn an_unplugged_device_with_a_space_in_its_mount_point_is_unmounted() {
+        let mounts = r"24 22 8:1 / /media/USB\040DISK rw - ext4 /dev/sda1 rw";
+        let gone = gone_mount(mounts, Path::new("/media/USB DISK/store"), |_| false);
+        assert_eq!(gone.as_deref(), Some("/media/USB DISK"));
     }
 }

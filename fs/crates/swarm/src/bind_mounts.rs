@@ -7,11 +7,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use bramble_base::mount::mount_point::MOUNT_TYPE;
+use bramble_base::mount::mount_table;
+
 const PROCESSES: &str = "/proc";
 
 /// Describes one bind mount of `directory`, or of a path below it. `directory` is relative to the mount point `mount`.
 pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
-    let device = device_at(&read_table(&Path::new(PROCESSES).join("self"))?, mount)?;
+    let device = device_at(&mount_table::read_own().ok()?, mount)?;
     let directory = directory.to_owned();
     let search = tokio::task::spawn_blocking(move || search_processes(&device, &directory));
     search.await.ok()?
@@ -29,45 +32,25 @@ fn search_processes(device: &str, directory: &str) -> Option<String> {
         {
             return None;
         }
-        let table = read_table(&process)?;
+        let table = mount_table::read(&process.join("mountinfo")).ok()?;
         searched.extend(namespace);
         let point = bound_at(&table, device, directory)?;
         Some(format!("a bind mount at {point} (seen by process {pid})"))
     })
 }
 
-fn read_table(process: &Path) -> Option<String> {
-    let bytes = fs::read(process.join("mountinfo")).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// The device, the path within the filesystem, and the mount point of each mount of Bramble.
-fn bramble_mounts(table: &str) -> impl Iterator<Item = [&str; 3]> {
-    let lines = table.lines().filter(|line| line.contains(" - fuse.bramble "));
-    lines.filter_map(|line| {
-        let mut fields = line.split(' ').skip(2);
-        Some([fields.next()?, fields.next()?, fields.next()?])
-    })
-}
-
-fn device_at(table: &str, mount: &Path) -> Option<String> {
-    let mount = escaped(&mount.to_string_lossy());
-    let mounts = bramble_mounts(table).filter(|[_, _, point]| Path::new(point) == Path::new(&mount));
-    mounts.last().map(|[device, ..]| device.to_owned())
+fn device_at(table: &str, point: &Path) -> Option<String> {
+    let mounts = mount_table::mounted_on(table, point).filter(|mount| mount.kind == MOUNT_TYPE);
+    mounts.last().map(|mount| mount.device.to_owned())
 }
 
 fn bound_at<'a>(table: &'a str, device: &str, directory: &str) -> Option<&'a str> {
-    let directory = Path::new("/").join(escaped(directory));
+    let directory = Path::new("/").join(directory);
+    let mut mounts =
+        mount_table::entries(table).filter(|mount| mount.kind == MOUNT_TYPE && mount.device == device);
     // The kernel appends `//deleted` to a name that has left its cache. Such a mount can still work, so it counts.
-    let found =
-        bramble_mounts(table).find(|[of, path, _]| *of == device && Path::new(path).starts_with(&directory));
-    found.map(|[.., point]| point)
-}
-
-/// A path as the mount table writes it.
-fn escaped(path: &str) -> String {
-    let escape = |path: String, c: char| path.replace(c, &format!("\\{:03o}", u32::from(c)));
-    ['\\', ' ', '\t', '\n'].into_iter().fold(path.to_owned(), escape)
+    let found = mounts.find(|mount| Path::new(&mount.root()).starts_with(&directory));
+    found.map(|mount| mount.escaped_point)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::human::parse;
+use crate::mount::mount_table;
 
 /// `yes` says that the store is meant to be lost, as that of a demo or a test is.
 pub const DISPOSABLE_VARIABLE: &str = "BRAMBLE_DISPOSABLE_STORE";
@@ -16,38 +17,22 @@ pub fn loses_synced_data(dir: &Path) -> bool {
     if std::env::var(DISPOSABLE_VARIABLE).is_ok_and(|value| parse::boolean(&value) == Ok(true)) {
         return false;
     }
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    is_in_memory(&String::from_utf8_lossy(&table), dir, |path| {
-        path.canonicalize().ok()
-    })
+    let table = mount_table::read_own().unwrap_or_default();
+    is_in_memory(&table, dir, |path| path.canonicalize().ok())
 }
 
 /// `table` is the text of a mountinfo file. `resolve` follows links, and fails if a path does not exist.
 fn is_in_memory(table: &str, dir: &Path, resolve: impl Fn(&Path) -> Option<PathBuf>) -> bool {
-    let filesystem = |path: &Path| filesystem_of(table, &resolve(path)?);
+    let filesystem = |path: &Path| mount_table::containing(table, &resolve(path)?);
     let written = match filesystem(dir) {
         // A container cannot see the upper layer of its own root. That layer counts as a disk.
-        Some(("overlay", options)) => {
-            let upper = options
-                .split(',')
-                .find_map(|option| option.strip_prefix("upperdir="));
-            upper.and_then(|upper| filesystem(Path::new(&parse::mount_path(upper))))
+        Some(overlay) if overlay.kind == "overlay" => {
+            let upper = overlay.filesystem_option("upperdir");
+            upper.and_then(|upper| filesystem(Path::new(&upper)))
         }
         other => other,
     };
-    matches!(written, Some(("tmpfs" | "ramfs", _)))
-}
-
-/// The type and the options of the filesystem that contains `path`.
-fn filesystem_of<'t>(table: &'t str, path: &Path) -> Option<(&'t str, &'t str)> {
-    let containing = table.lines().filter_map(|line| {
-        let (mount, filesystem) = line.split_once(" - ")?;
-        let (at, mut fields) = (parse::mount_path(mount.split(' ').nth(4)?), filesystem.split(' '));
-        path.starts_with(&at)
-            .then_some((at.len(), (fields.next()?, fields.nth(1)?)))
-    });
-    // Of several mounts at one place, the last one is on top.
-    Some(containing.max_by_key(|(length, _)| *length)?.1)
+    written.is_some_and(|mount| matches!(mount.kind, "tmpfs" | "ramfs"))
 }
 
 #[cfg(test)]

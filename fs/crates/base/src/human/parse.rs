@@ -169,15 +169,5 @@ fn scale(number: &str, unit: u64, malformed: ValueErrorKind) -> Result<u64, Valu
         .ok_or(ValueError::TooLarge)
 }
 
-/// A path in mountinfo, which escapes space, tab, newline and backslash as octal numbers.
-#[must_use]
-pub fn mount_path(text: &str) -> String {
-    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
-        .iter()
-        .fold(text.to_owned(), |text, (escape, plain)| {
-            text.replace(escape, plain)
-        })
-}
-
 #[cfg(test)]
 mod tests;

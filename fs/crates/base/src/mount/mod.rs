@@ -1,6 +1,7 @@
 //! A mount as other processes see it.
 
 pub mod mount_point;
+pub mod mount_table;
 pub mod probe;
 
 /// An extended attribute that no file has. The threads that serve the mount answer a request for it

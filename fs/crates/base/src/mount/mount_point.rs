@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, OpenTreeFlags};
 
 use super::ALIVE_XATTR;
+use super::mount_table::{self, mounted_on};
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 /// The type of Bramble's mounts in mountinfo.
@@ -173,11 +174,11 @@ pub fn has_ended(connection: impl AsFd) -> bool {
 
 /// Sets or clears `nosuid` and `nodev` on the Bramble mount on `path`. Sends no request to the filesystem.
 pub fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let line = find_device(&table, path).and(find_line(&table, path));
-    let options = line
-        .and_then(|(mount, _)| mount.split(' ').nth(5))
-        .ok_or(io::ErrorKind::NotFound)?;
+    let table = mount_table::read_own()?;
+    let mount = mounted_on(&table, path)
+        .last()
+        .filter(|mount| mount.kind == MOUNT_TYPE);
+    let options = mount.ok_or(io::ErrorKind::NotFound)?.mount_options;
     // A remount clears each of these flags unless it names the flag.
     let flags = options.split(',').map(|option| match option {
         "nosuid" => MountFlags::NOSUID,
@@ -231,7 +232,7 @@ pub fn detach(path: &Path) -> Result<(), MountPointError> {
 /// Sets how far the kernel reads ahead in a file that is read sequentially. Its default is smaller than a
 /// chunk. This must not access the mounted filesystem, which may have to wait for a quorum.
 pub fn set_read_ahead(path: &Path, bytes: u64) -> io::Result<()> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let table = mount_table::read_own()?;
     let device = find_device_numbers(&table, path).ok_or(io::ErrorKind::NotFound)?;
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel")]
     std::fs::write(
@@ -264,36 +265,33 @@ fn examine(path: &Path) -> Result<MountPointState, MountPointError> {
 }
 
 /// The kernel's list of mounts. An error names `path`, for which the caller reads it.
-fn mount_table(path: &Path) -> Result<String, MountPointError> {
-    std::fs::read_to_string("/proc/self/mountinfo")
-        .map_err(|error| MountPointError::Io(path.to_owned(), error))
+fn read_mounts(path: &Path) -> Result<String, MountPointError> {
+    mount_table::read_own().map_err(|error| MountPointError::Io(path.to_owned(), error))
 }
 
 /// Returns the filesystem type of the topmost mount on `path`.
 pub fn mounted(path: &Path) -> Result<Option<String>, MountPointError> {
-    Ok(find_mount(&mount_table(path)?, path))
+    Ok(find_mount(&read_mounts(path)?, path))
 }
 
 /// Whether a Bramble filesystem is mounted on `path`, possibly under another mount.
 pub fn is_mounted(path: &Path) -> Result<bool, MountPointError> {
-    Ok(has_mount(&mount_table(path)?, path))
+    Ok(has_mount(&read_mounts(path)?, path))
 }
 
 fn has_mount(table: &str, path: &Path) -> bool {
-    let mut mounts = table.lines().filter_map(|line| find_mount(line, path));
-    mounts.any(|kind| kind == MOUNT_TYPE)
+    mounted_on(table, path).any(|mount| mount.kind == MOUNT_TYPE)
 }
 
 /// Returns the device (`st_dev`) of the Bramble mount on `path`. Reads only the kernel's mount table, so it
 /// never waits for the daemon.
 pub fn device(path: &Path) -> Result<Option<u64>, MountPointError> {
-    Ok(find_device(&mount_table(path)?, path))
+    Ok(find_device(&read_mounts(path)?, path))
 }
 
 /// The filesystem type of the topmost mount on `path`, in the text of a mountinfo file.
 fn find_mount(table: &str, path: &Path) -> Option<String> {
-    let (_, rest) = find_line(table, path)?;
-    Some(rest.split(' ').next().unwrap_or("unknown").to_owned())
+    Some(mounted_on(table, path).last()?.kind.to_owned())
 }
 
 /// The device of the topmost mount on `path`, if it is a Bramble mount.
@@ -305,17 +303,7 @@ fn find_device(table: &str, path: &Path) -> Option<u64> {
 
 /// The device of the topmost mount on `path`, as sysfs writes it: `0:42`.
 fn find_device_numbers<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
-    find_line(table, path)?.0.split(' ').nth(2)
-}
-
-/// Both halves of the last line about `path`, which is the topmost mount.
-fn find_line<'a>(table: &'a str, path: &Path) -> Option<(&'a str, &'a str)> {
-    let halves = |line: &'a str| {
-        let halves = line.split_once(" - ")?;
-        let point = crate::human::parse::mount_path(halves.0.split(' ').nth(4)?);
-        (Path::new(&point) == path).then_some(halves)
-    };
-    table.lines().rev().find_map(halves)
+    Some(mounted_on(table, path).last()?.device)
 }
 
 #[cfg(test)]

@@ -1,0 +1,92 @@
+//! Reads the kernel's table of mounts. That sends no request to any mounted filesystem.
+
+use std::io;
+use std::path::Path;
+
+/// The table of this process.
+pub const OWN_PATH: &str = "/proc/self/mountinfo";
+
+/// One line of the table.
+#[derive(Debug, Clone, Copy)]
+pub struct MountEntry<'t> {
+    /// As sysfs writes it: `0:42`.
+    pub device: &'t str,
+    escaped_root: &'t str,
+    pub escaped_point: &'t str,
+    pub mount_options: &'t str,
+    /// The type of the filesystem.
+    pub kind: &'t str,
+    escaped_source: &'t str,
+    filesystem_options: &'t str,
+}
+
+impl<'t> MountEntry<'t> {
+    fn parse(line: &'t str) -> Option<Self> {
+        let (mount, filesystem) = line.split_once(" - ")?;
+        let (mut mount, mut filesystem) = (mount.split(' ').skip(2), filesystem.split(' '));
+        Some(Self {
+            device: mount.next()?,
+            escaped_root: mount.next()?,
+            escaped_point: mount.next()?,
+            mount_options: mount.next()?,
+            kind: filesystem.next()?,
+            escaped_source: filesystem.next()?,
+            filesystem_options: filesystem.next()?,
+        })
+    }
+
+    /// The directory within the filesystem that the mount shows.
+    #[must_use]
+    pub fn root(&self) -> String {
+        unescape(self.escaped_root)
+    }
+
+    #[must_use]
+    pub fn point(&self) -> String {
+        unescape(self.escaped_point)
+    }
+
+    /// The device file or the server, as in fstab.
+    #[must_use]
+    pub fn source(&self) -> String {
+        unescape(self.escaped_source)
+    }
+
+    pub(crate) fn filesystem_option(&self, name: &str) -> Option<String> {
+        let mut options = self.filesystem_options.split(',');
+        options.find_map(|option| option.strip_prefix(name)?.strip_prefix('=').map(unescape))
+    }
+}
+
+/// Reads the table of this process.
+pub fn read_own() -> io::Result<String> {
+    read(Path::new(OWN_PATH))
+}
+
+/// Reads a mountinfo file. A mount whose path is not UTF-8 must not hide the others.
+pub fn read(file: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(file)?).into_owned())
+}
+
+pub fn entries(table: &str) -> impl Iterator<Item = MountEntry<'_>> {
+    table.lines().filter_map(MountEntry::parse)
+}
+
+/// The mounts on `point`. The last one is on top.
+pub fn mounted_on<'t>(table: &'t str, point: &Path) -> impl Iterator<Item = MountEntry<'t>> {
+    entries(table).filter(move |mount| Path::new(&mount.point()) == point)
+}
+
+/// The mount that contains a canonical path.
+#[must_use]
+pub fn containing<'t>(table: &'t str, path: &Path) -> Option<MountEntry<'t>> {
+    let above = entries(table).filter(|mount| path.starts_with(mount.point()));
+    // Of several mounts on one point, this takes the last, which hides the others.
+    above.max_by_key(|mount| mount.escaped_point.len())
+}
+
+/// The kernel writes space, tab, newline and backslash as octal numbers.
+fn unescape(field: &str) -> String {
+    let field = field.replace("\\040", " ").replace("\\011", "\t");
+    field.replace("\\012", "\n").replace("\\134", "\\")
+}
