@@ -14,7 +14,7 @@ use bramble_backup::{
     parse_time_of_day,
 };
 use bramble_base::human::calendar::{self, shown_time};
-use bramble_base::human::{DAY_S, human_bytes, parse};
+use bramble_base::human::{DAY_S, human_bytes, human_table, parse};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{BackupRequest, VolumeRequest};
 use clap::{Args, Subcommand};
@@ -486,26 +486,23 @@ fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
     let backups: Vec<_> = all
         .filter(|backup| volume.is_none_or(|name| name == backup.volume))
         .collect();
-    let Some(width) = backups.iter().map(|backup| backup.volume.len().max(6)).max() else {
+    if backups.is_empty() {
         println!(
             "The repository has no backup of {}.",
             volume.unwrap_or("any volume")
         );
         return Ok(());
-    };
-    println!(
-        "{:<width$}  {:<20}  {:<8}  {:>8}  {:>8}",
-        "VOLUME", "SAVED", "ID", "FILES", "SIZE"
-    );
-    for backup in backups {
-        let (time, size) = (shown_time(backup.time.sec), human_bytes(backup.bytes));
-        println!(
-            "{:<width$}  {time:<20}  {}  {:>8}  {size:>8}",
-            backup.volume,
-            backup.short_id(),
-            backup.files
-        );
     }
+    let mut rows = vec![["VOLUME", "SAVED", "ID", "   FILES      SIZE"].map(String::from)];
+    rows.extend(backups.iter().map(|backup| {
+        [
+            backup.volume.clone(),
+            shown_time(backup.time.sec),
+            backup.short_id().to_owned(),
+            format!("{:>8}  {:>8}", backup.files, human_bytes(backup.bytes)),
+        ]
+    }));
+    print!("{}", human_table(&rows, "  "));
     Ok(())
 }
 

@@ -3,6 +3,8 @@
 pub mod calendar;
 pub mod parse;
 
+use std::fmt::Write as _;
+
 pub const HOUR_S: u64 = 3600;
 pub const DAY_S: u64 = 24 * HOUR_S;
 
@@ -41,9 +43,31 @@ pub fn human_millis(time_us: u64) -> String {
     format!("{:.1} ms", time_us as f64 / 1000.0)
 }
 
+/// Formats one line for each row. Cells are aligned to the left, with `gap` between the columns.
+#[must_use]
+pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) -> String {
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: [usize; COLUMNS] = std::array::from_fn(|column| width(column).unwrap_or(0));
+    let mut text = String::new();
+    for row in rows {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(widths) {
+            let _ = write!(line, "{cell:<width$}{gap}");
+        }
+        let _ = writeln!(text, "{}", line.trim_end());
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn columns_count_characters_and_lines_end_without_spaces() {
+        let rows = [["größe", "1", ""], ["a", "22", "b"]].map(|row| row.map(String::from));
+        assert_eq!(human_table(&rows, "  "), "größe  1\na      22  b\n");
+    }
 
     #[test]
     fn sizes_have_one_decimal_below_ten() {

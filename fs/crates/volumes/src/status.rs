@@ -1,9 +1,8 @@
 //! The state of volumes, as JSON and as a table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
-use bramble_base::human::human_bytes;
+use bramble_base::human::{human_bytes, human_table};
 use raftstore::meta::Ino;
 use serde::{Deserialize, Serialize};
 
@@ -163,20 +162,6 @@ impl VolumeList {
             rows.extend(volume.snapshots.iter().map(snapshot_row));
         }
         rows.extend(self.left_over.iter().map(snapshot_row));
-        let mut widths = [0; 9];
-        for row in &rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = cell.chars().count().max(*width);
-            }
-        }
-        let mut text = String::new();
-        for row in &rows {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(widths) {
-                let _ = write!(line, "{cell:<width$}  ");
-            }
-            let _ = writeln!(text, "{}", line.trim_end());
-        }
-        text
+        human_table(&rows, "  ")
     }
 }

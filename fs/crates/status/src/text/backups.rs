@@ -1,9 +1,7 @@
 //! When each volume was last saved and last proven.
 
-use std::fmt::Write as _;
-
 use bramble_backup::VolumeBackupStatus;
-use bramble_base::human::human_time;
+use bramble_base::human::{human_table, human_time};
 
 use crate::document::Status;
 
@@ -38,17 +36,9 @@ impl Status {
             return String::new();
         };
         let activity = self.backup_activity().map(|activity| format!("; {activity}"));
-        let mut text = format!("backups   to {repository}{}\n", activity.unwrap_or_default());
-        let volumes = &self.backups.volumes;
-        let width = volumes.iter().map(|volume| volume.name.len()).max().unwrap_or(0);
-        for volume in volumes {
-            let _ = writeln!(
-                text,
-                "          {:<width$}   {}",
-                volume.name,
-                self.backup_ages(volume)
-            );
-        }
-        text
+        let heading = format!("backups   to {repository}{}\n", activity.unwrap_or_default());
+        let volumes = self.backups.volumes.iter();
+        let rows = volumes.map(|volume| [format!("          {}", volume.name), self.backup_ages(volume)]);
+        heading + &human_table(&rows.collect::<Vec<_>>(), "   ")
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use bramble_base::human::{human_bytes, human_time};
+use bramble_base::human::{human_bytes, human_table, human_time};
 
 use crate::device_space::used_percent;
 use crate::document::{MemberStatus, Status, Urgency};
@@ -39,12 +39,7 @@ impl Status {
         let mut text = self.headline();
         text.push('\n');
         let rows: Vec<_> = self.cluster.nodes.iter().map(node_row).collect();
-        let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-        let (name, state) = (width(0).unwrap_or(0), width(1).unwrap_or(0));
-        for row in &rows {
-            let line = format!("{:<name$}   {:<state$}   {}", row[0], row[1], row[2]);
-            let _ = writeln!(text, "{}", line.trim_end());
-        }
+        text.push_str(&human_table(&rows, "   "));
         if self.backups.repository.is_some() {
             let _ = write!(text, "\n{}", self.backup_lines());
         }
