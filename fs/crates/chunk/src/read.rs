@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bramble_backend::BackendError;
+use bramble_base::backoff::next_backoff;
 use bramble_base::task::{self, SpawnBoxed as _};
 use bytes::Bytes;
 use raftstore::kv::KvError;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use super::replicator::{ChunkReplicator, Counters, permits_for, slice};
 use super::store::{ChunkStore, ReadError};
 use super::transport::TransportError;
-use super::write::next_backoff;
 
 impl ChunkReplicator {
     /// Returns verified bytes of a chunk or log payload; `len` 0 means to the end. If this node should store
@@ -156,7 +156,7 @@ impl ChunkReplicator {
                 return Err(verdict);
             }
             tokio::time::sleep(backoff).await;
-            backoff = next_backoff(backoff, self.options.backoff_max);
+            backoff = next_backoff(backoff, self.options.backoff_min, self.options.backoff_max);
         }
     }
 

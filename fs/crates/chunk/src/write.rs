@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bramble_backend::{BackendError, ChunkGuard};
+use bramble_base::backoff::next_backoff;
 use bramble_base::task;
 use bytes::Bytes;
 use raftstore::meta::{CHUNK_BYTES_MAX, NodeId, SessionId};
@@ -62,7 +62,7 @@ impl ChunkReplicator {
                 guard = other;
             } else if replication.is_idle() {
                 tokio::time::sleep(backoff).await;
-                backoff = next_backoff(backoff, self.options.backoff_max);
+                backoff = next_backoff(backoff, self.options.backoff_min, self.options.backoff_max);
             }
         }
     }
@@ -122,9 +122,4 @@ fn is_reachable(nodes: &[NodeId], silent: &[NodeId]) -> bool {
 
 fn closed() -> BackendError {
     BackendError::stopped("the node is shutting down")
-}
-
-/// Doubles a wait, up to `max`.
-pub(super) fn next_backoff(wait: Duration, max: Duration) -> Duration {
-    (wait * 2).min(max)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bramble_base::backoff::next_backoff;
 use futures::future::join_all;
 
 use super::history::{AlertHistory, AlertReceipt};
@@ -73,7 +74,7 @@ impl TargetProgress {
         let mut count = history.count.saturating_sub(events.len() as u64);
         for events in events.chunks(if is_digest { usize::MAX } else { 1 }) {
             if let Err(error) = sender.send(target, &AlertMessage::of(events, status)).await {
-                self.pause_s = (self.pause_s * 2).clamp(RETRY_S_MIN, RETRY_S_MAX);
+                self.pause_s = next_backoff(self.pause_s, RETRY_S_MIN, RETRY_S_MAX);
                 self.retry_at_s = now_s + self.pause_s;
                 tracing::warn!(%error, to = target.kind(), retry_s = self.pause_s, "cannot send an alert");
                 self.receipt.error = Some(error.to_string());

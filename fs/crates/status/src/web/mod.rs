@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::backoff::next_backoff;
 use futures::FutureExt as _;
 
 pub use self::address::WEB_VARIABLE;
@@ -52,7 +53,7 @@ pub async fn serve(inspector: Arc<Inspector>, node: NodeAddress, setting: String
             pause = RETRY_PAUSE_MAX;
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        pause = next_backoff(pause, RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
     }
 }
 

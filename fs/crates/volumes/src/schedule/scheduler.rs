@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
 use raftstore::clock::Clock;
@@ -31,7 +32,7 @@ struct SchedulePause {
 
 impl SchedulePause {
     fn extend(&mut self, now_s: u64) -> u64 {
-        self.length_s = (2 * self.length_s).clamp(RETRY_MIN_S, RETRY_MAX_S);
+        self.length_s = next_backoff(self.length_s, RETRY_MIN_S, RETRY_MAX_S);
         self.until_s = now_s + self.length_s;
         self.length_s
     }

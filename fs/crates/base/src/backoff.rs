@@ -1,0 +1,22 @@
+//! The pause before another attempt.
+
+use std::ops::Add;
+
+/// Doubles the `last` pause, within `min` and `max`. So the pause after zero is `min`.
+#[must_use]
+pub fn next_backoff<T: Copy + Ord + Add<Output = T>>(last: T, min: T, max: T) -> T {
+    (last + last).max(min).min(max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_doubles_within_its_limits() {
+        assert_eq!(
+            [0, 10, 20, 30].map(|last| next_backoff(last, 10, 30)),
+            [10, 20, 30, 30]
+        );
+    }
+}
