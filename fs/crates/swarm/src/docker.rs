@@ -104,7 +104,7 @@ pub enum DockerError {
     Absent,
     /// Docker is installed, but does not answer.
     #[error("Docker does not answer on {0}: {1}")]
-    ProbeError(String, String),
+    Silent(String, String),
     /// Docker refused the request. The text is Docker's.
     #[error("Docker says: {0}")]
     Refused(String),

@@ -117,7 +117,7 @@ impl DockerSocket {
     }
 
     fn silent(&self, why: impl std::fmt::Display) -> DockerError {
-        DockerError::ProbeError(self.socket.display().to_string(), why.to_string())
+        DockerError::Silent(self.socket.display().to_string(), why.to_string())
     }
 
     async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Value, DockerError> {
@@ -461,7 +461,7 @@ mod tests {
         );
         assert!(matches!(
             DockerSocket::new(&path, true).own().await,
-            Err(DockerError::ProbeError(..))
+            Err(DockerError::Silent(..))
         ));
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
         let docker = DockerSocket::new(&path, true);

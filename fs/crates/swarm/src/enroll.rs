@@ -115,7 +115,7 @@ impl Enroll<'_> {
     async fn check(&self) -> Result<EnrollStep, EnrollError> {
         let own = match self.docker.own().await {
             Ok(own) => own,
-            Err(error @ DockerError::ProbeError(..)) => return Ok(EnrollStep::Wait(error.to_string())),
+            Err(error @ DockerError::Silent(..)) => return Ok(EnrollStep::Wait(error.to_string())),
             Err(error) => return Err(error.into()),
         };
         let recorded = self.register.recorded().map_err(EnrollError::Refused)?;

@@ -164,7 +164,7 @@ impl Docker for SimulatedMachine {
         tokio::task::yield_now().await;
         let state = self.world.state();
         if state.machines[&self.name].is_silent {
-            return Err(DockerError::ProbeError("socket".into(), "refused".into()));
+            return Err(DockerError::Silent("socket".into(), "refused".into()));
         }
         Ok(state.own(&self.name))
     }
