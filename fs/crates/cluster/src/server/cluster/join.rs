@@ -1,0 +1,303 @@
+//! The rules by which a node joins, replaces a dead node, or rejoins with a new id.
+
+use std::time::Duration;
+
+use bramble_data_dir::token::{CARD_VALID_S, hash_secret};
+use bramble_proto::{JoinRequest, JoinResponse, Member, RejoinRequest, RejoinResponse};
+use openraft::async_runtime::watch::WatchReceiver;
+use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, MetaError, NodeId, NodeInfo, Op, Reply};
+
+use super::ClusterService;
+use crate::client::wire::WireError;
+use crate::leader::fence::LeaseFence;
+use crate::leader::liveness::SILENT_AFTER;
+use crate::leader::placement::StorageNode;
+use crate::leader::reconcile::membership_view;
+use crate::server::rejoins::RejoinRecord;
+use crate::server::removal::may_remove;
+use crate::server::{join_room, spare_cards};
+
+/// How long a node that does not lead waits for a token that it does not know. The leader may have created it
+/// just now.
+const TOKEN_PATIENCE: Duration = Duration::from_secs(2);
+/// Time between two checks for the token.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl ClusterService {
+    fn rejoins(&self) -> RejoinRecord<'_> {
+        RejoinRecord {
+            leadership: &self.leadership,
+            meta: &self.meta,
+        }
+    }
+
+    /// `op` also removes the node that has this name now.
+    async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
+        let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
+        let replaced = replaced.map(|node| node.id).collect();
+        let fence = LeaseFence::raise(&self.leadership, &self.meta, replaced).await?;
+        self.leadership.liveness().note_join();
+        match fence.propose(op).await? {
+            Ok(Reply::Node(node)) => Ok(node),
+            Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
+            Err(MetaError::BadToken) => Err(bad_token()),
+            Err(error) => Err(WireError::Refused(error.to_string())),
+        }
+    }
+
+    /// Checks a token without using it up.
+    pub(super) fn check_token(&self, token: &[u8; 32]) -> Result<(), WireError> {
+        let tokens = self.meta.reader().tokens()?;
+        if tokens.iter().any(|(known, _)| known == token) {
+            Ok(())
+        } else {
+            Err(bad_token())
+        }
+    }
+
+    /// Like [`ClusterService::check_token`], for a node that does not lead. A caller without a valid token
+    /// must not reach the leader.
+    pub(super) async fn wait_for_token(&self, request: &JoinRequest) -> Result<(), WireError> {
+        let token = hash_secret(&request.token_secret);
+        let check = || {
+            self.check_token(&token)
+                .or_else(|error| self.registered_by(request)?.map(drop).ok_or(error))
+        };
+        let known = async {
+            while check().is_err() {
+                tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+            }
+        };
+        let known = tokio::time::timeout(TOKEN_PATIENCE, known).await;
+        known.or_else(|_| check())
+    }
+
+    /// The node that this very request has registered, while its join is pending.
+    fn registered_by(&self, request: &JoinRequest) -> Result<Option<NodeInfo>, WireError> {
+        let (joins, hash) = (self.meta.reader().pending_joins()?, request_hash(request));
+        let Some(join) = joins.iter().find(|join| join.request_hash == hash) else {
+            return Ok(None);
+        };
+        Ok(self.nodes()?.into_iter().find(|node| node.id == join.node))
+    }
+
+    /// Checks the request, uses its token up, and registers the node.
+    async fn register(&self, request: &JoinRequest) -> Result<NodeInfo, WireError> {
+        let nodes = self.catch_up().await?;
+        // The token is checked first, although it is used up last. A caller without one must neither learn
+        // anything about the nodes nor make this node wait.
+        let token = hash_secret(&request.token_secret);
+        self.check_token(&token)?;
+        if nodes.is_empty() {
+            // The new node would get the id that the first one has already.
+            return Err(WireError::NotNow("its first node is still starting".into()));
+        }
+        let level = self.meta.reader().feature_level()?;
+        if request.feature_level < level {
+            return Err(WireError::Refused(format!(
+                "the cluster uses feature level {level}, and the new node's program supports {} at most: install the bramble \
+                 version that the other nodes run",
+                request.feature_level
+            )));
+        }
+        let others = nodes
+            .iter()
+            .filter(|node| node.name != request.name && !node.is_temporary());
+        let others: Vec<StorageNode> = others
+            .map(|node| self.leadership.liveness().storage_node(node.id))
+            .collect();
+        let device = (request.room_bytes, request.capacity_bytes);
+        let too_small = join_room::too_small(&self.meta.reader(), device, &others)?;
+        if let Some(why) = too_small {
+            return Err(WireError::Refused(format!("{} cannot join: {why}", request.name)));
+        }
+        if let Some(node) = nodes.iter().find(|node| node.name == request.name) {
+            self.may_replace(node).await?;
+        }
+        if let Some(node) = nodes.iter().find(|node| {
+            let owner = node.owner().unwrap_or(&node.name);
+            node.listen == request.listen && owner != request.name
+        }) {
+            return Err(WireError::Refused(format!(
+                "the address {} belongs to node {}: choose another with --listen, or remove that node first",
+                request.listen, node.name
+            )));
+        }
+        // Signing is tried first: a request that cannot be signed must not use up the token. The id is not
+        // known yet.
+        self.authority
+            .sign(&request.csr_pem, &request.name, 0)
+            .map_err(|e| WireError::Malformed(e.to_string()))?;
+        let _naming = self.naming.lock().await;
+        if self.meta.reader().tokens()?.contains(&(token, CARD_VALID_S)) {
+            spare_cards::check_name(
+                self.leadership.liveness(),
+                &self.observed_nodes().await?,
+                &request.name,
+            )?;
+        }
+        let (name, listen) = (request.name.clone(), request.listen.clone());
+        let op = if request.can_finish && level >= JOIN_OPS_LEVEL {
+            Op::Join(JoinOp::Begin {
+                name,
+                listen,
+                token_hash: token,
+                request_hash: request_hash(request),
+            })
+        } else {
+            Op::AddNode {
+                name,
+                listen,
+                token_hash: Some(token),
+            }
+        };
+        self.rejoins().set(&request.name, None).await?;
+        self.add_node(&request.name, op).await
+    }
+
+    pub(super) async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
+        let node = match self.register(&request).await {
+            Ok(node) => node,
+            // A caller that got no answer repeats its request, whose token is used up.
+            Err(error) => self.registered_by(&request)?.ok_or(error)?,
+        };
+        let certificate = self.authority.sign(&request.csr_pem, &node.name, node.id);
+        // The token is used up by now, so the error must not suggest a retry.
+        let nodes = self
+            .catch_up()
+            .await
+            .map_err(|error| WireError::Unknown(error.to_string()))?;
+        tracing::info!(
+            node = node.id,
+            name = node.name,
+            listen = node.listen,
+            "a node joined"
+        );
+        Ok(JoinResponse {
+            node_id: node.id,
+            cluster_id: self.cluster_id.clone(),
+            certificate_pem: certificate.map_err(|error| WireError::Unknown(error.to_string()))?,
+            ca_certificate_pem: self.authority.certificate_pem.clone(),
+            ca_key_pem: self.authority.key_pem.clone(),
+            members: nodes.into_iter().map(member).collect(),
+            is_pending: self.registered_by(&request)?.is_some(),
+        })
+    }
+
+    pub(super) async fn finish_join_here(&self, node: NodeId, failed: bool) -> Result<(), WireError> {
+        self.catch_up().await?;
+        // Below `JOIN_OPS_LEVEL` no join is pending, so older nodes never get this operation.
+        let joins = self.meta.reader().pending_joins()?;
+        if joins.iter().any(|join| join.node == node) {
+            self.leadership
+                .propose_system(Op::Join(JoinOp::Finish { node, failed }))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a blank node may take the name and the place of `old`: that node must certainly be down,
+    /// and the others must have a majority and all its data.
+    async fn may_replace(&self, old: &NodeInfo) -> Result<(), WireError> {
+        let liveness = self.leadership.liveness();
+        // This node leads, but may not have recorded a keep-alive from itself yet.
+        let is_here = self.raft.metrics().borrow_watched().id == old.id;
+        if !is_here && liveness.is_live(old.id) {
+            // It may have died a moment ago. After this time it would count as silent.
+            tokio::time::sleep(SILENT_AFTER).await;
+        }
+        if is_here || liveness.is_live(old.id) {
+            return Err(WireError::Refused(format!(
+                "the name {} is in use by a node that is running at {}: choose another with --name",
+                old.name, old.listen
+            )));
+        }
+        if liveness.may_be_live(old.id) {
+            return Err(WireError::NotNow(format!(
+                "a node named {} was running a moment ago, and may still run at {}",
+                old.name, old.listen
+            )));
+        }
+        let view = membership_view(&self.raft, &self.meta, liveness)?;
+        let refused = |why: String| {
+            WireError::NotNow(format!(
+                "a blank node cannot replace the dead node {}: {why}",
+                old.name
+            ))
+        };
+        may_remove(&view, old.id, &self.nodes()?).map_err(refused)?;
+        match self.removals.others_have_all(old).await {
+            Err(WireError::Refused(_)) => Err(refused(format!(
+                "the other nodes have not got all their chunks yet, and it may have the only good copy of some. Wait until \
+                 `bramble status` shows no node that is copying. If that does not end, bring the old {0} back, or give up \
+                 what only it has with `bramble node rm {0} --force`",
+                old.name
+            ))),
+            outcome => outcome,
+        }
+    }
+
+    pub(super) async fn rejoin_here(&self, request: &RejoinRequest) -> Result<RejoinResponse, WireError> {
+        let _naming = self.naming.lock().await;
+        let nodes = self.catch_up().await?;
+        // Found by name: the answer to an earlier request may have been lost, and with it the new id.
+        let old = nodes
+            .into_iter()
+            .find(|node| node.name == request.name)
+            .ok_or(WireError::Removed)?;
+        if old.id != request.node_id && self.leadership.liveness().is_live(old.id) {
+            return Err(WireError::Refused(format!(
+                "a node named {} is running at {}",
+                old.name, old.listen
+            )));
+        }
+        let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
+        // A node that votes has started, so it has got its id.
+        if old.id != request.node_id
+            && (view.voters.contains(&old.id) || !self.rejoins().is_unanswered(request.node_id, &old)?)
+        {
+            return Err(WireError::Removed);
+        }
+        // The blank node does not vote until it has caught up, so the others must have a majority without it.
+        may_remove(&view, old.id, &self.nodes()?).map_err(WireError::NotNow)?;
+        self.rejoins().set(&old.name, Some(request.node_id)).await?;
+        let node = self
+            .add_node(
+                &request.name,
+                Op::AddNode {
+                    name: old.name,
+                    listen: old.listen,
+                    token_hash: None,
+                },
+            )
+            .await?;
+        tracing::warn!(
+            old = request.node_id,
+            new = node.id,
+            name = node.name,
+            reason = request.reason,
+            "a node lost its metadata and gets a new id"
+        );
+        Ok(RejoinResponse { node_id: node.id })
+    }
+}
+
+/// Only the joining machine can repeat its request: each join has a new key, and the request is encrypted.
+fn request_hash(request: &JoinRequest) -> [u8; 32] {
+    hash_secret(&format!("{}\n{}", request.token_secret, request.csr_pem))
+}
+
+fn bad_token() -> WireError {
+    WireError::Refused(format!(
+        "{}: `bramble token` prints a new one on any running node",
+        MetaError::BadToken
+    ))
+}
+
+fn member(node: NodeInfo) -> Member {
+    Member {
+        node_id: node.id,
+        name: node.name,
+        listen: node.listen,
+    }
+}
