@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_cluster::client::peers::{Lane, Peers as Connections};
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::server::swarm::parse_report;
+use bramble_daemon::parse_swarm_report;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::cluster_client::ClusterClient;
@@ -49,7 +49,7 @@ impl<'a> Daemons<'a> {
         let mut client = ClusterClient::new(self.connections.channel(listen, Lane::Urgent)?);
         let asked = client.swarm_look(SwarmLookRequest { tokens: true });
         match tokio::time::timeout(LOOK_TIMEOUT, asked).await {
-            Ok(answer) => parse_report(answer?.into_inner()),
+            Ok(answer) => parse_swarm_report(answer?.into_inner()),
             Err(_) => Err(WireError::Unreachable(format!(
                 "{listen} did not answer within {} s",
                 LOOK_TIMEOUT.as_secs()

@@ -94,6 +94,24 @@ pub fn postcard<T: Serialize + DeserializeOwned>(samples: &[T]) {
     });
 }
 
+/// Fuzzes a protobuf message, and the function that converts it.
+pub fn protobuf<T: prost::Message + Default>(convert: fn(T) -> bool) {
+    // Each field as a number, as text, and as an inner message. The decoder shows which of these fit.
+    let fields = (1..16).map(|field| field << 3).flat_map(|tag| {
+        [
+            vec![tag, 1],
+            vec![tag | 2, 1, b'a'],
+            vec![tag | 2, 2, 8, 1],
+            vec![tag | 2, 6, 18, 4, 8, 1, 16, 1],
+        ]
+    });
+    let mut samples: Vec<_> = fields.filter(|bytes| T::decode(&bytes[..]).is_ok()).collect();
+    samples.push(samples.concat());
+    run(std::any::type_name::<T>(), &samples, &|bytes| {
+        T::decode(bytes).map(convert).is_ok()
+    });
+}
+
 /// Fuzzes the JSON decoder of `T`.
 pub fn json<T: DeserializeOwned>(sample: &str) {
     run(std::any::type_name::<T>(), &[sample.into()], &|bytes| {

@@ -1,10 +1,9 @@
 //! Messages and certificates of other machines.
 
 use bramble_data_dir::tls::{self, Authority, KeyRequest};
-use bramble_fuzz::{postcard, run};
+use bramble_fuzz::{postcard, protobuf, run};
 use bramble_proto as proto;
 use openraft::raft;
-use prost::Message;
 use raftstore::TypeConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -12,32 +11,12 @@ use rustls::pki_types::pem::PemObject as _;
 use crate::client::lease_wire::{FromHolder, ToHolder};
 use crate::client::wire::WireError;
 use crate::leader::leadership::Decided;
-use crate::server::swarm::parse_report;
-
-/// Fuzzes a protobuf message, and the function that converts it.
-fn protobuf<T: Message + Default>(convert: fn(T) -> bool) {
-    // Each field as a number, as text, and as an inner message. The decoder shows which of these fit.
-    let fields = (1..16).map(|field| field << 3).flat_map(|tag| {
-        [
-            vec![tag, 1],
-            vec![tag | 2, 1, b'a'],
-            vec![tag | 2, 2, 8, 1],
-            vec![tag | 2, 6, 18, 4, 8, 1, 16, 1],
-        ]
-    });
-    let mut samples: Vec<_> = fields.filter(|bytes| T::decode(&bytes[..]).is_ok()).collect();
-    samples.push(samples.concat());
-    run(std::any::type_name::<T>(), &samples, &|bytes| {
-        T::decode(bytes).map(convert).is_ok()
-    });
-}
 
 /// prost generates all these decoders. The other messages have no further kinds of fields.
 #[test]
 fn grpc() {
     protobuf(|request: proto::LeaseRequest| FromHolder::try_from(request).is_ok());
     protobuf(|response: proto::LeaseResponse| ToHolder::try_from(response).is_ok());
-    protobuf(|response| parse_report(response).is_ok());
     protobuf::<proto::JoinRequest>(|_| true);
     protobuf::<proto::JoinResponse>(|_| true);
     protobuf::<proto::KeepAliveRequest>(|_| true);

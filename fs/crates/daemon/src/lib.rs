@@ -17,5 +17,7 @@ mod shutdown;
 mod temporary;
 mod upkeep;
 
+pub use self::node::swarm_host::parse_swarm_report;
+
 #[cfg(test)]
 mod tests;

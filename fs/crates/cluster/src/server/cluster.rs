@@ -24,10 +24,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::auth::MemberAuth;
+use super::local_docker::LocalDocker;
 use super::program::RunningProgram;
 use super::removal::{Removals, may_remove};
 use super::spare_cards;
-use super::swarm::SwarmHost;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
@@ -54,7 +54,7 @@ pub struct ClusterService {
     removals: Removals,
     authority: Authority,
     cluster_id: String,
-    swarm: SwarmHost,
+    docker: Box<dyn LocalDocker>,
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
     vitals: VitalsSource,
@@ -68,7 +68,7 @@ impl ClusterService {
         parts: ClusterParts,
         authority: Authority,
         cluster_id: String,
-        swarm: SwarmHost,
+        docker: Box<dyn LocalDocker>,
         journals: Arc<KnownJournals>,
         program: Arc<dyn RunningProgram>,
         vitals: VitalsSource,
@@ -83,7 +83,7 @@ impl ClusterService {
             peers: parts.peers,
             authority,
             cluster_id,
-            swarm,
+            docker,
             journals,
             program,
             vitals,
@@ -368,12 +368,13 @@ impl Cluster for ClusterService {
             None => Ok(Response::new(self.remove_here(&request).await?)),
         }
     }
+
     async fn swarm_look(
         &self,
         request: Request<SwarmLookRequest>,
     ) -> Result<Response<SwarmLookResponse>, Status> {
         self.auth.caller(&request)?;
-        Ok(Response::new(self.swarm.report(request.get_ref().tokens).await))
+        Ok(Response::new(self.docker.report(request.get_ref().tokens).await))
     }
 
     async fn volume_containers(
@@ -382,7 +383,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<VolumeContainersResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(
-            self.swarm.volume_containers(request.get_ref()).await?,
+            self.docker.volume_containers(request.get_ref()).await?,
         ))
     }
 
@@ -391,7 +392,7 @@ impl Cluster for ClusterService {
         request: Request<SwarmRemoveRequest>,
     ) -> Result<Response<SwarmRemoveResponse>, Status> {
         self.auth.caller(&request)?;
-        self.swarm.remove(&request.get_ref().node_id).await?;
+        self.docker.remove(&request.get_ref().node_id).await?;
         Ok(Response::new(SwarmRemoveResponse {}))
     }
 

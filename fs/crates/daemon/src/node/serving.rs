@@ -14,7 +14,6 @@ use bramble_cluster::server::listen::{self, Services};
 use bramble_cluster::server::meta::{MetaService, OpenFiles};
 use bramble_cluster::server::program::RunningProgram;
 use bramble_cluster::server::raft::RaftService;
-use bramble_cluster::server::swarm::SwarmHost;
 use bramble_data_dir::layout::Store;
 use bramble_data_dir::tls::Credentials;
 use bramble_status::Inspector;
@@ -27,6 +26,7 @@ use tokio::task::JoinSet;
 use super::mount_slots::OpenFilesSlot;
 use super::parts::NodeParts;
 use super::start_error::StartError;
+use super::swarm_host::SwarmHost;
 use crate::control::admin::AdminService;
 use crate::control::commands::AdminCommands;
 use crate::control::socket;
@@ -79,7 +79,7 @@ pub(crate) fn serve(
             shared.cluster(),
             credentials.authority.clone(),
             store.identity.cluster_id.clone(),
-            parts.swarm,
+            Box::new(parts.swarm),
             parts.known_journals,
             parts.program,
             Box::new(move || serde_json::to_string(&inspector.vitals()).unwrap_or_default()),

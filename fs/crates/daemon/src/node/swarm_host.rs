@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bramble_cluster::client::wire::WireError;
+use bramble_cluster::server::local_docker::LocalDocker;
 use bramble_proto as proto;
 use bramble_swarm::{
     Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, find_bind_mount, rules,
 };
-
-use crate::client::wire::WireError;
 
 /// Attempts to remove a machine that was demoted. It leaves the managers' own consensus in the background.
 const REMOVALS_MAX: u32 = 20;
@@ -22,8 +23,7 @@ const CONTAINERS_MAX: usize = 64;
 const NAMING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Represents Docker on this machine.
-#[derive(Clone)]
-pub struct SwarmHost {
+pub(crate) struct SwarmHost {
     docker: Option<Arc<dyn Docker>>,
     /// This node's mount point.
     mount: PathBuf,
@@ -31,14 +31,35 @@ pub struct SwarmHost {
 
 impl SwarmHost {
     /// Without `docker`, this machine is in no Swarm.
-    #[must_use]
-    pub fn new(docker: Option<Arc<dyn Docker>>, mount: PathBuf) -> Self {
+    pub(crate) fn new(docker: Option<Arc<dyn Docker>>, mount: PathBuf) -> Self {
         Self { docker, mount }
     }
 
-    /// Reports this machine's state in Swarm. A manager also reports the nodes that it sees, and with
-    /// `tokens` the join tokens.
-    pub(super) async fn report(&self, tokens: bool) -> proto::SwarmLookResponse {
+    async fn containers_where(
+        &self,
+        is_user: impl Fn(&Container) -> bool,
+    ) -> Result<proto::VolumeContainersResponse, WireError> {
+        let listed = match &self.docker {
+            Some(docker) => docker.containers().await,
+            None => Err(DockerError::Absent),
+        };
+        let containers = listed.map_err(|error| WireError::NotNow(error.to_string()))?;
+        let names = |is_active: bool| {
+            let users = containers
+                .iter()
+                .filter(|container| is_user(container) && container.is_active() == is_active);
+            users.take(CONTAINERS_MAX).map(Container::name).collect()
+        };
+        Ok(proto::VolumeContainersResponse {
+            active: names(true),
+            stopped: names(false),
+        })
+    }
+}
+
+#[async_trait]
+impl LocalDocker for SwarmHost {
+    async fn report(&self, tokens: bool) -> proto::SwarmLookResponse {
         let own = match &self.docker {
             None => return proto::SwarmLookResponse::default(),
             Some(docker) => docker.own().await.map(|own| (docker, own)),
@@ -80,11 +101,7 @@ impl SwarmHost {
         response
     }
 
-    /// Lists the containers on this machine that have the volume, or a bind mount of its directory.
-    ///
-    /// # Errors
-    /// If Docker does not run or does not answer, and the kernel has no such bind mount.
-    pub(super) async fn volume_containers(
+    async fn volume_containers(
         &self,
         request: &proto::VolumeContainersRequest,
     ) -> Result<proto::VolumeContainersResponse, WireError> {
@@ -107,30 +124,7 @@ impl SwarmHost {
         Ok(users)
     }
 
-    async fn containers_where(
-        &self,
-        is_user: impl Fn(&Container) -> bool,
-    ) -> Result<proto::VolumeContainersResponse, WireError> {
-        let listed = match &self.docker {
-            Some(docker) => docker.containers().await,
-            None => Err(DockerError::Absent),
-        };
-        let containers = listed.map_err(|error| WireError::NotNow(error.to_string()))?;
-        let names = |is_active: bool| {
-            let users = containers
-                .iter()
-                .filter(|container| is_user(container) && container.is_active() == is_active);
-            users.take(CONTAINERS_MAX).map(Container::name).collect()
-        };
-        Ok(proto::VolumeContainersResponse {
-            active: names(true),
-            stopped: names(false),
-        })
-    }
-
-    /// Removes a machine from the Swarm that this machine manages, if it is down and the Swarm can do without
-    /// it.
-    pub(super) async fn remove(&self, node_id: &str) -> Result<(), WireError> {
+    async fn remove(&self, node_id: &str) -> Result<(), WireError> {
         let refused = |error: DockerError| WireError::Refused(error.to_string());
         let docker = self.docker.as_ref();
         let docker = docker.ok_or_else(|| WireError::Refused("this machine manages no Swarm".into()))?;
@@ -175,7 +169,7 @@ fn to_wire(node: SwarmNode) -> proto::SwarmNode {
 ///
 /// # Errors
 /// If the node's version knows a state that this one does not know.
-pub fn parse_report(response: proto::SwarmLookResponse) -> Result<SwarmReport, WireError> {
+pub fn parse_swarm_report(response: proto::SwarmLookResponse) -> Result<SwarmReport, WireError> {
     let state = SwarmState::parse(&response.state)
         .ok_or_else(|| WireError::Malformed(format!("unknown Swarm state {:?}", response.state)))?;
     let some = |text: String| Some(text).filter(|text| !text.is_empty());
@@ -202,7 +196,6 @@ pub fn parse_report(response: proto::SwarmLookResponse) -> Result<SwarmReport, W
 mod tests {
     use std::net::IpAddr;
 
-    use async_trait::async_trait;
     use parking_lot::Mutex;
 
     use super::*;
@@ -317,5 +310,10 @@ mod tests {
         assert_eq!(removed(&nodes, "w9", 0).await, (Ok(()), Vec::new()));
         let none = SwarmHost::new(None, PathBuf::new()).remove("w1").await;
         assert!(none.unwrap_err().to_string().contains("manages no Swarm"));
+    }
+
+    #[test]
+    fn fuzz_reports() {
+        bramble_fuzz::protobuf(|response| parse_swarm_report(response).is_ok());
     }
 }
