@@ -40,6 +40,12 @@ pub const SURVIVING_FILES_LEVEL: u32 = 7;
 /// From this feature level on, the state lists each name that a project has for a file of another project.
 pub const FOREIGN_NAMES_LEVEL: u32 = 7;
 
+/// From this feature level on, each leader records the id from which a node has rejoined.
+pub const RECORDED_REJOINS_LEVEL: u32 = 7;
+
+/// From this feature level on, no node deletes a backup because its id in the repository has changed.
+pub const CHANGED_IDS_LEVEL: u32 = 7;
+
 /// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
 /// [`super::VolumeOp::BeginCopy`] on.
 pub const SAVED_ROWS_LEVEL: u32 = 6;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use bramble_data_dir::token::hex;
+use raftstore::meta::CHANGED_IDS_LEVEL;
 use rand::TryRngCore as _;
 
 use super::catalog::BackupCatalog;
@@ -15,8 +16,6 @@ use crate::settings::{BackupPolicy, BackupSettings};
 const KEY_BYTES: usize = 20;
 /// The administrator waits for the answer.
 const TIMEOUT_S_MAX: u64 = 60;
-/// Below this feature level, the cluster can have nodes that delete each snapshot whose id has changed.
-const CHANGED_IDS_LEVEL: u32 = 7;
 
 #[derive(Debug)]
 pub enum RepositoryOrigin {

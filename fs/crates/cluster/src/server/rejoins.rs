@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raftstore::meta::{MetaStore, NodeId, NodeInfo, Op, SharedRecord};
+use raftstore::meta::{MetaStore, NodeId, NodeInfo, Op, RECORDED_REJOINS_LEVEL, SharedRecord};
 
 use crate::client::wire::WireError;
 use crate::leader::leadership::Leadership;
@@ -14,8 +14,6 @@ use crate::leader::leadership::Leadership;
 type FormerIds = BTreeMap<String, NodeId>;
 
 const RECORD: &str = "rejoins";
-/// From this feature level on, each leader keeps the record.
-const RECORDED_REJOINS_LEVEL: u32 = 7;
 
 pub(super) struct RejoinRecord<'a> {
     pub(super) leadership: &'a Leadership,
