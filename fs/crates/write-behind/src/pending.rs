@@ -170,7 +170,11 @@ impl Pending {
 
     /// Whether changes under this lease are uncommitted. `last_change` is the number of the last one.
     pub(super) fn has_uncommitted(&self, lease: Ino, last_change: u64) -> bool {
-        last_change > self.committed || !self.dirty_files_under(lease).is_empty()
+        last_change > self.committed
+            || match leased_project(lease) {
+                Some(project) => self.dirty.values().any(|file| file.project() == project),
+                None => self.is_dirty(lease),
+            }
     }
 
     /// The files whose uncommitted bytes rely on the lease of this inode or project.
