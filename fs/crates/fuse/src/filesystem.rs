@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use super::calling_thread::CallingThread;
 use super::convert;
 use super::lock_processes::LockProcesses;
-use super::readers::Readers;
+use super::readers::{Readers, has_request};
 use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
@@ -201,7 +201,8 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn receive<T>(&self, device: BorrowedFd<'_>, read: impl FnOnce() -> T) -> T {
-        self.readers.receive(device, !self.tasks.take_deferral(), read)
+        self.readers
+            .receive(&|| has_request(device), !self.tasks.take_deferral(), read)
     }
 
     fn interrupt(&self, unique: RequestId) -> bool {

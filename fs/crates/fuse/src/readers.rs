@@ -36,11 +36,12 @@ struct ReadersState {
 impl Readers {
     /// Calls `read` when it is this thread's turn. `may_poll` says that the last caller has its reply, so its next
     /// request may follow at once.
-    pub(super) fn receive<T>(&self, device: BorrowedFd<'_>, may_poll: bool, read: impl FnOnce() -> T) -> T {
-        self.receive_from(&|| has_request(device), may_poll, read)
-    }
-
-    fn receive_from<T>(&self, has_request: &dyn Fn() -> bool, may_poll: bool, read: impl FnOnce() -> T) -> T {
+    pub(super) fn receive<T>(
+        &self,
+        has_request: &dyn Fn() -> bool,
+        may_poll: bool,
+        read: impl FnOnce() -> T,
+    ) -> T {
         let mut state = self.state.lock();
         if state.has_waiter {
             self.stand_by(&mut state, has_request);
@@ -84,7 +85,7 @@ impl Readers {
 }
 
 /// An error counts as a request, because the read must report it.
-fn has_request(device: BorrowedFd<'_>) -> bool {
+pub(super) fn has_request(device: BorrowedFd<'_>) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0)
 }
 
@@ -158,7 +159,7 @@ mod tests {
             for _ in 0..THREADS {
                 scope.spawn(|| {
                     let mut byte = [0];
-                    while readers.receive_from(&counted, true, || (&device).read(&mut byte).unwrap()) == 1 {
+                    while readers.receive(&counted, true, || (&device).read(&mut byte).unwrap()) == 1 {
                         handle(byte[0]);
                     }
                 });
