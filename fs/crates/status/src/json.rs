@@ -16,9 +16,10 @@ struct JudgedStatus<'a> {
 
 impl Status {
     pub fn to_json(&self) -> serde_json::Result<String> {
+        let findings = self.findings();
         serde_json::to_string_pretty(&JudgedStatus {
-            urgency: self.urgency(),
-            findings: self.findings(),
+            urgency: Urgency::of(&findings),
+            findings,
             nodes_may_fail: self.cluster.nodes_may_fail(),
             status: self,
         })

@@ -62,7 +62,8 @@ impl AlertMessage {
 
     /// A message that ends with the current state.
     fn of_state(title: &str, lines: &str, status: &Status) -> Self {
-        let (urgency, findings) = (status.urgency(), status.findings());
+        let findings = status.findings();
+        let urgency = Urgency::of(&findings);
         let worst = findings.first().map(|finding| finding.public_text().to_owned());
         let state: Vec<_> = worst.into_iter().chain(status.state()).collect();
         let text = format!("{lines}Now {}: {}\n", urgency.word(), state.join(" "));

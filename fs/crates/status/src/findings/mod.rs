@@ -55,8 +55,13 @@ impl Status {
     /// The urgency of the most urgent finding.
     #[must_use]
     pub fn urgency(&self) -> Urgency {
-        self.findings()
-            .first()
-            .map_or(Urgency::Ok, |finding| finding.urgency)
+        Urgency::of(&self.findings())
+    }
+}
+
+impl Urgency {
+    /// Takes the result of [`Status::findings`].
+    pub(crate) fn of(findings: &[Finding]) -> Self {
+        findings.first().map_or(Self::Ok, |finding| finding.urgency)
     }
 }

@@ -12,7 +12,7 @@ impl Status {
     #[must_use]
     pub fn headline(&self) -> String {
         let findings = self.findings();
-        let urgency = findings.first().map_or(Urgency::Ok, |finding| finding.urgency);
+        let urgency = Urgency::of(&findings);
         let word = urgency.word();
         let indent = " ".repeat(word.len() + 1);
         let mut text = format!("{word}:");
