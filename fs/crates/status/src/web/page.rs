@@ -1,6 +1,7 @@
 //! The status as one HTML page, without scripts or other resources.
 
 use std::cmp::Reverse;
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -23,12 +24,12 @@ const VOLUMES_SHOWN: usize = 20;
 const EVENTS_SHOWN: usize = 8;
 
 /// Allows only the page's own style sheet. Browsers that know hashes ignore `unsafe-inline`, and older ones need it.
-pub(super) fn security_policy() -> String {
+pub(super) static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = BASE64_STANDARD.encode(Sha256::digest(STYLE));
     format!(
         "default-src 'none'; style-src 'sha256-{hash}' 'unsafe-inline'; base-uri 'none'; form-action 'none'"
     )
-}
+});
 
 pub(super) fn render(status: &Status) -> String {
     let mut page = StatusPage {

@@ -85,6 +85,6 @@ async fn answer(cache: Arc<StatusCache>, request: Request<()>) -> hyper::http::R
         .header(header::ALLOW, "GET, HEAD")
         .header(header::CACHE_CONTROL, "no-store")
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
-        .header(header::CONTENT_SECURITY_POLICY, super::page::security_policy())
+        .header(header::CONTENT_SECURITY_POLICY, &*super::page::SECURITY_POLICY)
         .body(Full::new(body))
 }
