@@ -204,21 +204,34 @@ fn restic_is_ended_at_its_limits() {
     );
 }
 
+fn pax_archive(records: &str, has_entry: bool) -> Vec<u8> {
+    let header = |kind: u8, size: usize| {
+        let mut block = vec![0; 512];
+        for field in [100, 108, 116] {
+            block[field] = b'0';
+        }
+        block[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
+        block[156] = kind;
+        block
+    };
+    let mut archive = [header(b'x', records.len()), records.into()].concat();
+    archive.resize(archive.len().next_multiple_of(512), 0);
+    archive.extend(header(b'0', 0).into_iter().filter(|_| has_entry));
+    archive
+}
+
+#[test]
+fn fuzz_tar_headers() {
+    let sample = pax_archive("12 path=a/b\n10 size=7\n8 uid=1\n", true);
+    bramble_fuzz::run("headers of tar", &[sample], &|mut archive| {
+        tar::next_entry(&mut archive).is_ok()
+    });
+}
+
 proptest! {
     #[test]
     fn damaged_pax_headers_cause_no_panic(records in "([0-9]{0,3} ?[a-z]{0,4}=?.{0,4}\n?){0,6}", has_entry: bool) {
-        let header = |kind: u8, size: usize| {
-            let mut block = vec![0; 512];
-            for field in [100, 108, 116] {
-                block[field] = b'0';
-            }
-            block[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
-            block[156] = kind;
-            block
-        };
-        let mut archive = [header(b'x', records.len()), records.clone().into_bytes()].concat();
-        archive.resize(archive.len().next_multiple_of(512), 0);
-        archive.extend(header(b'0', 0).into_iter().filter(|_| has_entry));
+        let archive = pax_archive(&records, has_entry);
         prop_assert!(tar::next_entry(&mut &archive[..]).is_err() || has_entry);
     }
 }
