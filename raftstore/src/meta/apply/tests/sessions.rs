@@ -7,15 +7,7 @@ use crate::meta::apply::sessions::ANSWERS_MAX;
 use crate::meta::*;
 
 fn proposal(session: SessionId, seq: u64, ack_floor: u64, name: &str) -> Proposal {
-    let new = NewInode {
-        kind: FileKind::Regular,
-        mode: 0o644,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
-    };
+    let new = owned_by_root(FileKind::Regular, 0o644);
     let name = Bytes::copy_from_slice(name.as_bytes());
     Proposal {
         session,

@@ -116,15 +116,7 @@ impl RandomHistory {
             0..4 => {
                 let kind =
                     [FileKind::Regular, FileKind::Regular, FileKind::Directory][self.rng.random_range(0..3)];
-                let new = NewInode {
-                    kind,
-                    mode: 0o755,
-                    umask: 0,
-                    uid: 0,
-                    gid: 0,
-                    rdev: 0,
-                    target: Bytes::new(),
-                };
+                let new = owned_by_root(kind, 0o755);
                 let ino = self.reserved.next().filter(|_| self.rng.random());
                 Op::Create {
                     parent,

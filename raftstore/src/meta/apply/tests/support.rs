@@ -280,15 +280,7 @@ impl Bench {
     }
 
     pub(super) fn open_or_create(&self, parent: Ino, name: &str) -> Answer {
-        let new = NewInode {
-            kind: FileKind::Regular,
-            mode: 0o644,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            target: Bytes::new(),
-        };
+        let new = owned_by_root(FileKind::Regular, 0o644);
         self.submit(Op::Create {
             parent,
             name: Bytes::copy_from_slice(name.as_bytes()),
@@ -414,5 +406,17 @@ pub(super) fn config() -> ProptestConfig {
         cases: config.cases.div_ceil(4),
         failure_persistence: None,
         ..config
+    }
+}
+
+pub(super) fn owned_by_root(kind: FileKind, mode: u32) -> NewInode {
+    NewInode {
+        kind,
+        mode,
+        umask: 0,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        target: Bytes::new(),
     }
 }

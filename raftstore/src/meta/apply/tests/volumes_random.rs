@@ -120,19 +120,14 @@ impl Random {
             0..25 => Op::Create {
                 parent: self.ino(),
                 name: self.name().into(),
-                new: NewInode {
-                    kind: if self.rng.random_ratio(2, 5) {
+                new: owned_by_root(
+                    if self.rng.random_ratio(2, 5) {
                         FileKind::Directory
                     } else {
                         FileKind::Regular
                     },
-                    mode: 0o755,
-                    umask: 0,
-                    uid: 0,
-                    gid: 0,
-                    rdev: 0,
-                    target: Bytes::new(),
-                },
+                    0o755,
+                ),
                 exclusive: true,
                 ino: None,
             },
