@@ -23,6 +23,14 @@ const TARGETS: &[(&str, &str)] = &[
     ("bramble_backend::mount_log", "bramble::mount_log"),
     ("bramble_base::mount", "bramble::fuse"),
     ("bramble_base", "bramble"),
+    (
+        "bramble_cluster::server::cluster::join",
+        "bramble::cluster::server::cluster",
+    ),
+    (
+        "bramble_daemon::node::swarm_host",
+        "bramble::cluster::server::swarm",
+    ),
     ("bramble_daemon::node::founding", "bramble::daemon::found"),
     ("bramble_daemon::node::", "bramble::daemon::"),
     ("bramble_daemon::process", "bramble::daemon"),
