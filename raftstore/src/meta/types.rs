@@ -28,8 +28,11 @@ pub const ROOT_INO: Ino = 1;
 /// - 4: the rules of each constant below that has this value.
 /// - 5: shared records.
 /// - 6: snapshots that copy nothing, and copies in steps.
-/// - 7: the rules of each constant below that has this value.
-pub const FEATURE_LEVEL: u32 = 7;
+/// - 7 and 8: the rules of each constant below that has this value.
+pub const FEATURE_LEVEL: u32 = 8;
+
+/// From this feature level on, one operation can move bytes that several files or snapshots share.
+pub const RELOCATIONS_LEVEL: u32 = 8;
 
 /// From this feature level on, any node with room may stand in for a home of a chunk.
 pub const STAND_INS_LEVEL: u32 = 7;

@@ -264,7 +264,7 @@ fn nodes_and_placement_change() {
 
 #[test]
 fn the_feature_level_only_rises() {
-    let bench = Bench::new();
+    let bench = Bench::at_level(6);
     let set = |level| bench.local.system(Op::SetFeatureLevel { level }).unwrap().1;
     for (level, reached) in [(7, 7), (3, 7), (8, 8)] {
         assert_eq!(set(level), Ok(Reply::Done));
