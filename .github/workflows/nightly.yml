@@ -25,6 +25,7 @@ jobs:
           - full cluster
           - full alerts
           - full measurements
+          - full aged
           - full monitoring
           - full sites
           - full spare-card

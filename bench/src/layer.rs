@@ -108,6 +108,13 @@ pub fn read_all(file: &mut dyn OpenFile, buffer: &mut [u8], offset: u64) -> io::
     Ok(())
 }
 
+/// What `df` shows.
+#[derive(Debug, Clone, Copy)]
+pub struct Space {
+    pub used_bytes: u64,
+    pub available_bytes: u64,
+}
+
 /// A real directory. It keeps a file descriptor open, so it also works for a directory in another mount
 /// namespace, which is reached through `/proc/PID/root`.
 #[derive(Debug)]
@@ -117,6 +124,15 @@ impl Directory {
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Self(rustix::fs::openat(CWD, path, flags, Mode::empty())?))
+    }
+
+    /// The space of the directory's filesystem.
+    pub fn space(&self) -> io::Result<Space> {
+        let stat = rustix::fs::fstatvfs(&self.0)?;
+        Ok(Space {
+            used_bytes: stat.f_blocks.saturating_sub(stat.f_bfree) * stat.f_frsize,
+            available_bytes: stat.f_bavail * stat.f_frsize,
+        })
     }
 
     fn subdirectory(&self, path: &str) -> io::Result<OwnedFd> {

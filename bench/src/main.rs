@@ -30,6 +30,8 @@ enum Command {
     /// Simulates hosts with slow devices on this machine, and runs the jobs on several filesystems there.
     /// Needs root.
     Lab(lab::Options),
+    /// Overwrites files in the lab until the store is steady. Reports rates, space and wear. Needs root.
+    Aged(lab::aged::AgedOptions),
 }
 
 #[derive(Debug, Args)]
@@ -72,6 +74,7 @@ fn main() -> ExitCode {
         Command::Run(args) => run_jobs(&args),
         Command::Compare(args) => compare_reports(&args),
         Command::Lab(options) => lab::run(&options),
+        Command::Aged(options) => lab::aged::run(&options),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster alerts measurements monitoring sites spare-card upgrade arm64 install"
+FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites spare-card upgrade arm64 install"
 
 # Goes on after a failed part, because a run takes hours.
 full() {
@@ -26,13 +26,21 @@ full_part() {
             run_units
             ;;
         simulation:) BRAMBLE_PROFILE=simulation scripts/simulate --minutes 30 --first-seed "$BRAMBLE_TEST_SEED" ;;
+        aged:)
+            need_mounts
+            want_packages mariadb-client-core mariadb-server-core sysbench
+            build_cluster dev install_cluster_tools
+            "$CARGO_TARGET_DIR/debug/bramble-bench" aged --bramble "${BRAMBLE:-$CARGO_TARGET_DIR/debug/bramble}" \
+                --mariadb --device-size 4g --fill 70% --writers 4 --seconds $((${BRAMBLE_TEST_MINUTES:-30} * 60)) \
+                --seed "$BRAMBLE_TEST_SEED" --logs "$logs"
+            ;;
         arm64:)
             want_packages fio fuse3
             # The long versions of the tests are too slow for an emulator.
             env -u BRAMBLE_TEST_FULL scripts/test-arm64
             ;;
         install:) check_install ;;
-        style:* | fuzz:* | simulation:* | arm64:* | install:*) die "the part $part takes no filter" ;;
+        style:* | fuzz:* | simulation:* | aged:* | arm64:* | install:*) die "the part $part takes no filter" ;;
         *) full_cluster ;;
     esac
 }

@@ -2,7 +2,7 @@
 
 mod ini;
 mod options;
-mod units;
+pub(crate) mod units;
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Parses a size: `512`, `4k`, `1m`, `2g`, `1t`, also `4kb` and `4kib`. One k is 1024 bytes.
-pub(super) fn bytes(text: &str) -> Option<u64> {
+pub(crate) fn bytes(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let (digits, unit) = split(&lower);
     let shift = match unit.trim_end_matches('b').trim_end_matches('i') {

@@ -51,9 +51,8 @@ impl DeviceKind {
 
 const CGROUP_V1: &str = "/sys/fs/cgroup/blkio";
 const CGROUP_V2: &str = "/sys/fs/cgroup";
-const SIZE_BYTES: u64 = 4 << 30;
-/// Number of inodes that mkfs.ext4 creates on such a device by default.
-const INODES_DEFAULT: u64 = SIZE_BYTES >> 14;
+/// By default, mkfs.ext4 creates one inode for this much space.
+const INODE_SPACE_BYTES: u64 = 16 << 10;
 
 /// A loop device with an ext4 filesystem. The host mounts it later.
 #[derive(Debug)]
@@ -67,11 +66,17 @@ pub struct Device {
 
 impl Device {
     /// Creates a device with room for `files` files, and sets its limits. Its data is in a file in `dir`.
-    pub fn new(janitor: &Janitor, dir: &Path, device_kind: DeviceKind, files: u64) -> Result<Self> {
+    pub fn new(
+        janitor: &Janitor,
+        dir: &Path,
+        device_kind: DeviceKind,
+        bytes: u64,
+        files: u64,
+    ) -> Result<Self> {
         let image = dir.join("image");
-        files::make_sparse(&image, SIZE_BYTES)?;
+        files::make_sparse(&image, bytes)?;
         // Without lazy initialisation, ext4 does not write in the background during measurements.
-        let inodes = if files > INODES_DEFAULT / 2 {
+        let inodes = if files > bytes / INODE_SPACE_BYTES / 2 {
             // GlusterFS also needs inodes for its internal directories, at most 65,536.
             format!("-N {}", files + files / 8 + 100_000)
         } else {

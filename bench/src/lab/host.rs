@@ -25,6 +25,7 @@ use crate::{Error, Result, files};
 pub struct Hardware<'a> {
     /// The kind of device of each host.
     pub device_kind: DeviceKind,
+    pub device_bytes: u64,
     /// The rate of each host's link, in the format of tc, such as 1gbit.
     pub link: &'a str,
     /// Number of files that a device must be able to store.
@@ -158,7 +159,13 @@ impl Host {
         for dir in [base.clone(), base.join("device"), base.join("mnt")] {
             files::make_dir(&dir)?;
         }
-        let device = Device::new(janitor, &base, hardware.device_kind, hardware.files)?;
+        let device = Device::new(
+            janitor,
+            &base,
+            hardware.device_kind,
+            hardware.device_bytes,
+            hardware.files,
+        )?;
         let link = hardware.link;
         let ip = format!("10.79.0.{number}");
         let switch = format!("{tag}-switch");
@@ -264,6 +271,26 @@ impl Host {
         directory
             .sync_tree(".")
             .map_err(Error::io("sync", &self.device_dir))
+    }
+
+    /// Bytes that files take on the host's device.
+    pub fn device_used_bytes(&self) -> Result<u64> {
+        let space = directory_of(self.holder.id(), &self.device_dir)?.space();
+        Ok(space.map_err(Error::io("measure", &self.device_dir))?.used_bytes)
+    }
+
+    /// The part of [`Host::used`] that the device counts. It is much cheaper to read.
+    pub fn device_counters(&self) -> Result<HostUse> {
+        self.device.counters()
+    }
+
+    /// Drops the cached pages of all files on the host's device. Other labs on the machine keep theirs.
+    pub fn drop_cache(&self) -> Result<()> {
+        self.sync()?;
+        let mut find = self.client_command("find");
+        find.arg(&self.device_dir);
+        let words = "-ignore_readdir_race -type f -exec dd if={} iflag=nocache count=0 status=none ;";
+        run(find.args(words.split(' '))).map(drop)
     }
 
     /// Kills all daemons and other programs on the host.

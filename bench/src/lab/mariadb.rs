@@ -11,8 +11,9 @@ use crate::run::{Observer as _, Outcome};
 use crate::stats::{Series, Stats};
 use crate::{Error, Result};
 
-const TABLES: u32 = 4;
-const ROWS: u32 = 25_000;
+pub const PROGRAMS: [&str; 4] = ["mariadbd", "mariadb-install-db", "mariadb", "sysbench"];
+pub const TABLES: u32 = 4;
+const ROWS: u64 = 25_000;
 const SOCKET: &str = "/run/lab-mariadb.sock";
 const PID: &str = "/run/lab-mariadb.pid";
 
@@ -48,15 +49,20 @@ pub fn oltp(bench: &Bench, threads: u32, seed: usize) -> Result<Outcome> {
 pub fn kill(bench: &Bench) -> Result<()> {
     let database = Database::on(bench)?;
     if database.sql("DO 0").is_ok() {
-        database.sh(&format!("kill -9 $(cat {PID})"))?;
+        database.kill()?;
     }
     Ok(())
 }
 
-/// A MariaDB server on the first host.
-struct Database<'a> {
-    host: &'a Host,
-    limit: Duration,
+/// A MariaDB server on a host.
+pub struct Database<'a> {
+    pub host: &'a Host,
+    /// Longest time for each command.
+    pub limit: Duration,
+    /// Rows of each table.
+    pub rows: u64,
+    /// Further options of the server.
+    pub settings: &'a str,
 }
 
 impl<'a> Database<'a> {
@@ -64,12 +70,14 @@ impl<'a> Database<'a> {
         Ok(Self {
             host: bench.hosts.first()?,
             limit: bench.limit,
+            rows: ROWS,
+            settings: "",
         })
     }
 
     /// Starts a server on the measured filesystem, and loads its tables. Afterwards its memory has many
     /// unwritten pages, as in any busy database. It writes them during the measurement.
-    fn start(&self, data: &Path) -> Result<()> {
+    pub fn start(&self, data: &Path) -> Result<()> {
         // Creating the system tables takes thousands of small writes, so this happens in memory. The server
         // replaces the redo log of 8 MiB with a new one on the measured filesystem. So the measurement begins
         // with a new redo log.
@@ -83,14 +91,23 @@ impl<'a> Database<'a> {
         self.run_server(data)?;
         self.sql("CREATE DATABASE sbtest; SET GLOBAL innodb_flush_log_at_trx_commit=0")?;
         self.sysbench("--rand-seed=1 prepare")?;
-        self.sql("SET GLOBAL innodb_flush_log_at_trx_commit=1")
+        self.sql("SET GLOBAL innodb_flush_log_at_trx_commit=1").map(drop)
     }
 
-    fn run_server(&self, data: &Path) -> Result<()> {
+    /// Kills the server, and waits until it has closed its files.
+    pub fn kill(&self) -> Result<()> {
+        self.sh(&format!(
+            "pid=$(cat {PID}); kill -9 $pid; while ls /proc/$pid/task/*/fd/* >/dev/null 2>&1; do sleep 0.1; done"
+        ))
+        .map(drop)
+    }
+
+    pub fn run_server(&self, data: &Path) -> Result<()> {
         self.sh(&format!(
             "mariadbd --no-defaults --user=root --datadir={} --socket={SOCKET} --skip-networking \
-               --pid-file={PID} >>{} 2>&1 </dev/null &",
+               --pid-file={PID} {} >>{} 2>&1 </dev/null &",
             data.display(),
+            self.settings,
             self.host.log.display()
         ))?;
         wait_for("MariaDB to answer", self.limit, || Ok(self.sql("DO 0").is_ok()))
@@ -98,24 +115,32 @@ impl<'a> Database<'a> {
 
     fn measure(&self, bench: &Bench, job: Job, seed: usize) -> Result<Outcome> {
         bench.meter.begins(&job);
-        let seconds = bench.time.as_secs().max(1);
-        let text = self.sysbench(&format!(
-            "--rand-seed={seed} --threads={} --time={seconds} --histogram --report-interval=1 run",
-            job.clones
-        ));
+        let outcome = self.transact(job.clone(), &format!("--rand-seed={seed}"));
         bench.meter.ended(&job);
-        outcome(job, &text?)
+        outcome
     }
 
-    fn sql(&self, text: &str) -> Result<()> {
-        self.sh(&format!("mariadb --socket={SOCKET} -e '{text}'"))
-            .map(drop)
+    /// Runs transactions for the job's time. `choice` has sysbench's options that choose the rows.
+    pub fn transact(&self, job: Job, choice: &str) -> Result<Outcome> {
+        let seconds = job.runtime.unwrap_or_default().as_secs().max(1);
+        let text = self.sysbench(&format!(
+            "{choice} --threads={} --time={seconds} --histogram --report-interval=1 run",
+            job.clones
+        ))?;
+        outcome(job, &text)
+    }
+
+    pub fn sql(&self, text: &str) -> Result<String> {
+        self.sh(&format!(
+            "mariadb --socket={SOCKET} --skip-column-names -e '{text}'"
+        ))
     }
 
     fn sysbench(&self, what: &str) -> Result<String> {
         self.sh(&format!(
             "sysbench oltp_write_only --db-driver=mysql --mysql-socket={SOCKET} --mysql-user=root \
-             --tables={TABLES} --table-size={ROWS} {what}"
+             --tables={TABLES} --table-size={} {what}",
+            self.rows
         ))
     }
 

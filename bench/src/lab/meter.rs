@@ -92,7 +92,7 @@ impl<'a> Meter<'a> {
     }
 
     /// Syncs the devices of these filesystems until their hosts are quiet.
-    fn wait_for_quiet(&self, systems: &[&Hosts]) -> Result<()> {
+    pub fn wait_for_quiet(&self, systems: &[&Hosts]) -> Result<()> {
         let start = SystemClock.now();
         let hosts = || systems.iter().flat_map(|hosts| hosts.all());
         let used = || hosts().map(Host::used).collect::<Result<Vec<_>>>();

@@ -1,6 +1,7 @@
 //! The lab simulates hosts with slow devices on this machine, and runs the same jobs on several filesystems
 //! there.
 
+pub mod aged;
 mod command;
 mod database;
 mod device;
@@ -183,25 +184,11 @@ fn measure(systems: &[System], steps: &[Step], options: &Options, results: &mut 
 }
 
 fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(Error::Usage(
-            "the lab creates namespaces and mounts: run it as root".to_owned(),
-        ));
-    }
-    let mut programs = vec![
-        "ip",
-        "tc",
-        "nsenter",
-        "unshare",
-        "losetup",
-        "mkfs.ext4",
-        "xargs",
-        "timeout",
-    ];
+    let mut programs = Vec::new();
     for step in steps {
         match step {
             Step::Sqlite(_) => programs.push("sqlite3"),
-            Step::Mariadb(_) => programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "sysbench"]),
+            Step::Mariadb(_) => programs.extend(mariadb::PROGRAMS),
             Step::Web => programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "php", "apache2"]),
             Step::Jobs(..) | Step::Fill(_) | Step::Remove(_) => {}
         }
@@ -212,7 +199,41 @@ fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
     if options.systems.contains(&System::Glusterfs) {
         programs.push("glusterd");
     }
-    for program in programs {
+    check_tools(&programs)?;
+    if let Some(baseline) = options.baseline.as_ref().filter(|path| !path.is_file()) {
+        return Err(Error::Usage(format!(
+            "{} is missing: check the path after --baseline",
+            baseline.display()
+        )));
+    }
+    if options
+        .systems
+        .iter()
+        .any(|system| options.program(*system).is_some())
+    {
+        check_bramble(&options.bramble)?;
+    }
+    Ok(())
+}
+
+/// Checks that this process can build hosts, and that the machine also has the programs `more`.
+fn check_tools(more: &[&str]) -> Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::Usage(
+            "the lab creates namespaces and mounts: run it as root".to_owned(),
+        ));
+    }
+    let programs = [
+        "ip",
+        "tc",
+        "nsenter",
+        "unshare",
+        "losetup",
+        "mkfs.ext4",
+        "xargs",
+        "timeout",
+    ];
+    for program in programs.iter().chain(more) {
         let found = std::env::var_os("PATH")
             .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).exists()));
         if !found {
@@ -225,23 +246,15 @@ fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
             )));
         }
     }
-    if let Some(baseline) = options.baseline.as_ref().filter(|path| !path.is_file()) {
-        return Err(Error::Usage(format!(
-            "{} is missing: check the path after --baseline",
-            baseline.display()
-        )));
-    }
-    if options
-        .systems
-        .iter()
-        .any(|system| options.program(*system).is_some())
-        && !options.bramble.exists()
-    {
-        let what = format!(
-            "{} is missing: build it with 'cargo build --release -p bramble', or give its path with --bramble",
-            options.bramble.display()
-        );
-        return Err(Error::Usage(what));
-    }
     Ok(())
+}
+
+fn check_bramble(program: &Path) -> Result<()> {
+    if program.exists() {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "{} is missing: build it with 'cargo build --release -p bramble', or give its path with --bramble",
+        program.display()
+    )))
 }

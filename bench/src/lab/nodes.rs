@@ -107,7 +107,8 @@ impl Nodes {
         serde_json::from_slice(&printed.stdout).ok()
     }
 
-    fn command(&self, host: &Host, words: &[&str]) -> Command {
+    /// Creates a command of the bramble program for the node on `host`.
+    pub fn command(&self, host: &Host, words: &[&str]) -> Command {
         let store = if self.under_systemd {
             systemd::STORE.into()
         } else {

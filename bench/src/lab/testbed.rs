@@ -49,6 +49,7 @@ impl<'a> Testbed<'a> {
         };
         let hardware = Hardware {
             device_kind: options.device_kind,
+            device_bytes: 4 << 30,
             link: &options.link,
             files: steps.iter().filter_map(files).sum(),
         };
@@ -206,7 +207,7 @@ fn progress(system: System) -> Progress {
 }
 
 /// Programs on the hosts have a different working directory, so they need absolute paths.
-fn absolute(path: &Path) -> Result<PathBuf> {
+pub fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).map_err(Error::io("find", path))
 }
 

@@ -1,0 +1,61 @@
+//! The results of the aged benchmark, and their table.
+
+use crate::report::table::{self, Table};
+
+/// The results of one filesystem.
+pub struct Figures {
+    system: &'static str,
+    rows: Vec<(String, f64)>,
+}
+
+impl Figures {
+    pub fn new(system: &'static str) -> Self {
+        Self {
+            system,
+            rows: Vec::new(),
+        }
+    }
+
+    /// Also prints the figure, so that an interrupted run keeps it.
+    pub fn add(&mut self, name: &str, value: f64) {
+        eprintln!("{}: {name}: {}", self.system, figure(value));
+        self.rows.push((name.to_owned(), value));
+    }
+
+    fn get(&self, name: &str) -> f64 {
+        self.rows
+            .iter()
+            .find(|row| row.0 == name)
+            .map_or(f64::NAN, |row| row.1)
+    }
+}
+
+/// A column for each filesystem, and the ratios of the first one to the others.
+pub fn side_by_side(columns: &[Figures]) -> Table {
+    let others = || columns.iter().skip(1);
+    let mut head = vec![String::new()];
+    head.extend(columns.iter().map(|column| column.system.to_owned()));
+    head.extend(others().map(|column| format!("x {}", column.system)));
+    let mut table = Table::new(head);
+    for (name, _) in columns.iter().flat_map(|column| &column.rows) {
+        if table.rows().iter().all(|row| row[0] != *name) {
+            let values = columns.iter().map(|column| column.get(name));
+            let ratios = others().map(|column| columns[0].get(name) / column.get(name));
+            table.row([name.clone()].into_iter().chain(values.chain(ratios).map(figure)));
+        }
+    }
+    table
+}
+
+pub fn figure(value: f64) -> String {
+    match value {
+        _ if !value.is_finite() => "-".to_owned(),
+        _ if value.fract() == 0.0 => table::grouped(value as u64),
+        ..10.0 => format!("{value:.2}"),
+        _ => table::number(value),
+    }
+}
+
+pub fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
