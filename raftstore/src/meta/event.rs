@@ -39,6 +39,8 @@ pub enum Event {
     Orphaned { ino: Ino },
     /// A chunk got its first reference. Not sent for log payloads.
     ChunkAdded { id: ChunkId },
+    /// A file uses fewer bytes of a chunk that still has references. Not sent for log payloads.
+    ChunkShrunk { id: ChunkId },
     /// A chunk lost its last reference. Not sent for log payloads.
     ///
     /// Keep the bytes until the chunk's session has ended or its `chunk_floor` is above the chunk. Until

@@ -162,6 +162,16 @@ pub struct FileMerge {
     pub expected: Vec<Extent>,
 }
 
+/// An extent whose bytes were copied into a new chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relocation {
+    pub ino: Ino,
+    /// Only the parts that have not changed since then move.
+    pub expected: Extent,
+    /// Where its bytes begin in the new chunk.
+    pub offset: u32,
+}
+
 /// An operation on the state. Names of entries are raw bytes: at most [`NAME_BYTES_MAX`], not empty, not `.`
 /// or `..`, without `/` and NUL.
 ///
@@ -390,6 +400,13 @@ pub enum Op {
         name: String,
         /// Its version must follow the stored one.
         record: SharedRecord,
+    },
+    /// As [`Op::MergeFiles`], but extents may share bytes of the new chunk. Needs feature level 8.
+    Relocate {
+        /// The new chunk.
+        chunk: ChunkId,
+        /// The extents whose bytes it holds.
+        extents: Vec<Relocation>,
     },
 }
 

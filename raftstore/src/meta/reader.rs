@@ -182,6 +182,11 @@ impl Reader {
         tables::chunks(self.kv.as_ref(), after, chunks_max)
     }
 
+    /// The files that refer to a chunk.
+    pub fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError> {
+        tables::chunk_use(self.kv.as_ref(), id)
+    }
+
     /// Up to `chunks_max` chunks with the files that refer to them, in order, starting after `after`. Without
     /// log payloads.
     pub fn chunk_uses(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkUse>, KvError> {

@@ -230,7 +230,7 @@ fn may_repropose(attempt: ProposalAttempt, op: &Op, session: SessionId) -> bool 
         // These ops rely on leases, which ended with the session.
         Op::Batch { .. } | Op::Flush { .. } | Op::Create { ino: Some(_), .. } => true,
         Op::Merge { runs, .. } => runs.iter().any(|run| run.chunk.session == session.0),
-        Op::MergeFiles { chunk, .. } => chunk.session == session.0,
+        Op::MergeFiles { chunk, .. } | Op::Relocate { chunk, .. } => chunk.session == session.0,
         _ => false,
     };
     attempt == ProposalAttempt::First && !refers_to_session

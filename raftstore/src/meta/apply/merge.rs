@@ -2,7 +2,7 @@
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
-use crate::meta::{FileMerge, Merge, ProjectId, Reply, history, keys, tables, value};
+use crate::meta::{FileMerge, Merge, ProjectId, Relocation, Reply, history, keys, tables, value};
 
 use super::sessions;
 use super::step::{Fail, Step, malformed};
@@ -62,6 +62,22 @@ pub(super) fn merge_files(
         }
         let len = bytes_of(&file.expected)?;
         offset = offset.saturating_add(u32::try_from(len).unwrap_or(u32::MAX));
+    }
+    Ok(Reply::Done)
+}
+
+/// As [`merge_files`], with a place of its own for each extent.
+pub(super) fn relocate(
+    step: &mut Step<'_, '_>,
+    chunk: ChunkId,
+    extents: &[Relocation],
+) -> Result<Reply, Fail> {
+    sessions::check_chunk(step.txn, chunk)?;
+    for moved in extents {
+        check_fits(bytes_of(&[moved.expected])?.saturating_add(moved.offset.into()))?;
+        if let Some(file) = find(step, moved.ino)? {
+            replace_all(step, &file, &[moved.expected], chunk, moved.offset)?;
+        }
     }
     Ok(Reply::Done)
 }

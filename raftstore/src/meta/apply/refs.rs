@@ -19,13 +19,13 @@ impl RefChanges {
         *delta = delta.saturating_add(bytes);
     }
 
-    /// Writes the changed counts. Sends events for chunks that got their first reference or lost their last
-    /// one.
+    /// Writes the changed counts. Sends events for chunks that got their first reference, or lost any.
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
             let mut changed = Vec::new();
             let (mut rows_change, mut had_reference, mut has_reference) = (false, false, false);
             let last_ino = files.keys().next_back().copied().unwrap_or_default();
+            let has_shrunk = id.payload_index().is_none() && files.values().any(|delta| *delta < 0);
             for (ino, delta) in files {
                 let old = tables::chunk_ref(txn, id, ino)?;
                 let new = add("a chunk's count of live bytes", old, delta)?;
@@ -36,8 +36,8 @@ impl RefChanges {
                     changed.push((ino, new));
                 }
             }
-            let liveness_may_change = rows_change && id.payload_index().is_none();
-            let was_live = liveness_may_change && (had_reference || txn.has_prefix(&keys::chunk(id))?);
+            let may_have_event = has_shrunk || (rows_change && id.payload_index().is_none());
+            let was_live = may_have_event && (had_reference || txn.has_prefix(&keys::chunk(id))?);
             for (ino, live_bytes) in changed {
                 let key = keys::chunk_ref(id, ino).into();
                 match live_bytes {
@@ -45,13 +45,14 @@ impl RefChanges {
                     _ => txn.put(key, value::encode(&live_bytes)?),
                 }
             }
-            if liveness_may_change {
+            if may_have_event {
                 match (
                     was_live,
                     has_reference || tables::chunk_is_live_near(txn, id, last_ino)?,
                 ) {
                     (false, true) => events.push(Event::ChunkAdded { id }),
                     (true, false) => events.push(Event::ChunkDead { id }),
+                    (true, true) if has_shrunk => events.push(Event::ChunkShrunk { id }),
                     _ => {}
                 }
             }

@@ -140,7 +140,10 @@ impl Leadership {
     /// [`WireError::Unknown`] if it may be, [`WireError::Malformed`] if it is too large for any journal.
     pub async fn propose(&self, proposal: Proposal) -> Result<Decided, WireError> {
         check_size(&proposal)?;
-        if !matches!(proposal.op, Op::Merge { .. } | Op::MergeFiles { .. }) {
+        if !matches!(
+            proposal.op,
+            Op::Merge { .. } | Op::MergeFiles { .. } | Op::Relocate { .. }
+        ) {
             self.proposals.fetch_add(1, Ordering::Relaxed);
         }
         match self.raft.client_write(proposal).await {

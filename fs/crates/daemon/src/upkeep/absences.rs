@@ -31,7 +31,10 @@ impl ChangeCounter {
 
 impl Observer for ChangeCounter {
     fn applied(&self, _index: u64, events: &[Event]) {
-        self.0.fetch_add(events.len() as u64, Ordering::Relaxed);
+        let changes = events
+            .iter()
+            .filter(|event| !matches!(event, Event::ChunkShrunk { .. }));
+        self.0.fetch_add(changes.count() as u64, Ordering::Relaxed);
     }
 }
 

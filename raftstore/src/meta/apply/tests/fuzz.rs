@@ -102,6 +102,14 @@ fn samples(bench: &Bench) -> Vec<Op> {
             ino,
             lock: reader.locks(ino).unwrap()[0],
         },
+        Op::Relocate {
+            chunk,
+            extents: vec![Relocation {
+                ino,
+                expected: expected[0],
+                offset: 7,
+            }],
+        },
         Op::MergeFiles {
             chunk,
             files: vec![FileMerge { ino, expected }],

@@ -182,7 +182,12 @@ impl Twin {
         }
         let (answer, mut events) = self.first.submit(time, op.clone(), payload.clone());
         // An overlay does not count references to chunks.
-        events.retain(|event| !matches!(event, Event::ChunkAdded { .. } | Event::ChunkDead { .. }));
+        events.retain(|event| {
+            !matches!(
+                event,
+                Event::ChunkAdded { .. } | Event::ChunkShrunk { .. } | Event::ChunkDead { .. }
+            )
+        });
         let (ahead, ahead_events) = match ahead {
             Ok((reply, events)) => (Ok(reply), events),
             Err(error) => (Err(error), Vec::new()),
