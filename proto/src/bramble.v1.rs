@@ -265,6 +265,9 @@ pub struct PutChunkRequest {
     /// delay the writer.
     #[prost(uint32, tag = "5")]
     pub enough: u32,
+    /// The chunk frees more than it takes, so it may use a part of the device's reserve.
+    #[prost(bool, tag = "6")]
+    pub from_cleaner: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutChunkResponse {
@@ -882,6 +885,12 @@ pub struct NodeStats {
     /// The node's weight for the placement: the size of its device less what other programs use. 0 if unknown.
     #[prost(uint64, tag = "10")]
     pub weight_bytes: u64,
+    /// Bytes that the cleaner can free on the device. `available_bytes` does not include them.
+    #[prost(uint64, tag = "11")]
+    pub garbage_bytes: u64,
+    /// `garbage_bytes` includes the chunks that lost their last reference up to this log entry.
+    #[prost(uint64, tag = "12")]
+    pub garbage_log_index: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -161,7 +161,11 @@ pub trait Backend: Propose {
     /// Reads verified bytes of a chunk or log payload from the nearest good copy.
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError>;
 
-    /// Space for file data in the cluster, for statfs.
+    /// Delays a write of `bytes` while writers would outrun the cleaner. Call it before the write is acknowledged, so
+    /// that a later sync need not wait.
+    async fn pace(&self, _bytes: u64) {}
+
+    /// Space for file data in the cluster, for statfs. Garbage counts as available.
     async fn space(&self) -> Result<ClusterSpace, BackendError>;
 
     /// Returns once the changes that `what` covers are on the devices of a majority.

@@ -3,9 +3,10 @@
 //! [`store`] keeps this node's chunks. [`ChunkReplicator`] writes a chunk to enough nodes for an fsync,
 //! reads it from the nearest good copy, and serves the other nodes. [`ChunkMaintenance`]
 //! fetches missing and damaged chunks and drops unneeded ones. [`Merger`] moves payloads out of old journal
-//! segments, and live bytes out of sparse chunks.
+//! segments. [`Cleaner`] moves live bytes out of sparse chunks.
 
 mod arriving;
+mod cleaner;
 mod floor;
 mod foreign;
 mod ids;
@@ -21,7 +22,6 @@ mod replication;
 mod replicator;
 mod serve;
 mod silent;
-mod sparse;
 pub mod store;
 mod targets;
 mod transport;
@@ -29,6 +29,7 @@ mod view;
 mod watcher;
 mod write;
 
+pub use self::cleaner::{Cleaner, CleaningNeed};
 pub use self::ids::ChunkNamer;
 pub use self::maintenance::{ChunkMaintenance, CopiesReport, MaintenanceOptions, ScrubPass, ScrubProgress};
 pub use self::merger::{Merger, MergerOptions};

@@ -17,18 +17,17 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, Extent, FileMerge, Ino, Merge, M
 use super::ids::ChunkNamer;
 use super::rate_limit::Budget;
 use super::replicator::ChunkReplicator;
+use super::view::PAGE_EXTENTS;
 
 /// Live payloads for each read of the metadata.
 const PAGE_ITEMS: usize = 4096;
-/// Extents of a file for each read of the metadata.
-const PAGE_EXTENTS: usize = 1024;
 /// Most extents that go into one chunk.
 const RUN_EXTENTS_MAX: usize = 2048;
 /// The rate limit counts at least this many bytes for a chunk, since even a small one costs a sync on three
 /// nodes and a log entry.
-const CHUNK_COST_BYTES: u64 = 64 << 10;
+pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
 /// Feature level from which on files may share a merged chunk.
-const SHARED_CHUNKS_LEVEL: u32 = 1;
+pub(super) const SHARED_CHUNKS_LEVEL: u32 = 1;
 /// Files that are merged at the same time, so that their chunks share the replicas' syncs.
 const FILES_AT_A_TIME: usize = 8;
 
@@ -41,8 +40,6 @@ pub struct MergerOptions {
     pub round_bytes_max: u64,
     /// Time between two checks for work.
     pub every: Duration,
-    /// Time between two passes over all chunks in search of sparse ones.
-    pub sparse_every: Duration,
 }
 
 impl Default for MergerOptions {
@@ -51,7 +48,6 @@ impl Default for MergerOptions {
             merge_bytes_per_s_max: 8 << 20,
             round_bytes_max: 4 << 20,
             every: Duration::from_secs(2),
-            sparse_every: Duration::from_secs(600),
         }
     }
 }
@@ -159,23 +155,22 @@ impl Merger {
             Ok(files)
         })
         .await?;
-        let pick = Pick::Payloads { below: target };
-        let mut progress = self.merge_files(files, pick, bytes_max).await?;
+        let mut progress = self.merge_files(files, target, bytes_max).await?;
         let view = Arc::clone(&self.replicator.view);
         let oldest = blocking(move || view.live_payloads(0, 1)).await?;
         progress.oldest = oldest.first().map(|item| item.log_index);
         Ok(progress)
     }
 
-    /// Moves the extents that `pick` selects into full chunks, until about `bytes_max` bytes were moved.
-    pub(super) async fn merge_files(
+    /// Moves the payloads below `target` into full chunks, until about `bytes_max` bytes were moved.
+    async fn merge_files(
         &self,
         files: impl IntoIterator<Item = Ino>,
-        pick: Pick,
+        target: u64,
         bytes_max: u64,
     ) -> Result<MergeProgress, BackendError> {
         let round = Round {
-            pick,
+            target,
             bytes_max,
             merged_bytes: AtomicU64::new(0),
             shares: self.replicator.view.feature_level()? >= SHARED_CHUNKS_LEVEL,
@@ -211,7 +206,7 @@ impl Merger {
             let Some(last) = page.last() else { break };
             offset = last.end();
             for extent in page {
-                let Some(id) = round.pick.of(&extent) else {
+                let Some(id) = round.payload_of(&extent) else {
                     continue;
                 };
                 if !run.has_room_for(&extent) {
@@ -286,32 +281,9 @@ impl Merger {
     }
 }
 
-/// Selects the extents to move.
-pub(super) enum Pick {
-    /// Payloads of log entries with a lower index.
-    Payloads { below: u64 },
-    /// Live bytes of these chunks.
-    Chunks(BTreeSet<ChunkId>),
-}
-
-impl Pick {
-    /// The chunk or payload behind an extent, if the extent is selected. An extent that is too long for a
-    /// chunk is never selected: it is contiguous and large already.
-    fn of(&self, extent: &Extent) -> Option<ChunkId> {
-        let Source::Chunk { id, .. } = extent.source else {
-            return None;
-        };
-        let picked = match self {
-            Self::Payloads { below } => id.payload_index().is_some_and(|index| index < *below),
-            Self::Chunks(chunks) => chunks.contains(&id),
-        };
-        (picked && extent.len <= u64::from(CHUNK_BYTES_MAX)).then_some(id)
-    }
-}
-
 /// The task and the progress of one [`Merger::merge_files`].
 struct Round {
-    pick: Pick,
+    target: u64,
     bytes_max: u64,
     merged_bytes: AtomicU64,
     /// Whether files may share a chunk. All nodes must support that.
@@ -321,6 +293,15 @@ struct Round {
 }
 
 impl Round {
+    /// The payload behind an extent, if it should move. An extent that is too long for a chunk stays: it is contiguous
+    /// and large already.
+    fn payload_of(&self, extent: &Extent) -> Option<ChunkId> {
+        let Source::Chunk { id, .. } = extent.source else {
+            return None;
+        };
+        (id.payload_index()? < self.target && extent.len <= u64::from(CHUNK_BYTES_MAX)).then_some(id)
+    }
+
     /// Adds the end of a file to the shared chunk. If it does not fit, it starts a new shared chunk and
     /// returns the previous one.
     fn share(&self, ino: Ino, run: ExtentRun) -> SharedRun {

@@ -24,6 +24,11 @@ impl Budget {
         }
     }
 
+    /// As [`Budget::take`], at a rate that grows with `urgency`. At 1 it has no limit.
+    pub(super) async fn take_urgently(&self, bytes: u64, urgency: f64) {
+        self.take((bytes as f64 * (1.0 - urgency)) as u64).await;
+    }
+
     /// Waits until the rate has caught up with all earlier bytes. The next call then waits for `bytes`.
     pub(super) async fn take(&self, bytes: u64) {
         let price = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s_max as f64);

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::replicator::ChunkReplicator;
-use super::store::ChunkStoreError;
+use super::store::{ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
@@ -42,6 +42,7 @@ pub(super) struct Replication<'a> {
     replicator: &'a ChunkReplicator,
     id: ChunkId,
     data: Bytes,
+    origin: ChunkOrigin,
     attempts: u32,
     durable: BTreeSet<NodeId>,
     /// Nodes that cannot store the chunk: their device is full, or this node's own store has failed.
@@ -63,11 +64,17 @@ pub(super) struct Replication<'a> {
 }
 
 impl<'a> Replication<'a> {
-    pub(super) fn new(replicator: &'a ChunkReplicator, id: ChunkId, data: Bytes) -> Self {
+    pub(super) fn new(
+        replicator: &'a ChunkReplicator,
+        id: ChunkId,
+        data: Bytes,
+        origin: ChunkOrigin,
+    ) -> Self {
         Self {
             replicator,
             id,
             data,
+            origin,
             attempts: 0,
             durable: BTreeSet::new(),
             unable: BTreeSet::new(),
@@ -83,7 +90,8 @@ impl<'a> Replication<'a> {
 
     /// Whether each node has got a request of its own. A chain does not show which of its nodes is silent.
     pub(super) fn has_asked_directly(&self) -> bool {
-        self.attempts > 1
+        // The cleaner needs the answer of each home.
+        self.attempts > 1 || self.origin == ChunkOrigin::Cleaner
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -121,9 +129,27 @@ impl<'a> Replication<'a> {
             "chunk {} has too few copies",
             self.id
         );
+        if self.origin == ChunkOrigin::Cleaner {
+            self.await_answering(targets).await;
+        }
         self.replicator
             .finish_in_background(std::mem::take(&mut self.copies), self.data.len());
         Ok(true)
+    }
+
+    /// Waits for the copies on all nodes that are not silent, so that cleaning does not turn three copies into two.
+    async fn await_answering(&mut self, targets: &CopyTargets) {
+        let end = Instant::now() + self.replicator.options.put_hedge_after;
+        while self.asked.iter().any(|node| !targets.silent.contains(node)) {
+            match tokio::time::timeout_at(end, self.copies.join_next()).await {
+                Ok(Some(Ok(copied))) => self.note(copied),
+                _ => return self.note_silence(),
+            }
+        }
+    }
+
+    pub(super) fn is_on_all(&self, nodes: &[NodeId]) -> bool {
+        nodes.iter().all(|node| self.durable.contains(node))
     }
 
     fn begin(&mut self, targets: &CopyTargets) {
@@ -202,7 +228,9 @@ impl<'a> Replication<'a> {
 
     fn start_local(&mut self, is_home: bool) {
         let node = self.replicator.node;
-        let stored = self.replicator.store_new(self.id, self.data.clone(), is_home);
+        let stored = self
+            .replicator
+            .store_new(self.id, self.data.clone(), is_home, self.origin);
         self.copies.spawn_boxed(async move {
             let result = match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -215,9 +243,9 @@ impl<'a> Replication<'a> {
 
     fn start_remote(&mut self, to: NodeId, chain: Vec<NodeId>, enough: u32) {
         let (transport, id, data) = (Arc::clone(&self.replicator.transport), self.id, self.data.clone());
-        let timeout = self.replicator.options.put_timeout;
+        let (timeout, origin) = (self.replicator.options.put_timeout, self.origin);
         self.copies.spawn_boxed(async move {
-            let put = transport.put(to, id, data, chain, enough);
+            let put = transport.put(to, id, data, chain, enough, origin);
             let result = match tokio::time::timeout(timeout, put).await {
                 Ok(Ok(nodes)) => Ok(nodes),
                 Ok(Err(TransportError::NoSpace(_))) => Err(CopyError::Full),

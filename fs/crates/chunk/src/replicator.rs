@@ -18,7 +18,7 @@ use super::options::ReplicatorOptions;
 use super::payload::PayloadSource;
 use super::promises::Promises;
 use super::silent::SilentNodes;
-use super::store::{ChunkStore, ChunkStoreError, ReadError};
+use super::store::{ChunkOrigin, ChunkStore, ChunkStoreError, ReadError};
 use super::transport::ChunkTransport;
 use super::view::StateView;
 
@@ -182,10 +182,11 @@ impl ChunkReplicator {
         id: ChunkId,
         data: Bytes,
         is_home: bool,
+        origin: ChunkOrigin,
     ) -> impl Future<Output = Result<(), ChunkStoreError>> + use<> {
         let (store, foreign) = (Arc::clone(&self.store), Arc::clone(&self.foreign));
         async move {
-            store.put(id, data).await?;
+            store.put_from(origin, id, data).await?;
             if !is_home {
                 foreign.add();
             }

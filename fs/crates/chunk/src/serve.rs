@@ -9,7 +9,7 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId};
 use tokio::task::JoinSet;
 
 use super::replicator::ChunkReplicator;
-use super::store::{ChunkStoreError, ReadError};
+use super::store::{ChunkOrigin, ChunkStoreError, ReadError};
 use super::transport::{ChunkTransport, TransportError};
 
 /// Nodes that stored the chunk: this one, or those of the chain.
@@ -28,6 +28,7 @@ impl ChunkReplicator {
         data: Bytes,
         chain: Vec<NodeId>,
         enough: u32,
+        origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError> {
         if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
             let error = ChunkStoreError::BadLength(data.len());
@@ -51,9 +52,9 @@ impl ChunkReplicator {
         if !chain.is_empty() {
             let transport = Arc::clone(&self.transport);
             let rest = enough.saturating_sub(1).max(1) as u32;
-            copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest));
+            copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest, origin));
         }
-        let (node, stored) = (self.node, self.store_new(id, data, is_home));
+        let (node, stored) = (self.node, self.store_new(id, data, is_home, origin));
         copies.spawn_boxed(async move {
             match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -156,12 +157,13 @@ async fn pass_on(
     data: Bytes,
     chain: Vec<NodeId>,
     enough: u32,
+    origin: ChunkOrigin,
 ) -> StoredNodes {
     let mut chain = chain.into_iter();
     let mut failure = None;
     while let Some(next) = chain.next() {
         match transport
-            .put(next, id, data.clone(), chain.as_slice().to_vec(), enough)
+            .put(next, id, data.clone(), chain.as_slice().to_vec(), enough, origin)
             .await
         {
             Ok(durable) => return Ok(durable),

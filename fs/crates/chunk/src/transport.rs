@@ -4,6 +4,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raftstore::meta::{ChunkId, NodeId};
 
+use super::store::ChunkOrigin;
+
 /// Why a request to another node failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TransportError {
@@ -34,6 +36,7 @@ pub trait ChunkTransport: Send + Sync + 'static {
         data: Bytes,
         chain: Vec<NodeId>,
         enough: u32,
+        origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError>;
     /// Verified bytes; `len` 0 means to the end.
     async fn get(&self, from: NodeId, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, TransportError>;

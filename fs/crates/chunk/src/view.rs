@@ -5,9 +5,12 @@ use std::sync::Arc;
 use raftstore::kv::KvError;
 use raftstore::meta::{
     CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, LivePayload, MetaStore, NodeId, REPLICAS_DEFAULT,
-    Reader, SessionId,
+    Reader, SessionId, Source,
 };
 use tokio::sync::watch;
+
+/// Extents of a file for each read of the metadata.
+pub(super) const PAGE_EXTENTS: usize = 1024;
 
 /// This node's copy of the metadata, as chunk storage sees it. Calls may read the device.
 ///
@@ -42,6 +45,27 @@ pub trait StateView: Send + Sync + 'static {
     /// Up to `chunks_max` live chunks (not log payloads) after `after`, in order, with the files that refer
     /// to them.
     fn chunk_uses(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkUse>, KvError>;
+
+    /// The files that refer to a chunk.
+    fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError>;
+
+    /// Visits the extents of a file that lie in chunks, each with its chunk and its offset there. No table leads from a
+    /// chunk to its extents, so callers ask about many chunks at once.
+    fn visit_extents(&self, ino: Ino, visit: &mut dyn FnMut(Extent, ChunkId, u32)) -> Result<(), KvError> {
+        let mut from = 0;
+        loop {
+            let page = self.extents(ino, from, PAGE_EXTENTS)?;
+            for extent in &page {
+                from = extent.end();
+                if let Source::Chunk { id, offset } = extent.source {
+                    visit(*extent, id, offset);
+                }
+            }
+            if page.len() < PAGE_EXTENTS {
+                return Ok(());
+            }
+        }
+    }
 
     /// Whether no later op can be the first to refer to the chunk. This is so once the chunk is below its
     /// session's floor, or the session has ended: the state machine then refuses such ops. (A session's id is
@@ -158,6 +182,10 @@ impl StateView for MetaView {
 
     fn chunk_uses(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkUse>, KvError> {
         self.reader.chunk_uses(after, chunks_max)
+    }
+
+    fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError> {
+        self.reader.chunk_use(id)
     }
 
     fn live_payloads(&self, from: u64, items_max: usize) -> Result<Vec<LivePayload>, KvError> {

@@ -1,6 +1,6 @@
 //! Tells the background work which chunks the state machine has changed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -23,6 +23,13 @@ pub struct ChunkWatcher {
 struct PendingChecks {
     added: VecDeque<ChunkId>,
     dead: VecDeque<ChunkId>,
+    /// Chunks of which the files may now use another number of bytes.
+    uncounted: BTreeSet<ChunkId>,
+    walk_for_usage: bool,
+    /// Index of the last log entry in which a chunk lost its last reference.
+    dead_at: u64,
+    /// Index of the last log entry that changed the contents of a file.
+    written_at: u64,
     walk_for_missing: bool,
     walk_for_garbage: bool,
     /// This node may have to store other chunks than the last walk has searched for.
@@ -35,7 +42,23 @@ struct PendingChecks {
     has_unchecked: bool,
 }
 
-/// What repair or reclaiming must check.
+impl PendingChecks {
+    fn recount(&mut self, id: ChunkId) {
+        if self.uncounted.len() >= QUEUE_CHUNKS_MAX {
+            self.uncounted.clear();
+            self.walk_for_usage = true;
+        }
+        self.uncounted.insert(id);
+    }
+
+    fn add_dead(&mut self, id: ChunkId) {
+        self.uncounted.remove(&id);
+        let overflow = enqueue(&mut self.dead, id);
+        self.walk_for_garbage |= overflow;
+    }
+}
+
+/// What the background work must check.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChunksToCheck {
     pub(super) chunks: Vec<ChunkId>,
@@ -86,6 +109,33 @@ impl ChunkWatcher {
         }
     }
 
+    /// Reports a dead chunk for which no event has come: it never had a reference, or its copy arrived late.
+    pub(super) fn add_dead(&self, id: ChunkId) {
+        self.pending().add_dead(id);
+        self.reclaim.notify_one();
+    }
+
+    pub(super) fn recount(&self, id: ChunkId) {
+        self.pending().recount(id);
+    }
+
+    /// Takes the chunks whose used bytes may have changed.
+    pub(super) fn take_uncounted(&self) -> ChunksToCheck {
+        let mut pending = self.pending();
+        ChunksToCheck {
+            chunks: std::mem::take(&mut pending.uncounted).into_iter().collect(),
+            walk: std::mem::take(&mut pending.walk_for_usage),
+        }
+    }
+
+    pub(super) fn dead_at(&self) -> u64 {
+        self.pending().dead_at
+    }
+
+    pub(super) fn written_at(&self) -> u64 {
+        self.pending().written_at
+    }
+
     /// Call this when a walk for missing chunks begins.
     pub(super) fn walk_begins(&self) {
         self.pending().is_outdated = false;
@@ -125,17 +175,21 @@ impl Observer for ChunkWatcher {
                     (pending.added_at, pending.has_unchecked) = (index, true);
                     let overflow = enqueue(&mut pending.added, *id);
                     pending.walk_for_missing |= overflow;
+                    pending.recount(*id);
                 }
                 Event::ChunkDead { id } => {
                     reclaim = true;
-                    let overflow = enqueue(&mut pending.dead, *id);
-                    pending.walk_for_garbage |= overflow;
+                    pending.dead_at = index;
+                    pending.add_dead(*id);
                 }
+                Event::ChunkShrunk { id } => pending.recount(*id),
+                Event::Data { .. } => pending.written_at = index,
                 Event::Nodes | Event::Placement | Event::Reset => {
                     (repair, reclaim) = (true, true);
                     if !matches!(event, Event::Nodes) {
                         pending.placed_at = index;
                     }
+                    pending.walk_for_usage |= matches!(event, Event::Reset);
                     pending.is_outdated = true;
                     pending.walk_for_missing = true;
                     pending.walk_for_garbage = true;

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::ids::ChunkNamer;
 use super::replication::Replication;
 use super::replicator::{ChunkReplicator, permits_for};
-use super::store::ChunkStoreError;
+use super::store::{ChunkOrigin, ChunkStoreError};
 
 /// Names to try until the chunk's nodes can be reached. The name decides which nodes store a chunk, so with
 /// four nodes or more another name often means other nodes.
@@ -31,24 +31,30 @@ impl ChunkReplicator {
         if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
             return Err(BackendError::stopped(ChunkStoreError::BadLength(data.len())));
         }
+        let _foreground = self.foreground();
+        let permits = permits_for(data.len());
+        let _room = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
+        Ok(self.replicate(namer, data, ChunkOrigin::Program).await?.0)
+    }
+
+    /// As [`ChunkReplicator::write`], without a limit of memory. Also returns whether all homes have the chunk.
+    pub(super) async fn replicate(
+        &self,
+        namer: &Arc<ChunkNamer>,
+        data: Bytes,
+        origin: ChunkOrigin,
+    ) -> Result<(ChunkGuard, bool), BackendError> {
         if namer.session() == SessionId::SYSTEM {
             // Session 0 is reserved for the names of log payloads.
             return Err(BackendError::stopped("this node has no session yet"));
         }
-        let _foreground = self.foreground();
-        let permits = permits_for(data.len());
-        let _room = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
-        self.replicate(namer, data).await
-    }
-
-    async fn replicate(&self, namer: &Arc<ChunkNamer>, data: Bytes) -> Result<ChunkGuard, BackendError> {
         let mut guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
-        let mut replication = Replication::new(self, guard.id, data.clone());
+        let mut replication = Replication::new(self, guard.id, data.clone(), origin);
         let mut backoff = self.options.backoff_min;
         loop {
             let targets = self.copy_targets(guard.id)?;
             if replication.attempt(&targets).await? {
-                return Ok(guard);
+                return Ok((guard, replication.is_on_all(&targets.homes)));
             }
             // With stand-ins, each name leads to the same nodes.
             let may_rename = replication.has_asked_directly() && !targets.has_stand_ins();
@@ -58,7 +64,7 @@ impl ChunkReplicator {
                     as_chunk = %other.id,
                     "no majority answers; writing to other nodes"
                 );
-                replication = Replication::new(self, other.id, data.clone());
+                replication = Replication::new(self, other.id, data.clone(), origin);
                 guard = other;
             } else if replication.is_idle() {
                 tokio::time::sleep(backoff).await;

@@ -2,21 +2,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
 use bramble_chunk::ChunkReplicator;
 use bytes::Bytes;
+use raftstore::disk::Space;
 use raftstore::journal::JournalError;
-use raftstore::meta::{ChunkId, MetaStore, Op, Reader, Reply, SessionId};
+use raftstore::kv::KvError;
+use raftstore::meta::{ChunkId, MetaStore, NodeId, Op, Reader, Reply, SessionId};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::coalesce::Coalescer;
+use super::pacer::WritePacer;
 use super::proposer::Proposer;
+use super::room::ClusterRoom;
 use super::session::{SessionKeeper, SessionState};
-use super::view::{space_of, space_with_stand_ins};
+use super::view::{ClusterView, space_of, space_with_stand_ins};
+
+/// A chunk waits for the cleaner for at most this time. Older nodes give the cleaner no room on a full device.
+const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
+const CLEANER_WAIT_STEP: Duration = Duration::from_millis(500);
 
 /// Implements [`Backend`] on Raft, the metadata store and the chunks.
 pub struct NodeBackend {
@@ -25,11 +35,14 @@ pub struct NodeBackend {
     meta: Arc<MetaStore>,
     chunks: Arc<ChunkReplicator>,
     journal_poison: watch::Receiver<Option<JournalError>>,
+    node: NodeId,
+    pacer: WritePacer,
     reads: Coalescer<Result<u64, WireError>>,
     reserve_percent: u8,
 }
 
 pub struct NodeBackendParts {
+    pub node: NodeId,
     pub leader: Arc<LeaderClient>,
     pub proposer: Arc<Proposer>,
     pub session: Arc<SessionKeeper>,
@@ -53,8 +66,59 @@ impl NodeBackend {
             meta: parts.meta,
             chunks: parts.chunks,
             journal_poison: parts.journal_poison,
+            node: parts.node,
+            pacer: WritePacer::default(),
             reads,
             reserve_percent: parts.reserve_percent,
+        }
+    }
+
+    /// The room of the devices, as their nodes have reported it.
+    pub fn room(&self) -> Result<ClusterRoom, KvError> {
+        let reported = Arc::clone(&self.session.view().borrow());
+        let (storing, replicas) = self.storing_nodes()?;
+        let device = |node: &NodeId| {
+            let (store, stats) = (self.chunks.store(), reported.stats_of(*node)?);
+            let space = Space {
+                capacity_bytes: stats.capacity_bytes,
+                available_bytes: stats.available_bytes,
+            };
+            let freed_bytes = store.bytes_freed_after(stats.garbage_log_index);
+            Some(
+                store
+                    .options()
+                    .room(space, stats.garbage_bytes.saturating_add(freed_bytes)),
+            )
+        };
+        let devices: Vec<_> = storing.iter().map(device).collect();
+        Ok(ClusterRoom::new(
+            &devices,
+            self.chunks.durable_copies(replicas as usize)?,
+        ))
+    }
+
+    /// The nodes that take new chunks, and the number of homes of a chunk.
+    fn storing_nodes(&self) -> Result<(Vec<NodeId>, u32), KvError> {
+        let reader = self.meta.reader();
+        let nodes = reader
+            .nodes()?
+            .into_iter()
+            .filter(|node| !node.leaving && !node.is_temporary());
+        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
+        Ok((nodes.map(|node| node.id).collect(), replicas))
+    }
+
+    /// Reports are seconds old, and a program that deletes a file asks at once. So this adds the chunks that have died
+    /// since each report. `held` says how many placement groups each node holds.
+    fn add_recent_garbage(&self, view: &mut ClusterView, held: &BTreeMap<NodeId, u32>) {
+        let groups = |node| held.get(&node).map_or(1, |groups| u64::from(*groups));
+        for report in &mut view.nodes {
+            if let Some(stats) = &mut report.stats {
+                let here = self.chunks.store().bytes_freed_after(stats.garbage_log_index);
+                stats.garbage_bytes = stats
+                    .garbage_bytes
+                    .saturating_add(here * groups(report.node_id) / groups(self.node));
+            }
         }
     }
 
@@ -117,7 +181,26 @@ impl Backend for NodeBackend {
     async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError> {
         self.session.open_session().await.map_err(BackendError::stopped)?;
         let namer = self.session.numbers().namer();
-        self.chunks.write(&namer, data).await
+        let end = Instant::now() + CLEANER_WAIT_MAX;
+        let may_get_room = || {
+            self.room()
+                .ok()?
+                .deciding()
+                .map(|device| device.is_worth_waiting())
+        };
+        loop {
+            match self.chunks.write(&namer, data.clone()).await {
+                Err(BackendError::NoSpace) if Instant::now() < end && may_get_room() == Some(true) => {
+                    tokio::time::sleep(CLEANER_WAIT_STEP).await;
+                }
+                written => return written,
+            }
+        }
+    }
+
+    async fn pace(&self, bytes: u64) {
+        let rate = || self.room().ok()?.deciding()?.write_bytes_per_s_max();
+        self.pacer.admit(bytes, rate).await;
     }
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
@@ -139,25 +222,23 @@ impl Backend for NodeBackend {
         // A node that has just started knows no device yet. That does not mean that the cluster is full.
         let mut views = self.session.view();
         let reporting = views.wait_for(|view| view.nodes.iter().any(|node| node.stats.is_some()));
-        let view = reporting.await.map(|view| Arc::clone(&view));
-        let view = view.map_err(|_| BackendError::stopped("shutting down"))?;
-        let reader = self.meta.reader();
-        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        let (mut storing, homes) = (reader.nodes()?, replicas as usize);
-        storing.retain(|node| !node.leaving && !node.is_temporary());
-        let needed = self.chunks.durable_copies(homes)?;
+        let view = reporting.await.map(|view| ClusterView::clone(&view));
+        let mut view = view.map_err(|_| BackendError::stopped("shutting down"))?;
+        let mut held = BTreeMap::new();
+        for node in self.meta.reader().placement_table()?.into_iter().flatten() {
+            *held.entry(node).or_default() += 1;
+        }
+        self.add_recent_garbage(&mut view, &held);
+        let (storing, replicas) = self.storing_nodes()?;
+        let homes = replicas as usize;
         if self.chunks.allows_stand_ins()? && storing.len() > homes {
-            let storing: Vec<_> = storing.iter().map(|node| node.id).collect();
+            let copies = self.chunks.durable_copies(homes)?..=homes;
             return Ok(space_with_stand_ins(
                 &view,
                 &storing,
-                needed..=homes,
+                copies,
                 self.reserve_percent,
             ));
-        }
-        let mut held = BTreeMap::new();
-        for node in reader.placement_table()?.into_iter().flatten() {
-            *held.entry(node).or_default() += 1;
         }
         Ok(space_of(&view, &held, replicas, self.reserve_percent))
     }

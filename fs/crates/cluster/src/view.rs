@@ -45,6 +45,12 @@ impl ClusterView {
         }
     }
 
+    /// The statistics of a node that takes chunks.
+    pub(super) fn stats_of(&self, node: NodeId) -> Option<&NodeStats> {
+        let report = self.nodes.iter().find(|report| report.node_id == node)?;
+        report.stats.as_ref().filter(|_| !self.is_silent(report))
+    }
+
     /// Whether the node has been silent for so long that it counts as one that takes no chunks.
     fn is_silent(&self, node: &NodeReport) -> bool {
         let unheard = || self.at?.checked_sub(*self.unheard_since.get(&node.node_id)?);
@@ -108,7 +114,11 @@ fn without_reserve(stats: &NodeStats, reserve_percent: u8) -> ClusterSpace {
     let reserve = stats.capacity_bytes / 100 * u64::from(reserve_percent);
     ClusterSpace {
         capacity_bytes: stats.capacity_bytes - reserve,
-        available_bytes: stats.available_bytes.saturating_sub(reserve),
+        available_bytes: stats
+            .available_bytes
+            .saturating_add(stats.garbage_bytes)
+            .min(stats.capacity_bytes)
+            .saturating_sub(reserve),
     }
 }
 

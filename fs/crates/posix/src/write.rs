@@ -73,6 +73,7 @@ impl Vfs {
             return Err(Refusal::TooLarge.into());
         }
         self.check_space(len).await?;
+        self.backend.pace(len).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
         }

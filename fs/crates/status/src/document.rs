@@ -201,6 +201,7 @@ pub struct MemberStatus {
     pub memory_resident_bytes: u64,
     /// Bytes that its daemon has written since it started.
     pub device_written_bytes: u64,
+    /// Includes the garbage that the cleaner can free.
     pub available_bytes: u64,
     pub capacity_bytes: u64,
     /// Whether it has every chunk that it should store.
@@ -397,6 +398,7 @@ pub struct MemoryStatus {
 pub struct DeviceStatus {
     /// Bytes that this daemon has written since it started.
     pub written_bytes: u64,
+    /// Includes the garbage that the cleaner can free.
     pub available_bytes: u64,
     pub capacity_bytes: u64,
     /// Size of damaged data that was moved aside.

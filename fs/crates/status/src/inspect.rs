@@ -25,6 +25,7 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use raftstore::TypeConfig;
+use raftstore::disk::Space;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaStore, NodeId, NodeInfo};
@@ -186,7 +187,7 @@ impl Inspector {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
             now_s: parts.clock.monotonic().as_secs(),
-            space: parts.layout.device_space(),
+            space: self.device_space(),
             written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
             chunks_repaired: parts.chunks.stats().damage_repairs,
             times: NodeTimes {
@@ -369,9 +370,18 @@ impl Inspector {
         }
     }
 
+    /// Garbage gives way, so it must not look like a device that fills up.
+    fn device_space(&self) -> Space {
+        let mut space = self.parts.layout.device_space();
+        space.available_bytes = space
+            .available_bytes
+            .saturating_add(self.parts.chunks.store().garbage_bytes());
+        space
+    }
+
     fn device(&self, held: &HolderStatus) -> DeviceStatus {
         let parts = &self.parts;
-        let space = parts.layout.device_space();
+        let space = self.device_space();
         let leftovers = parts.daemon.leftovers();
         DeviceStatus {
             leftover_bytes: leftovers.iter().map(|leftover| leftover.bytes).sum(),
@@ -549,7 +559,7 @@ fn member_status(
         version: heard.map(|report| report.version.clone()).unwrap_or_default(),
         memory_resident_bytes: stats.memory_resident_bytes,
         device_written_bytes: stats.device_written_bytes,
-        available_bytes: stats.available_bytes,
+        available_bytes: stats.available_bytes.saturating_add(stats.garbage_bytes),
         capacity_bytes: stats.capacity_bytes,
         chunks_complete: stats.chunks_complete,
         chunks_missing: stats.chunks_missing,

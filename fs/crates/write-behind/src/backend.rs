@@ -543,6 +543,10 @@ impl Backend for LeasedBackend {
         self.shared.inner.read_chunk(id, offset, len).await
     }
 
+    async fn pace(&self, bytes: u64) {
+        self.shared.inner.pace(bytes).await;
+    }
+
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         let space = self.shared.inner.space().await?;
         let pending = u64::try_from(self.shared.state().pending.dirty_bytes()).unwrap_or(u64::MAX);

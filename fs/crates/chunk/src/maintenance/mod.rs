@@ -2,9 +2,11 @@
 //!
 //! All of it runs at a limited rate, and waits while programs read and write.
 
+mod compaction;
 mod reclaim;
 mod repair;
 mod scrub;
+mod usage;
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -27,6 +29,9 @@ use super::watcher::ChunkWatcher;
 use bramble_base::device::DeviceSpeed;
 use bramble_base::task::SpawnBoxed as _;
 
+/// Time between two checks whether the device is short of room.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Limits and intervals of [`ChunkMaintenance`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MaintenanceOptions {
@@ -34,7 +39,7 @@ pub struct MaintenanceOptions {
     pub repair_bytes_per_s_max: u64,
     /// Bytes that scrubbing reads per second.
     pub scrub_bytes_per_s_max: u64,
-    /// Bytes that compaction copies per second.
+    /// Bytes that compaction copies per second while the device has room.
     pub compact_bytes_per_s_max: u64,
     /// How long after its first reference a chunk may be missing here, since its copy may still be on its
     /// way.
@@ -47,7 +52,7 @@ pub struct MaintenanceOptions {
     pub walk_every: Duration,
     /// Time between two passes that read all chunks. Only time in which the daemon runs counts.
     pub scrub_every: Duration,
-    /// Time between two searches for packs to compact.
+    /// Time between two searches for packs to compact while the device has room.
     pub compact_every: Duration,
 }
 
@@ -164,6 +169,7 @@ impl ChunkMaintenance {
         let mut loops = JoinSet::new();
         loops.spawn_boxed(Arc::clone(&maintainer).repair_loop(repair_requests));
         loops.spawn_boxed(Arc::clone(&maintainer).reclaim_loop());
+        loops.spawn_boxed(Arc::clone(&maintainer).usage_loop());
         loops.spawn_boxed(Arc::clone(&maintainer).scrub_loop());
         loops.spawn_boxed(Arc::clone(&maintainer).compact_loop());
         Self {
@@ -219,6 +225,12 @@ impl ChunkMaintenance {
         self.maintainer.replicator.foreign.count()
     }
 
+    /// Index of the last log entry that changed the contents of a file.
+    #[must_use]
+    pub fn written_at(&self) -> u64 {
+        self.maintainer.watcher.written_at()
+    }
+
     /// Index of the last log entry that changed the placement. A node that has not applied it does not know
     /// yet which chunks it should store.
     #[must_use]
@@ -257,7 +269,10 @@ impl DelayedChunks {
 
     /// Removes and returns up to `max` chunks that are due.
     fn take_due(&mut self, max: usize) -> Vec<ChunkId> {
-        let now = Instant::now();
+        self.take_due_at(Instant::now(), max)
+    }
+
+    fn take_due_at(&mut self, now: Instant, max: usize) -> Vec<ChunkId> {
         let due = self
             .queue
             .iter()

@@ -9,13 +9,17 @@ use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId};
 use tokio::time::Instant;
 
-use super::{DelayedChunks, Maintainer, sleep_until};
+use super::{DelayedChunks, Maintainer, ROOM_CHECK_INTERVAL, sleep_until};
+use crate::store::Shortage;
 use crate::view::Fate;
 
 /// Chunks that a walk checks together.
 const PAGE_CHUNKS: usize = 512;
 /// A walk that must be repeated pauses for this many times its own duration. A home can be away for days.
 const WALK_PAUSE_FACTOR: u32 = 10;
+
+/// Replaces `dead_grace` on a device that is short of room. A late reader then reads the extents again.
+const SHORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Copies that this node can drop.
 #[derive(Debug, Default)]
@@ -33,19 +37,27 @@ pub(crate) struct Garbage {
 impl Maintainer {
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
         let mut dead = DelayedChunks::default();
-        let mut walk_at = Instant::now() + self.options.dead_grace;
+        let mut walk_at = Instant::now() + self.grace();
         let mut pause = self.options.dead_grace;
+        let mut checked_at = Instant::now();
         loop {
+            let check_at = dead
+                .next_due()
+                .map(|due| due.min(checked_at + ROOM_CHECK_INTERVAL));
             tokio::select! {
                 () = self.replicator.foreign.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
                 changed = self.watcher.dead() => {
+                    self.replicator.store.set_unreferenced(&changed.chunks, self.watcher.dead_at());
                     let fits = dead.add(changed.chunks, self.options.dead_grace);
                     if changed.walk || !fits {
-                        walk_at = walk_at.min(Instant::now() + self.options.dead_grace);
+                        walk_at = walk_at.min(Instant::now() + self.grace());
                     }
                 }
-                () = sleep_until(dead.next_due()) => {
-                    let due = dead.take_due(PAGE_CHUNKS);
+                () = sleep_until(check_at) => {
+                    let due = dead.take_due_at(Instant::now() + (self.options.dead_grace - self.grace()), PAGE_CHUNKS);
+                    if due.len() < PAGE_CHUNKS {
+                        checked_at = Instant::now();
+                    }
                     let undecided = self.drop_dead(due).await;
                     // They are not below their session's floor yet, so an op may still refer to them.
                     dead.add(undecided, self.options.dead_grace);
@@ -58,6 +70,13 @@ impl Maintainer {
                     walk_at = Instant::now() + wait;
                 }
             }
+        }
+    }
+
+    fn grace(&self) -> Duration {
+        match self.replicator.store.room().shortage() {
+            Shortage::None => self.options.dead_grace,
+            _ => self.options.dead_grace.min(SHORT_GRACE),
         }
     }
 
@@ -137,7 +156,10 @@ impl Maintainer {
                 Err(_) => self.replicator.view.fate(id)?,
             };
             match fate {
-                Fate::Dead => garbage.dead.push(id),
+                Fate::Dead => {
+                    self.replicator.store.set_used_bytes(id, 0);
+                    garbage.dead.push(id);
+                }
                 Fate::Live if !homes.is_here(id)? => {
                     foreign.entry(homes.of(id)?.to_vec()).or_default().push(id);
                 }
@@ -210,48 +232,9 @@ impl Maintainer {
                         undecided.push(id);
                     }
                 }
-                Fate::Live => {}
+                Fate::Live => self.watcher.recount(id),
             }
         }
         undecided
     }
-
-    pub(super) async fn compact_loop(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(self.options.compact_every).await;
-            let store = Arc::clone(&self.replicator.store);
-            let _ = tokio::task::spawn_blocking(move || store.save_damage()).await;
-            loop {
-                self.yield_to_programs().await;
-                match self.replicator.store.compact_step(COMPACT_STEP_BYTES).await {
-                    Ok(step) => {
-                        for id in &step.damaged {
-                            self.replicator.request_repair(*id);
-                        }
-                        if step.copied_bytes == 0 {
-                            break;
-                        }
-                        // On a full device programs cannot write before this is done, so it may use the
-                        // higher rate of repair.
-                        let budget = if self.replicator.store.is_full() {
-                            &self.repair_budget
-                        } else {
-                            &self.compact_budget
-                        };
-                        budget.take(step.copied_bytes).await;
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot compact the chunk store");
-                        tokio::time::sleep(COMPACT_RETRY).await;
-                        break;
-                    }
-                }
-            }
-        }
-    }
 }
-
-/// Bytes that compaction copies before it waits for its rate limit.
-const COMPACT_STEP_BYTES: u64 = 1 << 20;
-/// Pause of compaction after a failure.
-const COMPACT_RETRY: Duration = Duration::from_secs(60);

@@ -6,20 +6,15 @@ use std::sync::Arc;
 use raftstore::meta::ChunkId;
 
 use super::error::{ChunkStoreError, ReadError};
+use super::garbage::GARBAGE_PARTS_MAX;
+use super::index::Pack;
 use super::recover::listed;
 use super::writer::Purpose;
-use super::{ChunkStore, Location};
+use super::{ChunkStore, Location, Shortage};
 
-/// The device is tight if programs can write fewer packs than this.
-const TIGHT_PACKS: u64 = 4;
-/// It stays tight until programs can write one part in this many of its capacity. Otherwise a program that
-/// writes much would fail after a few packs.
-const ROOMY_PART: u64 = 4;
-/// While the device is tight, packs with at most this percentage in use are compacted. Each freed byte then
-/// costs up to nine copied ones.
-const TIGHT_LIVE_PERCENT_MAX: u32 = 90;
-/// The same once programs cannot write any more. Deleting files must make room then, whatever that costs.
-const FULL_LIVE_PERCENT_MAX: u32 = 98;
+/// A pack waits for the cleaner until it has this many dead blocks for each unused one in its chunks. Otherwise the same
+/// bytes would move twice.
+const DEAD_PER_UNUSED_MIN: u64 = 8;
 
 /// What [`ChunkStore::compact_step`] did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,8 +31,6 @@ pub(super) struct Compaction {
     /// Packs that could not be emptied, with their remaining blocks in use. They are not tried again before
     /// that number changes.
     stuck: HashMap<u32, u32>,
-    /// The device is short of room.
-    is_tight: bool,
     /// The pack that is being emptied.
     pack: u32,
     /// The chunks that are still to be moved to another pack.
@@ -45,7 +38,7 @@ pub(super) struct Compaction {
 }
 
 impl ChunkStore {
-    /// Copies up to about `bytes_max` bytes of chunks out of the emptiest pack that is worth compacting. A
+    /// Copies up to about `bytes_max` bytes of chunks out of the best pack that is worth compacting. A
     /// pack's file is removed once no chunk in it is in use.
     ///
     /// # Errors
@@ -87,22 +80,40 @@ impl ChunkStore {
         Ok(step)
     }
 
-    /// The emptiest pack that is worth compacting; `None` if there is none.
+    /// The best pack to compact; `None` if none is worth it.
     fn next_pack(&self, compaction: &mut Compaction) -> Option<u32> {
-        let live_percent_max = self.live_percent_max(&mut compaction.is_tight);
+        let shortage = self.room().shortage();
+        let mut packs = self.victims(shortage, self.shared.options.compact_live_percent_max);
         let index = self.shared.index();
-        let sparse = index.sparse_packs(live_percent_max);
-        let stuck = &mut compaction.stuck;
-        stuck.retain(|number, _| sparse.iter().any(|(sparse, _)| sparse == number));
-        let candidate = sparse
-            .iter()
-            .find(|(number, pack)| stuck.get(number) != Some(&pack.live_blocks));
-        candidate.map(|(number, _)| *number)
+        compaction
+            .stuck
+            .retain(|number, blocks| index.live_blocks(*number) == Some(*blocks));
+        drop(index);
+        packs.retain(|(number, _)| !compaction.stuck.contains_key(number));
+        let dead_parts = |pack: &Pack| {
+            u64::from(pack.dead_blocks()) * u64::from(GARBAGE_PARTS_MAX)
+                / u64::from(pack.record_blocks.max(1))
+        };
+        let is_cleaned = |pack: &Pack| {
+            u64::from(pack.dead_blocks()) >= u64::from(pack.unused_blocks) * DEAD_PER_UNUSED_MIN
+        };
+        let (number, pack) = match shortage {
+            // The cleaner may be unable to work, or may prefer other packs.
+            Shortage::Exhausted => packs
+                .iter()
+                .filter(|(_, pack)| is_cleaned(pack) || dead_parts(pack) > 0)
+                .max_by_key(|(_, pack)| (pack.sealed, dead_parts(pack)))?,
+            _ => packs.iter().find(|(_, pack)| is_cleaned(pack))?,
+        };
+        if !pack.sealed {
+            self.shared.queue.seal(*number);
+        }
+        pack.sealed.then_some(*number)
     }
 
-    /// The live chunks of a sealed pack, as its directory lists them. Blocks. A pack that was sealed on a
-    /// full device may have no directory: then all chunks of the store are searched.
-    fn in_use(&self, pack: u32) -> Vec<(ChunkId, Location)> {
+    /// The live chunks of a pack, as its directory lists them. Blocks. The active pack has no directory, nor may one
+    /// that was sealed on a full device: then all chunks of the store are searched.
+    pub(super) fn in_use(&self, pack: u32) -> Vec<(ChunkId, Location)> {
         let file = self.shared.files.get(pack).ok();
         let directory = file.and_then(|file| listed(&*file, self.shared.identity, pack));
         let index = self.shared.index();
@@ -112,52 +123,11 @@ impl ChunkStore {
         }
     }
 
-    /// Packs with at most this percentage in use are compacted. It is higher when the device is nearly full.
-    fn live_percent_max(&self, is_tight: &mut bool) -> u32 {
-        let options = &self.shared.options;
-        let Some((spare_bytes, capacity_bytes)) = self.spare_of_capacity() else {
-            return options.compact_live_percent_max;
-        };
-        let tight_bytes = TIGHT_PACKS * options.pack_bytes;
-        let enough = if *is_tight {
-            tight_bytes.max(capacity_bytes / ROOMY_PART)
-        } else {
-            tight_bytes
-        };
-        *is_tight = spare_bytes < enough;
-        let wanted = match spare_bytes {
-            0 => FULL_LIVE_PERCENT_MAX,
-            _ if *is_tight => TIGHT_LIVE_PERCENT_MAX,
-            _ => 0,
-        };
-        options.compact_live_percent_max.max(wanted)
-    }
-
-    /// Whether programs cannot write any more since this device is full.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.spare_bytes() == 0
-    }
-
-    /// Bytes that programs can still write on this device; [`u64::MAX`] if its free space cannot be read.
-    #[must_use]
-    pub fn spare_bytes(&self) -> u64 {
-        self.spare_of_capacity()
-            .map_or(u64::MAX, |(spare_bytes, _)| spare_bytes)
-    }
-
-    /// Bytes that programs can still write, and the capacity of the device; `None` if they cannot be read.
-    fn spare_of_capacity(&self) -> Option<(u64, u64)> {
-        let space = self.shared.files.space().ok()?;
-        let options = &self.shared.options;
-        let share = space.capacity_bytes / 100 * u64::from(options.reserve_percent);
-        let spare_bytes = space
-            .available_bytes
-            .saturating_sub(share.max(options.reserve_bytes));
-        Some((spare_bytes, space.capacity_bytes))
-    }
-
     async fn move_chunk(self: &Arc<Self>, id: ChunkId, location: Location) -> Result<(), MoveError> {
+        if self.used_bytes(id).is_none() {
+            // Reclaiming is about to drop it.
+            return Err(MoveError::Gone);
+        }
         let store = Arc::clone(self);
         let data = match tokio::task::spawn_blocking(move || store.read(id, 0, 0)).await {
             Ok(Ok(data)) => data,

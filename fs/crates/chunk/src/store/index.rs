@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftstore::meta::ChunkId;
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 
 use super::format::{BLOCK_BYTES, DirectoryEntry, record_blocks};
 
 /// Set in [`Location::len`] once a read found damage.
 const DAMAGED: u32 = 1 << 31;
+/// The bits of [`Location::len`] that hold the number of unused blocks. The length is below them.
+const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
+const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 
 /// Where a chunk's record is. It has only twelve bytes, since a store has hundreds of thousands of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +30,21 @@ impl Location {
     /// Length of the chunk in bytes.
     #[must_use]
     pub fn len(self) -> u32 {
-        self.len & !DAMAGED
+        self.len & !(DAMAGED | UNUSED)
+    }
+
+    /// Blocks of the record that no file uses.
+    #[must_use]
+    pub fn unused_blocks(self) -> u32 {
+        (self.len & UNUSED) >> UNUSED_SHIFT
+    }
+
+    /// Bytes of the chunk that files use; `None` if no file refers to it.
+    #[must_use]
+    pub fn used_bytes(self) -> Option<u64> {
+        self.len()
+            .checked_sub(self.unused_blocks() * BLOCK_BYTES as u32)
+            .map(u64::from)
     }
 
     /// Whether a read found this copy damaged.
@@ -54,6 +71,8 @@ pub struct Pack {
     pub live_blocks: u32,
     /// The number of these records. It checks `live_blocks` before the file is deleted.
     live_chunks: u32,
+    /// Blocks of these records that no file uses.
+    pub unused_blocks: u32,
     /// Nothing more will be appended.
     pub sealed: bool,
 }
@@ -137,11 +156,24 @@ impl Index {
 
     /// Points a chunk to a new record. An old record is no longer in use then.
     pub fn insert(&mut self, id: ChunkId, location: Location) {
+        let old = self.get(id).filter(|old| old.len() == location.len());
         self.remove(id);
         self.chunks.insert(id, location);
         let pack = self.packs.entry(location.pack).or_default();
         pack.live_blocks += record_blocks(location.len());
         pack.live_chunks += 1;
+        if let Some(old) = old {
+            self.set_unused_blocks(id, old.unused_blocks());
+        }
+    }
+
+    pub fn set_unused_blocks(&mut self, id: ChunkId, blocks: u32) {
+        if let Some(at) = self.chunks.get_mut(&id)
+            && let Some(pack) = self.packs.get_mut(&at.pack)
+        {
+            pack.unused_blocks = pack.unused_blocks - at.unused_blocks() + blocks;
+            at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+        }
     }
 
     /// Removes a chunk. Returns whether there was one.
@@ -160,6 +192,7 @@ impl Index {
                 old.pack
             );
             pack.live_blocks -= blocks;
+            pack.unused_blocks -= old.unused_blocks();
             pack.live_chunks -= 1;
             if pack.live_blocks == 0 {
                 self.empty.insert(old.pack);
@@ -228,20 +261,9 @@ impl Index {
         let _ = entries;
     }
 
-    /// Sealed packs with at most `live_percent_max` of their records in use, emptiest first. All records of a
-    /// pack that compaction has just written are in use, so compaction ends for any value below 100.
-    #[must_use]
-    pub fn sparse_packs(&self, live_percent_max: u32) -> Vec<(u32, Pack)> {
-        let share = |pack: &Pack| u64::from(pack.live_blocks) * 100 / u64::from(pack.record_blocks.max(1));
-        let sparse = |pack: &Pack| pack.sealed && share(pack) <= u64::from(live_percent_max.min(99));
-        let mut found: Vec<_> = self
-            .packs
-            .iter()
-            .filter(|(_, p)| sparse(p))
-            .map(|(n, p)| (*n, *p))
-            .collect();
-        found.sort_by_key(|(_, pack)| share(pack));
-        found
+    /// All packs with their numbers, oldest first.
+    pub fn packs(&self) -> impl DoubleEndedIterator<Item = (u32, Pack)> {
+        self.packs.iter().map(|(number, pack)| (*number, *pack))
     }
 
     #[must_use]

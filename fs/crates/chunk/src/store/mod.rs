@@ -14,8 +14,10 @@ mod damage_list;
 mod error;
 mod files;
 mod format;
+mod garbage;
 mod index;
 mod recover;
+mod room;
 mod writer;
 
 #[cfg(test)]
@@ -29,7 +31,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::disk::Disk;
+use raftstore::disk::{Disk, Space};
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use tokio::sync::{Semaphore, oneshot, watch};
 
@@ -39,6 +41,7 @@ use files::{PackFiles, at_block};
 pub use format::StoreIdentity;
 use format::{BLOCK_BYTES, RecordPosition, decode_chunk_header, record_blocks};
 use index::{Index, Location};
+pub use room::{ChunkOrigin, DeviceRoom, Shortage};
 use writer::{Job, Purpose, Writer, WriterQueue};
 
 /// Bytes for each permit of [`ChunkStore::pending`].
@@ -52,7 +55,7 @@ const READ_TRIES: usize = 4;
 /// Limits of a [`ChunkStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// A pack is sealed before it grows beyond this.
+    /// A pack is sealed before it grows beyond this. A small device has smaller packs.
     pub pack_bytes: u64,
     /// Memory for chunks that wait to be written. Further puts wait.
     pub pending_bytes_max: usize,
@@ -75,14 +78,6 @@ impl Default for StoreOptions {
             reserve_percent: 0,
             compact_live_percent_max: 50,
         }
-    }
-}
-
-impl StoreOptions {
-    fn pack_blocks(&self) -> u32 {
-        u32::try_from(self.pack_bytes / BLOCK_BYTES as u64)
-            .unwrap_or(u32::MAX / 2)
-            .min(u32::MAX / 2)
     }
 }
 
@@ -111,6 +106,8 @@ struct StoreInner {
     files: PackFiles,
     buffers: Buffers,
     index: Mutex<Index>,
+    /// Locked before `index`.
+    news: Mutex<garbage::GarbageNews>,
     queue: WriterQueue,
     poison: watch::Sender<Option<String>>,
     written_bytes: AtomicU64,
@@ -151,17 +148,17 @@ impl StoreInner {
     }
 
     /// Whether the device has room for `bytes` more besides its reserve.
-    fn has_room_for(&self, bytes: u64) -> bool {
-        match self.files.space() {
-            Ok(space) => {
-                let share = space.capacity_bytes / 200 * u64::from(self.options.reserve_percent);
-                space.available_bytes >= bytes + share.max(self.options.reserve_bytes)
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the free space of the device");
-                true
-            }
-        }
+    fn has_room_for(&self, bytes: u64, origin: ChunkOrigin) -> bool {
+        let space = self.space();
+        space.available_bytes >= bytes + self.options.kept_bytes(space, origin)
+    }
+
+    /// A device whose space cannot be read counts as empty. The next write shows what is wrong.
+    fn space(&self) -> Space {
+        self.files.space().unwrap_or(Space {
+            capacity_bytes: u64::MAX,
+            available_bytes: u64::MAX,
+        })
     }
 
     fn count_written(&self, bytes: u64) {
@@ -200,6 +197,7 @@ impl ChunkStore {
             files,
             buffers: Buffers::default(),
             index: Mutex::new(recovered.index),
+            news: Mutex::default(),
             queue: WriterQueue::default(),
             poison: watch::Sender::new(None),
             written_bytes: AtomicU64::new(0),
@@ -228,10 +226,20 @@ impl ChunkStore {
     /// # Errors
     /// [`ChunkStoreError::NoSpace`], [`ChunkStoreError::Poisoned`], [`ChunkStoreError::BadLength`].
     pub async fn put(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
+        self.put_from(ChunkOrigin::Program, id, data).await
+    }
+
+    /// As [`ChunkStore::put`], for a chunk of any origin.
+    pub async fn put_from(
+        &self,
+        origin: ChunkOrigin,
+        id: ChunkId,
+        data: Bytes,
+    ) -> Result<(), ChunkStoreError> {
         if self.is_good(id) {
             return Ok(());
         }
-        self.write(id, data, Purpose::Store).await
+        self.write(id, data, Purpose::Store(origin)).await
     }
 
     async fn write(&self, id: ChunkId, data: Bytes, purpose: Purpose) -> Result<(), ChunkStoreError> {
@@ -350,7 +358,8 @@ impl ChunkStore {
     /// Whether there is room for a chunk of any length.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.shared.has_room_for(u64::from(CHUNK_BYTES_MAX))
+        self.shared
+            .has_room_for(u64::from(CHUNK_BYTES_MAX), ChunkOrigin::Program)
     }
 
     /// Whether there is a copy, damaged or not.
@@ -415,6 +424,11 @@ impl ChunkStore {
     #[must_use]
     pub fn poisoned(&self) -> watch::Receiver<Option<String>> {
         self.shared.poison.subscribe()
+    }
+
+    #[must_use]
+    pub fn options(&self) -> &StoreOptions {
+        &self.shared.options
     }
 
     #[must_use]

@@ -11,7 +11,6 @@ use raftstore::meta::ChunkId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::StoreInner;
 use super::cache_budget::CacheBudget;
 use super::error::{ChunkStoreError, is_full};
 use super::files::at_block;
@@ -21,12 +20,13 @@ use super::format::{
 };
 use super::index::Location;
 use super::recover::ActivePack;
+use super::{ChunkOrigin, StoreInner};
 
 /// Why a chunk is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The store should have it. Nothing is written if there is a good copy already.
-    Store,
+    Store(ChunkOrigin),
     /// Compaction moves it out of a sparse pack. Has no effect if the chunk has another location by now.
     Move(Location),
 }
@@ -57,6 +57,8 @@ pub(super) struct WriterQueue {
 struct QueueState {
     jobs: Vec<Job>,
     dead_packs: Vec<u32>,
+    /// A pack that should take no more chunks.
+    to_seal: Option<u32>,
     closed: bool,
 }
 
@@ -85,6 +87,12 @@ impl WriterQueue {
         }
     }
 
+    /// Tells the writer thread to seal a pack early, so that its garbage can be freed.
+    pub(super) fn seal(&self, pack: u32) {
+        self.state().to_seal = Some(pack);
+        self.wake.notify_one();
+    }
+
     pub(super) fn close(&self) {
         self.state().closed = true;
         self.wake.notify_one();
@@ -102,13 +110,14 @@ impl WriterQueue {
     }
 
     /// Waits for work, and takes all of it. `None` once the queue is closed and empty.
-    fn next(&self) -> Option<(Vec<Job>, Vec<u32>)> {
+    fn next(&self) -> Option<(Vec<Job>, Vec<u32>, Option<u32>)> {
         let mut state = self.state();
         loop {
-            if !state.jobs.is_empty() || !state.dead_packs.is_empty() {
+            if !state.jobs.is_empty() || !state.dead_packs.is_empty() || state.to_seal.is_some() {
                 return Some((
                     std::mem::take(&mut state.jobs),
                     std::mem::take(&mut state.dead_packs),
+                    state.to_seal.take(),
                 ));
             }
             if state.closed {
@@ -141,6 +150,7 @@ pub(super) struct Writer {
     shared: Arc<StoreInner>,
     active: Option<ActivePack>,
     next_pack: u32,
+    pack_bytes: u64,
     /// Packs that the current batch has sealed.
     sealed: Vec<Sealed>,
     cache_budget: CacheBudget,
@@ -166,6 +176,7 @@ struct Sealed {
 impl Writer {
     pub(super) fn new(shared: Arc<StoreInner>, active: Option<ActivePack>, next_pack: u32) -> Self {
         Self {
+            pack_bytes: shared.options.pack_bytes_on(shared.space()),
             shared,
             active,
             next_pack,
@@ -175,7 +186,16 @@ impl Writer {
     }
 
     pub(super) fn run(mut self) {
-        while let Some((jobs, dead_packs)) = self.shared.queue.next() {
+        while let Some((jobs, dead_packs, to_seal)) = self.shared.queue.next() {
+            if self
+                .active
+                .as_ref()
+                .is_some_and(|active| Some(active.pack) == to_seal)
+                && !self.shared.is_poisoned()
+                && let Err(AppendError::Broken(error)) = self.seal()
+            {
+                self.shared.poison(&error);
+            }
             self.commit(jobs);
             for pack in dead_packs {
                 let active = self.active.as_ref().map(|active| active.pack);
@@ -233,16 +253,19 @@ impl Writer {
 
     /// Writes these chunks, unless the store has them already. They are not durable yet.
     fn write_all(&mut self, jobs: Vec<Job>, batch: &mut Batch) {
-        let full = self.is_below_reserve(&jobs);
         for job in jobs {
-            let stores = job.purpose == Purpose::Store;
+            let stores = matches!(job.purpose, Purpose::Store(_));
             let outcome = if let Some(slot) = batch.slots.get(&job.id).filter(|_| stores) {
                 JobOutcome::SameAs(*slot)
             } else if self.shared.is_poisoned() {
                 JobOutcome::Failed(self.shared.poison_error())
             } else if stores && self.shared.index().is_good(job.id) {
                 JobOutcome::Done
-            } else if stores && full {
+            } else if let Purpose::Store(origin) = job.purpose
+                && !self
+                    .shared
+                    .has_room_for(at_block(record_blocks(job.data.len() as u32)), origin)
+            {
                 JobOutcome::Failed(ChunkStoreError::NoSpace)
             } else {
                 self.write(&job, &mut batch.written)
@@ -271,15 +294,6 @@ impl Writer {
         done.is_ok()
     }
 
-    /// Whether this batch would use the device's reserve.
-    fn is_below_reserve(&self, jobs: &[Job]) -> bool {
-        let need: u64 = jobs
-            .iter()
-            .map(|job| at_block(record_blocks(job.data.len() as u32)))
-            .sum();
-        !jobs.is_empty() && !self.shared.has_room_for(need)
-    }
-
     fn write(&mut self, job: &Job, written: &mut Vec<(ChunkId, Location, Purpose)>) -> JobOutcome {
         match self.append(job.id, &job.data) {
             Ok(location) => {
@@ -298,10 +312,9 @@ impl Writer {
     fn append(&mut self, id: ChunkId, data: &Bytes) -> Result<Location, AppendError> {
         let len = data.len() as u32;
         let blocks = record_blocks(len);
-        let limit = self.shared.options.pack_blocks();
         if let Some(active) = &self.active
             && active.end > 1
-            && (active.end + blocks > limit || active.entries.len() >= PACK_CHUNKS_MAX)
+            && (at_block(active.end + blocks) > self.pack_bytes || active.entries.len() >= PACK_CHUNKS_MAX)
         {
             self.seal()?;
         }
@@ -376,7 +389,7 @@ impl Writer {
 
     /// Preallocates the pack's space, so that each sync writes less to the filesystem's own journal.
     fn reserve(&self, file: &dyn DiskFile) {
-        let bytes = self.shared.options.pack_bytes;
+        let bytes = self.pack_bytes;
         let available = self.shared.files.available_bytes().unwrap_or(0);
         if available / RESERVE_PARTS >= bytes {
             file.reserve(bytes);
@@ -436,6 +449,7 @@ impl Writer {
 
     /// Makes a durable batch visible to readers.
     fn publish(&mut self, written: &[(ChunkId, Location, Purpose)]) {
+        let mut news = self.shared.news.lock();
         let mut index = self.shared.index();
         for &(id, location, purpose) in written {
             // `seal` has synced all other packs.
@@ -443,7 +457,10 @@ impl Writer {
                 assert!(location.block < active.durable_to, "chunk {id} is not synced");
             }
             let wanted = match purpose {
-                Purpose::Store => !index.is_good(id),
+                Purpose::Store(_) => {
+                    news.add_arrival(id);
+                    !index.is_good(id)
+                }
                 Purpose::Move(from) => index.get(id).is_some_and(|now| now.same_record(from)),
             };
             if wanted {

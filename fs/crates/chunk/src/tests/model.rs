@@ -167,8 +167,11 @@ impl Run {
                 {}
             }
             21 => {
-                let merger = self.cluster.merger(node);
-                merger.empty_sparse(node, None).await.expect(what);
+                let need = crate::CleaningNeed {
+                    leader: node,
+                    ..EXHAUSTED
+                };
+                self.cluster.clean(node, need).await.expect(what);
             }
             _ => {
                 let Some((name, ino)) = self.model.pick(&mut self.rng) else {

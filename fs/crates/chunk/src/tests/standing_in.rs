@@ -7,6 +7,7 @@ use bramble_backend::BackendError;
 use raftstore::meta::{NodeId, Op};
 
 use super::support::*;
+use crate::store::ChunkOrigin;
 use crate::{ChunkMaintenance, ReplicatorOptions};
 
 const DOWN: Fault = Fault {
@@ -97,9 +98,13 @@ async fn temporary_and_leaving_nodes_do_not_stand_in() {
     for id in [4, 5] {
         assert!(matches!(write_on(&cluster, id).await, Err(BackendError::NoSpace)));
         let node = cluster.node(id);
-        let put = node
-            .replicator
-            .serve_put(node.namer.name().id, bytes(1, 10), Vec::new(), 1);
+        let put = node.replicator.serve_put(
+            node.namer.name().id,
+            bytes(1, 10),
+            Vec::new(),
+            1,
+            ChunkOrigin::Program,
+        );
         assert!(put.await.is_err() && node.chunks().is_empty());
     }
 }

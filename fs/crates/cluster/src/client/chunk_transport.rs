@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bramble_chunk::store::ChunkOrigin;
 use bramble_chunk::{ChunkTransport, TransportError};
 use bramble_proto::chunk_client::ChunkClient;
 use bramble_proto::{ChunkName, GetChunkRequest, HasChunksRequest, PutChunkRequest};
@@ -114,6 +115,7 @@ impl ChunkTransport for GrpcChunkTransport {
         data: Bytes,
         chain: Vec<NodeId>,
         enough: u32,
+        origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError> {
         let mut client = self.client(to)?;
         let crc = crc32fast::hash(&data);
@@ -123,6 +125,7 @@ impl ChunkTransport for GrpcChunkTransport {
             crc,
             chain,
             enough,
+            from_cleaner: origin == ChunkOrigin::Cleaner,
         };
         Ok(self.call(to, Some(id), client.put(request)).await?.durable)
     }

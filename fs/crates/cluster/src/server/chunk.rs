@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bramble_chunk::store::ChunkOrigin;
 use bramble_chunk::{ChunkReplicator, TransportError};
 use bramble_proto::chunk_server::Chunk;
 use bramble_proto::{
@@ -52,9 +53,14 @@ impl Chunk for ChunkService {
         if crc32fast::hash(&request.data) != request.crc {
             return Err(WireError::NotNow("the data was damaged in transit".into()).into());
         }
+        let origin = if request.from_cleaner {
+            ChunkOrigin::Cleaner
+        } else {
+            ChunkOrigin::Program
+        };
         let durable = self
             .chunks
-            .serve_put(id, request.data, request.chain, request.enough)
+            .serve_put(id, request.data, request.chain, request.enough, origin)
             .await;
         Ok(Response::new(PutChunkResponse {
             durable: durable.map_err(wire_error)?,

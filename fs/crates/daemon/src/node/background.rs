@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bramble_backend::Propose;
 use bramble_base::task::SpawnBoxed as _;
-use bramble_chunk::{Merger, MergerOptions};
+use bramble_chunk::{Cleaner, Merger, MergerOptions};
 use bramble_cluster::backend::NodeBackend;
 use bramble_cluster::checksums::ChecksumParts;
 use bramble_cluster::former_members::FormerMembers;
@@ -30,6 +30,9 @@ use crate::upkeep::housekeeping::{Housekeeping, idle_merge_target, purge_target}
 use crate::upkeep::idle::IdleDetector;
 use crate::upkeep::repairs::Repairs;
 use crate::upkeep::reserve::SpaceReserve;
+
+/// The cluster rests after this time without a write. A database that is in use writes more often.
+const REST_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(
     tasks: &mut JoinSet<()>,
@@ -90,7 +93,7 @@ fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, 
     tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
 }
 
-/// Moves payload from the log into chunks while this node leads, rewrites sparse chunks, and raises the chunk floor.
+/// Moves payload from the log into chunks while this node leads, runs the cleaner, and raises the chunk floor.
 fn start_merger(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
@@ -113,6 +116,7 @@ fn start_merger(
     );
     let (leadership, journal) = (Arc::clone(&shared.leadership), Arc::clone(&shared.journal));
     let (session, clock) = (Arc::clone(&shared.session), Arc::clone(&shared.clock));
+    let (backend, maintenance) = (Arc::clone(backend), Arc::clone(&shared.maintenance));
     let (id, raft) = (shared.id, shared.raft.clone());
     tasks.spawn_boxed(async move {
         // The names of new chunks contain the session.
@@ -132,7 +136,12 @@ fn start_merger(
         // entry that may keep its payload.
         let payloads = merger.run(|| target().map(|last| last + 1));
         let leader = || raft::leader(&raft).filter(|leader| has_session() && (*leader != id || leads()));
-        tokio::join!(payloads, merger.run_sparse(leader), merger.run_floor());
+        let (cleaner, rest) = (Cleaner::new(&merger), IdleDetector::default());
+        let need = || {
+            let is_resting = rest.idle_time(maintenance.get()?.written_at(), clock.monotonic()) >= REST_TIME;
+            backend.room().ok()?.cleaning_need(leader()?, is_resting)
+        };
+        tokio::join!(payloads, cleaner.run(need), merger.run_floor());
     });
 }
 

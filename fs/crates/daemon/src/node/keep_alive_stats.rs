@@ -52,6 +52,8 @@ impl StatsSource for ProcessStats {
             device_written_bytes: written_bytes,
             capacity_bytes,
             available_bytes,
+            garbage_log_index: self.chunks.garbage_log_index(),
+            garbage_bytes: self.chunks.garbage_bytes(),
             draining: self.drain.is_on(),
             full: self
                 .maintenance

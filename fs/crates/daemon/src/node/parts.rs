@@ -283,6 +283,7 @@ pub(crate) fn backend(
         limits,
     ));
     Arc::new(NodeBackend::new(NodeBackendParts {
+        node: shared.id,
         leader: Arc::clone(&shared.leader),
         proposer,
         session: Arc::clone(&shared.session),

@@ -18,11 +18,16 @@ impl IdleDetector {
     /// Whether the counter, which is at `count` now, has not changed for a while. `now` is a time of the
     /// monotonic clock.
     pub fn is_idle(&self, count: u64, now: Duration) -> bool {
+        self.idle_time(count, now) >= PAUSE
+    }
+
+    /// For how long the counter has not changed.
+    pub fn idle_time(&self, count: u64, now: Duration) -> Duration {
         let mut seen = self.seen.lock();
         if seen.0 != count {
             *seen = (count, now);
         }
-        now.saturating_sub(seen.1) >= PAUSE
+        now.saturating_sub(seen.1)
     }
 }
 

@@ -70,6 +70,10 @@ impl StateView for CountedView {
         self.asked().extents(ino, offset, extents_max)
     }
 
+    fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError> {
+        self.asked().chunk_use(id)
+    }
+
     fn chunk_uses(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkUse>, KvError> {
         self.asked().chunk_uses(after, chunks_max)
     }

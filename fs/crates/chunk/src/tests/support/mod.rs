@@ -24,12 +24,19 @@ use raftstore::raft::{Entry, LogId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use crate::cleaner::CleaningError;
 use crate::maintenance::Maintainer;
-use crate::store::{ChunkStore, StoreIdentity, StoreOptions};
+use crate::store::{ChunkStore, Shortage, StoreIdentity, StoreOptions};
 use crate::*;
 pub use net::{Fault, Net};
 
 pub const DIR: &str = "/chunks";
+pub const EXHAUSTED: CleaningNeed = CleaningNeed {
+    leader: 1,
+    shortage: Shortage::Exhausted,
+    urgency: 1.0,
+    is_resting: false,
+};
 
 /// Payloads by log index.
 #[derive(Default)]
@@ -103,6 +110,7 @@ pub fn store_options() -> StoreOptions {
     StoreOptions {
         pack_bytes: 2 << 20,
         reserve_bytes: 0,
+        reserve_percent: 20,
         ..StoreOptions::default()
     }
 }
@@ -348,6 +356,15 @@ impl ChunkCluster {
             Source::Zero => None,
         };
         extents.into_iter().filter_map(id).collect()
+    }
+
+    /// Lets a node count its garbage and follow one plan. Returns the bytes that it has moved.
+    pub async fn clean(self: &Arc<Self>, node: NodeId, need: CleaningNeed) -> Result<u64, CleaningError> {
+        self.node(node).maintainer.count_usage().await;
+        Ok(Cleaner::new(&self.merger(node))
+            .clean_once(&|| Some(need))
+            .await?
+            .moved_bytes)
     }
 
     pub fn merger(self: &Arc<Self>, node: NodeId) -> Merger {

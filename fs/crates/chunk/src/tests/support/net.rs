@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use raftstore::meta::{ChunkId, NodeId};
 
 use super::eventually;
+use crate::store::ChunkOrigin;
 use crate::{ChunkReplicator, ChunkTransport, TransportError};
 
 /// What is wrong with a node, seen from the others.
@@ -84,11 +85,12 @@ impl ChunkTransport for Transport {
         data: Bytes,
         chain: Vec<NodeId>,
         enough: u32,
+        origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError> {
         self.net
             .call("put", self.node, to)
             .await?
-            .serve_put(id, data, chain, enough)
+            .serve_put(id, data, chain, enough, origin)
             .await
     }
 

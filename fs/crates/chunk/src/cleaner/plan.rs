@@ -1,0 +1,175 @@
+//! Finds the live bytes of the packs that are worth emptying, and arranges them into new chunks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use raftstore::kv::KvError;
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation};
+
+use super::CleaningNeed;
+use crate::merger::SHARED_CHUNKS_LEVEL;
+use crate::replicator::ChunkReplicator;
+
+/// A plan reads all extents of its files. So it moves one part in this many of the store, and a large file is read as
+/// seldom as a small one.
+const PLAN_PARTS: u64 = 32;
+const PLAN_BYTES_MAX: u64 = 512 << 20;
+/// These two limit the memory of a plan.
+const PLAN_CHUNKS_MAX: usize = 8192;
+const PLAN_EXTENTS_MAX: usize = 32_768;
+/// Packs are emptied together until they have so many live bytes. Each such stage frees room for the next.
+const STAGE_BYTES: u64 = 4 << 20;
+/// Extents that one log entry moves.
+pub(super) const OP_EXTENTS_MAX: usize = 1024;
+
+/// Contiguous live bytes of an old chunk.
+pub(super) struct Survivor {
+    pub(super) chunk: ChunkId,
+    pub(super) range: Range<u32>,
+    /// The extents that show these bytes, with their offsets in the old chunk.
+    pub(super) extents: Vec<Relocation>,
+}
+
+/// The contents of the new chunks, in the order in which to write them. Blocks.
+pub(super) fn plan(
+    replicator: &ChunkReplicator,
+    need: CleaningNeed,
+    level: u32,
+) -> Result<Vec<Vec<Survivor>>, KvError> {
+    let stages = choose_chunks(replicator, need)?;
+    let mut survivors = find_survivors(replicator, &stages, level)?;
+    // The order of the file makes its sequential reads faster.
+    survivors.sort_by_cached_key(|survivor| {
+        let first = survivor
+            .extents
+            .iter()
+            .map(|moved| (moved.ino, moved.expected.offset))
+            .min();
+        (stages[&survivor.chunk], first)
+    });
+    let mut chunks: Vec<Vec<Survivor>> = Vec::new();
+    let (mut bytes, mut extents) = (0, 0);
+    for survivor in survivors {
+        bytes += survivor.range.len();
+        extents += survivor.extents.len();
+        let fits = |chunk: &&mut Vec<Survivor>| {
+            bytes <= CHUNK_BYTES_MAX as usize
+                && extents <= OP_EXTENTS_MAX
+                && (level >= SHARED_CHUNKS_LEVEL
+                    || follows(&chunk[chunk.len() - 1].extents[0], &survivor.extents[0]))
+        };
+        if let Some(chunk) = chunks.last_mut().filter(fits) {
+            chunk.push(survivor);
+        } else {
+            (bytes, extents) = (survivor.range.len(), survivor.extents.len());
+            chunks.push(vec![survivor]);
+        }
+    }
+    Ok(chunks)
+}
+
+fn follows(first: &Relocation, second: &Relocation) -> bool {
+    first.ino == second.ino && first.expected.end() <= second.expected.offset
+}
+
+/// The sparse chunks to empty, each with its stage.
+fn choose_chunks(
+    replicator: &ChunkReplicator,
+    need: CleaningNeed,
+) -> Result<BTreeMap<ChunkId, u64>, KvError> {
+    let (mut stages, mut bytes) = (BTreeMap::new(), 0);
+    let groups = groups_to_clean(replicator, need.leader)?;
+    if groups.is_empty() {
+        return Ok(stages);
+    }
+    let store = &replicator.store;
+    let bytes_max = (store.stats().live_bytes / PLAN_PARTS).clamp(STAGE_BYTES, PLAN_BYTES_MAX);
+    for pack in store.sparse_chunks(need.shortage, need.used_percent_max()) {
+        let stage = bytes / STAGE_BYTES;
+        for (id, used_bytes) in pack {
+            if groups.contains(&id.placement_group()) {
+                stages.insert(id, stage);
+                bytes += used_bytes;
+            }
+        }
+        if bytes >= bytes_max || stages.len() >= PLAN_CHUNKS_MAX {
+            break;
+        }
+    }
+    Ok(stages)
+}
+
+/// Only a node that stores a chunk knows its garbage. So the leader cleans the placement groups that it stores, and the
+/// first home cleans each other group.
+fn groups_to_clean(replicator: &ChunkReplicator, leader: NodeId) -> Result<BTreeSet<u32>, KvError> {
+    let mut groups = BTreeSet::new();
+    for group in 0..PLACEMENT_GROUPS {
+        let nodes = replicator.view.group_nodes(group)?;
+        let answering = replicator.transport.nearest(&nodes);
+        let first = || nodes.iter().find(|node| answering.contains(node));
+        if nodes.iter().find(|node| **node == leader).or_else(first) == Some(&replicator.node) {
+            groups.insert(group);
+        }
+    }
+    Ok(groups)
+}
+
+fn find_survivors(
+    replicator: &ChunkReplicator,
+    stages: &BTreeMap<ChunkId, u64>,
+    level: u32,
+) -> Result<Vec<Survivor>, KvError> {
+    let (mut files, mut found) = (BTreeSet::new(), BTreeMap::new());
+    for (id, stage) in stages {
+        files.extend(
+            replicator
+                .view
+                .chunk_use(*id)?
+                .files
+                .into_iter()
+                .map(|(ino, _)| ino),
+        );
+        found.insert((*stage, *id), Vec::new());
+    }
+    let mut count = 0;
+    for ino in files {
+        replicator.view.visit_extents(ino, &mut |expected, id, offset| {
+            let Some(extents) = stages.get(&id).and_then(|stage| found.get_mut(&(*stage, id))) else {
+                return;
+            };
+            if count <= PLAN_EXTENTS_MAX {
+                extents.push(Relocation {
+                    ino,
+                    expected,
+                    offset,
+                });
+                count += 1;
+            }
+            // A chunk that is emptied in part frees nothing. So the last chunks wait for the next plan.
+            while count > PLAN_EXTENTS_MAX && found.len() > 1 {
+                count -= found.pop_last().map_or(0, |(_, extents)| extents.len());
+            }
+        })?;
+    }
+    let mut survivors: Vec<Survivor> = Vec::new();
+    for ((_, chunk), mut extents) in found {
+        extents.sort_by_key(|moved| moved.offset);
+        for moved in extents {
+            let range = moved.offset..moved.offset + moved.expected.len as u32;
+            match survivors.last_mut() {
+                Some(last)
+                    if level >= RELOCATIONS_LEVEL && last.chunk == chunk && range.start < last.range.end =>
+                {
+                    last.range.end = last.range.end.max(range.end);
+                    last.extents.push(moved);
+                }
+                _ => survivors.push(Survivor {
+                    chunk,
+                    range,
+                    extents: vec![moved],
+                }),
+            }
+        }
+    }
+    Ok(survivors)
+}

@@ -1,0 +1,224 @@
+//! Counts the garbage in each pack, and chooses the packs that are worth emptying.
+//!
+//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never allow a deletion.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftstore::meta::ChunkId;
+use tokio::time::Instant;
+
+use super::files::at_block;
+use super::format::{BLOCK_BYTES, record_blocks};
+use super::index::Pack;
+use super::{ChunkOrigin, ChunkStore, DeviceRoom, Shortage};
+
+/// Less than one part in this many of a chunk or pack is not worth moving the rest, and does not count as garbage.
+pub(super) const GARBAGE_PARTS_MAX: u32 = 32;
+/// New chunks that can wait for their first count. The hourly walk finds dead ones among the others.
+const ARRIVALS_MAX: usize = 8192;
+/// After this time, the reports of all working nodes include a dead chunk.
+const FREED_AGE_MAX: Duration = Duration::from_secs(5);
+const FREED_ENTRIES_MAX: usize = 1024;
+
+/// What has changed recently.
+#[derive(Default)]
+pub(super) struct GarbageNews {
+    arrivals: Vec<ChunkId>,
+    freed: VecDeque<FreedChunks>,
+}
+
+struct FreedChunks {
+    at: Instant,
+    log_index: u64,
+    bytes: u64,
+}
+
+impl GarbageNews {
+    pub(super) fn add_arrival(&mut self, id: ChunkId) {
+        if self.arrivals.len() < ARRIVALS_MAX {
+            self.arrivals.push(id);
+        }
+    }
+}
+
+impl Pack {
+    /// Blocks of records that the store has dropped.
+    pub(super) fn dead_blocks(&self) -> u32 {
+        self.record_blocks.saturating_sub(self.live_blocks)
+    }
+
+    fn used_blocks(&self) -> u32 {
+        self.live_blocks - self.unused_blocks
+    }
+
+    fn may_have_sparse_chunks(&self) -> bool {
+        self.unused_blocks > 0 && self.used_blocks() > 0
+    }
+
+    fn garbage_blocks(&self) -> u32 {
+        let blocks = self.dead_blocks() + self.unused_blocks;
+        if blocks < self.record_blocks / GARBAGE_PARTS_MAX {
+            0
+        } else {
+            blocks
+        }
+    }
+}
+
+impl ChunkStore {
+    /// Records how many bytes of a chunk the files use. Returns how many bytes have become garbage.
+    pub(crate) fn set_used_bytes(&self, id: ChunkId, used_bytes: u64) -> u64 {
+        let mut index = self.shared.index();
+        let Some(at) = index.get(id) else { return 0 };
+        let all = record_blocks(at.len());
+        let blocks = match (u64::from(at.len()).saturating_sub(used_bytes) / BLOCK_BYTES as u64) as u32 {
+            _ if used_bytes == 0 => all,
+            blocks if blocks < all / GARBAGE_PARTS_MAX => 0,
+            blocks => blocks,
+        };
+        index.set_unused_blocks(id, blocks);
+        at_block(blocks.saturating_sub(at.unused_blocks()))
+    }
+
+    /// The recorded number; `None` if the chunk is not here, or counts as dead.
+    pub(crate) fn used_bytes(&self, id: ChunkId) -> Option<u64> {
+        self.shared.index().get(id)?.used_bytes()
+    }
+
+    /// Counts the chunks that lost their last reference up to `log_index` as garbage.
+    pub(crate) fn set_unreferenced(&self, chunks: &[ChunkId], log_index: u64) {
+        let freed = &mut self.shared.news.lock().freed;
+        let bytes = chunks.iter().map(|id| self.set_used_bytes(*id, 0)).sum();
+        if freed.len() >= FREED_ENTRIES_MAX {
+            freed.pop_front();
+        }
+        freed.push_back(FreedChunks {
+            at: Instant::now(),
+            log_index,
+            bytes,
+        });
+    }
+
+    /// [`ChunkStore::garbage_bytes`] includes the chunks that lost their last reference up to this log entry.
+    #[must_use]
+    pub fn garbage_log_index(&self) -> u64 {
+        self.shared
+            .news
+            .lock()
+            .freed
+            .back()
+            .map_or(0, |freed| freed.log_index)
+    }
+
+    /// Bytes of the chunks that lost their last reference in the last seconds, and after `log_index`.
+    #[must_use]
+    pub fn bytes_freed_after(&self, log_index: u64) -> u64 {
+        let is_later =
+            |freed: &&FreedChunks| freed.log_index > log_index && freed.at.elapsed() < FREED_AGE_MAX;
+        let news = self.shared.news.lock();
+        news.freed
+            .iter()
+            .rev()
+            .take_while(is_later)
+            .map(|freed| freed.bytes)
+            .sum()
+    }
+
+    /// The chunks that were stored since the last call.
+    pub(crate) fn take_arrivals(&self) -> Vec<ChunkId> {
+        std::mem::take(&mut self.shared.news.lock().arrivals)
+    }
+
+    /// Bytes that the cleaner can free on the device.
+    #[must_use]
+    pub fn garbage_bytes(&self) -> u64 {
+        let space = self.shared.space();
+        // Other programs have taken the cleaner's own room. Writers must not wait for it, and fill the journal meanwhile.
+        if space.available_bytes < self.shared.options.kept_bytes(space, ChunkOrigin::Cleaner) / 2 {
+            return 0;
+        }
+        self.shared
+            .index()
+            .packs()
+            .map(|(_, pack)| at_block(pack.garbage_blocks()))
+            .sum()
+    }
+
+    #[must_use]
+    pub fn room(&self) -> DeviceRoom {
+        self.shared
+            .options
+            .room(self.shared.space(), self.garbage_bytes())
+    }
+
+    /// Bytes that programs can still write on this device before any garbage is freed.
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.shared.options.room(self.shared.space(), 0).spare_bytes
+    }
+
+    /// Whether programs cannot write any more since this device is full.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.spare_bytes() == 0
+    }
+
+    /// The packs that are worth emptying, best first. Without a shortage, those with at most `used_percent_max` in use.
+    pub(super) fn victims(&self, shortage: Shortage, used_percent_max: u32) -> Vec<(u32, Pack)> {
+        let is_cheap = |pack: &Pack| {
+            pack.sealed
+                && u64::from(pack.used_blocks()) * 100
+                    <= u64::from(pack.record_blocks) * u64::from(used_percent_max)
+        };
+        let index = self.shared.index();
+        let newest = index.packs().next_back().map_or(0, |(number, _)| number);
+        let mut packs: Vec<_> = index
+            .packs()
+            .filter(|(_, pack)| pack.garbage_blocks() > 0 && (shortage > Shortage::None || is_cheap(pack)))
+            .collect();
+        drop(index);
+        // The live bytes of a young pack may still die by themselves. Those of an old one will not.
+        let merit = |(number, pack): &(u32, Pack)| {
+            f64::from(pack.garbage_blocks()) / f64::from(pack.used_blocks())
+                * f64::from(newest - number + 1).sqrt()
+        };
+        packs.sort_by(|a, b| merit(b).total_cmp(&merit(a)));
+        if shortage == Shortage::Short {
+            // The cheaper half of the garbage is enough. The other half gets cheaper while it waits.
+            let blocks = |pack: &Pack| i64::from(pack.garbage_blocks());
+            let mut wanted = packs.iter().map(|(_, pack)| blocks(pack)).sum::<i64>() / 2;
+            packs.retain(|(_, pack)| {
+                let is_wanted = wanted >= 0;
+                wanted -= blocks(pack);
+                is_wanted
+            });
+        }
+        packs
+    }
+
+    /// Whether [`ChunkStore::sparse_chunks`] may find any. Does not read the device.
+    pub(crate) fn has_sparse_chunks(&self, shortage: Shortage, used_percent_max: u32) -> bool {
+        self.victims(shortage, used_percent_max)
+            .iter()
+            .any(|(_, pack)| pack.may_have_sparse_chunks())
+    }
+
+    /// The partly used chunks of the packs that are worth emptying, pack by pack, each with its used bytes. Blocks.
+    pub(crate) fn sparse_chunks(
+        &self,
+        shortage: Shortage,
+        used_percent_max: u32,
+    ) -> impl Iterator<Item = Vec<(ChunkId, u64)>> {
+        let packs = self.victims(shortage, used_percent_max).into_iter();
+        packs
+            .filter(|(_, pack)| pack.may_have_sparse_chunks())
+            .map(|(number, _)| {
+                let chunks = self.in_use(number).into_iter();
+                chunks
+                    .filter(|(_, at)| at.unused_blocks() > 0 && !at.is_damaged())
+                    .filter_map(|(id, at)| Some((id, at.used_bytes()?)))
+                    .collect()
+            })
+    }
+}

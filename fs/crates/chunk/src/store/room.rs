@@ -1,0 +1,157 @@
+//! How much room a device has, and how urgently its garbage must go.
+
+use raftstore::disk::Space;
+
+use super::StoreOptions;
+
+/// A pack takes at most one part in this many of the device. Emptying a pack needs room for its live bytes first.
+const PACK_PARTS: u64 = 256;
+const PACK_BYTES_MIN: u64 = 4 << 20;
+/// A device is short of room when it has this many bytes of garbage for each spare byte.
+const SHORT_GARBAGE_FACTOR: f64 = 2.0;
+/// Here the cleaner reaches its full speed, and writers begin to slow down.
+const PACED_GARBAGE_FACTOR: f64 = 3.0;
+/// A device is also short of room when programs can write fewer packs than this.
+const SHORT_PACKS: u64 = 4;
+const EXHAUSTED_PACKS: u64 = 2;
+/// Slowed writers would need this time to use up the spare bytes. Reports of other nodes are seconds old.
+const PACING_HORIZON_S: f64 = 30.0;
+const PACED_BYTES_PER_S_MIN: u64 = 256 << 10;
+/// No writer waits for less garbage than this.
+const AWAITED_BYTES_MIN: u64 = 1 << 20;
+
+/// Who has written a new chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChunkOrigin {
+    Program,
+    /// The chunk frees more than it takes, so it may use a part of the reserve.
+    Cleaner,
+}
+
+/// How urgently a device needs the room of its garbage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shortage {
+    None,
+    Short,
+    /// Programs can hardly write any more. Each byte counts, whatever it costs.
+    Exhausted,
+}
+
+/// The room of one device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeviceRoom {
+    pub capacity_bytes: u64,
+    /// Bytes that programs can write before any garbage is freed.
+    pub spare_bytes: u64,
+    /// Bytes that programs can write in addition once all garbage is freed.
+    pub garbage_bytes: u64,
+    pack_bytes: u64,
+}
+
+impl StoreOptions {
+    /// The room of a device whose store has these options.
+    #[must_use]
+    pub fn room(&self, space: Space, garbage_bytes: u64) -> DeviceRoom {
+        let share = space.capacity_bytes / 100 * u64::from(self.reserve_percent);
+        let spare = |bytes: u64| bytes.saturating_sub(share.max(self.reserve_bytes));
+        let spare_bytes = spare(space.available_bytes);
+        DeviceRoom {
+            capacity_bytes: space.capacity_bytes,
+            spare_bytes,
+            garbage_bytes: spare(space.available_bytes.saturating_add(garbage_bytes)) - spare_bytes,
+            pack_bytes: self.pack_bytes_on(space),
+        }
+    }
+
+    pub(super) fn pack_bytes_on(&self, space: Space) -> u64 {
+        (space.capacity_bytes / PACK_PARTS)
+            .max(PACK_BYTES_MIN)
+            .min(self.pack_bytes)
+    }
+
+    /// Bytes of the device that must stay free when it takes a new chunk.
+    pub(super) fn kept_bytes(&self, space: Space, origin: ChunkOrigin) -> u64 {
+        let share = space.capacity_bytes / 200 * u64::from(self.reserve_percent);
+        let kept_bytes = share.max(self.reserve_bytes);
+        match origin {
+            ChunkOrigin::Program => kept_bytes,
+            // The rest is for the journal and for compaction.
+            ChunkOrigin::Cleaner => kept_bytes / 4,
+        }
+    }
+}
+
+impl DeviceRoom {
+    /// 0 while the device is not short of room. Rises to 1, where cleaning has no rate limit.
+    #[must_use]
+    pub fn urgency(&self) -> f64 {
+        if self.spare_bytes < SHORT_PACKS * self.pack_bytes {
+            return 1.0;
+        }
+        let factor = self.garbage_bytes as f64 / self.spare_bytes as f64;
+        ((factor - SHORT_GARBAGE_FACTOR) / (PACED_GARBAGE_FACTOR - SHORT_GARBAGE_FACTOR)).clamp(0.0, 1.0)
+    }
+
+    #[must_use]
+    pub fn shortage(&self) -> Shortage {
+        if self.spare_bytes < EXHAUSTED_PACKS * self.pack_bytes {
+            Shortage::Exhausted
+        } else if self.urgency() > 0.0 {
+            Shortage::Short
+        } else {
+            Shortage::None
+        }
+    }
+
+    /// Whether a writer gains anything by waiting for the cleaner.
+    #[must_use]
+    pub fn is_worth_waiting(&self) -> bool {
+        self.garbage_bytes >= AWAITED_BYTES_MIN
+    }
+
+    /// The rate at which programs do not outrun the cleaner; `None` if they need no limit. It falls without a step, so
+    /// writers settle at the rate at which the cleaner frees room.
+    #[must_use]
+    pub fn write_bytes_per_s_max(&self) -> Option<u64> {
+        let spare = self.spare_bytes as f64;
+        let lag = 1.0 - spare * PACED_GARBAGE_FACTOR / self.garbage_bytes as f64;
+        (self.is_worth_waiting() && lag > 0.0)
+            .then(|| ((spare / PACING_HORIZON_S / lag) as u64).max(PACED_BYTES_PER_S_MIN))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn room(available_mib: u64, garbage_mib: u64) -> DeviceRoom {
+        let space = Space {
+            capacity_bytes: 2 << 30,
+            available_bytes: available_mib << 20,
+        };
+        StoreOptions::default().room(space, garbage_mib << 20)
+    }
+
+    #[test]
+    fn writers_slow_down_gradually_once_the_cleaner_is_at_full_speed() {
+        let mut last = u64::MAX;
+        for spare_mib in (0..=900).rev() {
+            let room = room(64 + spare_mib, 900 - spare_mib);
+            assert_eq!(room.shortage() > Shortage::None, spare_mib < 300);
+            assert_eq!(room.write_bytes_per_s_max().is_some(), spare_mib < 225);
+            if let Some(rate) = room.write_bytes_per_s_max() {
+                assert!(room.urgency() >= 1.0 && rate <= last);
+                assert!(rate > 100 << 20 || rate > last / 10 * 8, "from {last} to {rate}");
+                last = rate;
+            }
+        }
+        assert_eq!(last, PACED_BYTES_PER_S_MIN);
+    }
+
+    #[test]
+    fn no_writer_waits_on_a_device_that_cleaning_leaves_full() {
+        assert_eq!(room(64, 0).write_bytes_per_s_max(), None);
+        assert_eq!(room(30, 30).write_bytes_per_s_max(), None);
+        assert!(room(30, 40).is_worth_waiting());
+    }
+}

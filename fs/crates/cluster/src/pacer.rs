@@ -1,0 +1,68 @@
+//! Slows this node's writers to a rate that changes while they wait.
+
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// A rate is valid for this time. After a pause, the bytes of this time pass at once.
+const RATE_AGE_MAX: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(super) struct WritePacer {
+    /// The lock is fair, so writers pass in the order of their arrival.
+    state: Mutex<Option<PacerState>>,
+}
+
+struct PacerState {
+    bytes_per_s: Option<u64>,
+    rate_at: Instant,
+    /// Bytes that have passed ahead of the rate.
+    debt_bytes: f64,
+    debt_at: Instant,
+}
+
+impl WritePacer {
+    /// Waits until the rate has caught up with all earlier bytes. `bytes_per_s` returns `None` if there is no limit.
+    pub(super) async fn admit(&self, bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) {
+        let mut state = self.state.lock().await;
+        loop {
+            let now = Instant::now();
+            let state = state.get_or_insert_with(|| PacerState {
+                bytes_per_s: bytes_per_s(),
+                rate_at: now,
+                debt_bytes: 0.0,
+                debt_at: now,
+            });
+            if now - state.rate_at >= RATE_AGE_MAX {
+                (state.bytes_per_s, state.rate_at) = (bytes_per_s(), now);
+            }
+            let Some(rate) = state.bytes_per_s.map(|rate| rate as f64) else {
+                return;
+            };
+            let paid_bytes = rate * (now - state.debt_at).as_secs_f64();
+            state.debt_bytes = (state.debt_bytes - paid_bytes).max(-rate * RATE_AGE_MAX.as_secs_f64());
+            state.debt_at = now;
+            if state.debt_bytes < 1.0 {
+                state.debt_bytes += bytes as f64;
+                return;
+            }
+            tokio::time::sleep(Duration::from_secs_f64(state.debt_bytes / rate).min(RATE_AGE_MAX)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn writers_share_the_rate_and_go_on_when_the_limit_ends() {
+        let (pacer, begun) = (WritePacer::default(), Instant::now());
+        let rate = || (begun.elapsed().as_secs() < 20).then_some(1000);
+        futures::future::join_all((0..22).map(|_| pacer.admit(500, rate))).await;
+        assert_eq!(begun.elapsed().as_secs(), 10);
+        futures::future::join_all((0..8).map(|_| pacer.admit(1 << 20, rate))).await;
+        assert_eq!(begun.elapsed().as_secs(), 20);
+    }
+}
