@@ -29,6 +29,8 @@ pub(crate) enum Table {
     Snapshot = 0x18,
     Hold = 0x19,
     Doomed = 0x1a,
+    UncountedFile = 0x1b,
+    Reservation = 0x1c,
     ChunkRef = 0x20,
     Lock = 0x30,
     SessionLock = 0x31,
@@ -63,6 +65,10 @@ pub(crate) enum Counter {
     FirstCharged = 0x06,
     /// The list of unfinished [`super::volume_tables::Recount`]s.
     Recounts = 0x07,
+    /// See [`super::volume_tables::prune_position`].
+    PrunePosition = 0x08,
+    /// The total of [`Table::Reservation`].
+    ReservedBytes = 0x09,
 }
 
 struct Key(Vec<u8>);
@@ -231,6 +237,15 @@ pub(crate) fn hold(volume: &str, node: NodeId, id: &str) -> Vec<u8> {
 /// A directory whose tree is being removed.
 pub(crate) fn doomed(ino: Ino) -> Vec<u8> {
     Key::new(Table::Doomed).u64(ino).0
+}
+
+/// A file of a new project, with extents that the project's use does not contain yet.
+pub(crate) fn uncounted_file(project: ProjectId, ino: Ino) -> Vec<u8> {
+    Key(of_project(Table::UncountedFile, project)).u64(ino).0
+}
+
+pub(crate) fn reservation(ino: Ino) -> Vec<u8> {
+    Key::new(Table::Reservation).u64(ino).0
 }
 
 pub(crate) fn chunk_ref(id: ChunkId, ino: Ino) -> Vec<u8> {

@@ -115,6 +115,16 @@ impl Reader {
         tables::usage(self.kv.as_ref())
     }
 
+    /// Bytes that all files outside of snapshots have allocated and not written.
+    pub fn reserved_bytes(&self) -> Result<u64, KvError> {
+        tables::reserved_bytes(self.kv())
+    }
+
+    /// The part of [`Reader::reserved_bytes`] that belongs to one file.
+    pub fn reserved_bytes_of(&self, ino: Ino) -> Result<u64, KvError> {
+        tables::reserved_bytes_of(self.kv(), ino)
+    }
+
     /// Properties that were fixed when the cluster was created. `None` until this entry is applied.
     pub fn cluster(&self) -> Result<Option<ClusterInfo>, KvError> {
         tables::cluster(self.kv.as_ref())
@@ -254,7 +264,8 @@ impl Reader {
 
     /// Whether directory trees are being removed.
     pub fn has_doomed(&self) -> Result<bool, KvError> {
-        Ok(!volume_tables::doomed(self.kv.as_ref(), 0, 1)?.is_empty())
+        Ok(volume_tables::prune_position(self.kv())?.is_some()
+            || !volume_tables::doomed(self.kv(), 0, 1)?.is_empty())
     }
 
     /// Hashes of the valid join tokens, with their validity in seconds.

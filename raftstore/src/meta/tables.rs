@@ -59,6 +59,14 @@ pub(crate) fn usage(kv: &dyn Read) -> Result<Usage, KvError> {
     Ok(get(kv, "the usage", &keys::counter(Counter::Usage))?.unwrap_or_default())
 }
 
+pub(crate) fn reserved_bytes(kv: &dyn Read) -> Result<u64, KvError> {
+    Ok(counter(kv, Counter::ReservedBytes)?.unwrap_or(0))
+}
+
+pub(crate) fn reserved_bytes_of(kv: &dyn Read, ino: Ino) -> Result<u64, KvError> {
+    Ok(get(kv, "a reservation", &keys::reservation(ino))?.unwrap_or(0))
+}
+
 pub(crate) fn cluster(kv: &dyn Read) -> Result<Option<ClusterInfo>, KvError> {
     get(kv, "the cluster's record", &keys::cluster())
 }
@@ -106,16 +114,20 @@ pub(crate) fn list(
     };
     let (_, end) = prefix_range(&keys::entry_by_cookie(parent, 0)[..9]);
     let range = (Bound::Included(keys::entry_by_cookie(parent, from)), end);
-    let item = |pair: Result<Pair, KvError>| {
-        let (key, coded) = pair?;
-        let cookie = number("a directory entry", &key, 9)?;
-        let NamedEntry { name, ino, kind } = value::decode("a directory entry", &coded)?;
-        Ok(DirItem {
-            name,
-            entry: Dirent { ino, kind, cookie },
-        })
-    };
-    kv.scan(range, false).take(items_max).map(item).collect()
+    kv.scan(range, false)
+        .take(items_max)
+        .map(|pair| dir_item(&pair?))
+        .collect()
+}
+
+/// Decodes a row of the entries by cookie.
+pub(super) fn dir_item((key, coded): &Pair) -> Result<DirItem, KvError> {
+    let cookie = number("a directory entry", key, 9)?;
+    let NamedEntry { name, ino, kind } = value::decode("a directory entry", coded)?;
+    Ok(DirItem {
+        name,
+        entry: Dirent { ino, kind, cookie },
+    })
 }
 
 pub(crate) fn xattr(kv: &dyn Read, ino: Ino, name: &[u8]) -> Result<Option<Bytes>, KvError> {

@@ -34,6 +34,15 @@ pub const FEATURE_LEVEL: u32 = 8;
 /// From this feature level on, one operation can move bytes that several files or snapshots share.
 pub const RELOCATIONS_LEVEL: u32 = 8;
 
+/// From this feature level on, a snapshot keeps no row that repeats the next version, and none of a deleted file.
+pub(super) const MINIMAL_HISTORY_LEVEL: u32 = 8;
+
+/// From this feature level on, a step of a copy, of a removal or of a recount reads a limited number of rows.
+pub(super) const BOUNDED_WALKS_LEVEL: u32 = 8;
+
+/// From this feature level on, the state counts the bytes that are allocated and not written.
+pub(super) const RESERVATIONS_LEVEL: u32 = 8;
+
 /// From this feature level on, any node with room may stand in for a home of a chunk.
 pub const STAND_INS_LEVEL: u32 = 7;
 

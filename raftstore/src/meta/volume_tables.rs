@@ -72,18 +72,49 @@ pub(crate) fn doomed(kv: &dyn Read, after: Ino, inodes_max: usize) -> Result<Vec
         .collect()
 }
 
+/// The doomed directory with which the removal continues, and the last cookie that it has removed there. A scan from
+/// the start would pass all deleted rows again.
+pub(crate) fn prune_position(kv: &dyn Read) -> Result<Option<(Ino, u64)>, KvError> {
+    get(
+        kv,
+        "the position of a removal",
+        &keys::counter(Counter::PrunePosition),
+    )
+}
+
 /// Projects whose use does not contain all of their names and extents yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recount {
     pub(crate) projects: Range<ProjectId>,
-    /// The use contains the rows with lower keys.
+    /// The use contains the rows with lower keys. If [`Recount::has_list`], this is a key of that list instead.
     pub(crate) next_key: Vec<u8>,
 }
 
 impl Recount {
-    /// Whether this recount will still reach a row of `project`.
-    pub(crate) fn awaits(&self, project: ProjectId, key: &[u8]) -> bool {
-        self.projects.contains(&project) && *key >= *self.next_key
+    /// Whether the recount reads only the extents of the files in [`Table::UncountedFile`].
+    pub(crate) fn has_list(&self) -> bool {
+        self.next_key.first() == Some(&(Table::UncountedFile as u8))
+    }
+}
+
+/// Whether one of the `recounts` will still reach a row of `project`.
+pub(crate) fn awaits_recount(
+    kv: &dyn Read,
+    recounts: &[Recount],
+    project: ProjectId,
+    key: &[u8],
+) -> Result<bool, KvError> {
+    match recounts
+        .iter()
+        .find(|recount| recount.projects.contains(&project))
+    {
+        Some(recount) if !recount.has_list() => Ok(*key >= *recount.next_key),
+        Some(_) if key.first() == Some(&(Table::Extent as u8)) => {
+            let (ino, end) = (number("an extent", key, 1)?, number("an extent", key, 9)?);
+            let counted: Option<u64> = get(kv, "an uncounted file", &keys::uncounted_file(project, ino))?;
+            Ok(counted.is_some_and(|counted| end > counted))
+        }
+        _ => Ok(false),
     }
 }
 

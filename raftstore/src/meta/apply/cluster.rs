@@ -1,5 +1,6 @@
 //! The cluster's own records: nodes, placement groups, join tokens.
 
+use crate::meta::history::{NEEDLESS_ROWS_SWEEP, RESERVATIONS_SWEEP, SweepKind};
 use crate::meta::keys::{self, Counter};
 use crate::meta::types::*;
 use crate::meta::{Event, MetaError, NO_PROJECT, Refusal, Reply, tables, value};
@@ -145,6 +146,12 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
     }
     if old < SURVIVING_FILES_LEVEL && level >= SURVIVING_FILES_LEVEL {
         super::prune::lift_limits(step)?;
+    }
+    if old < MINIMAL_HISTORY_LEVEL && level >= MINIMAL_HISTORY_LEVEL {
+        step.begin_upgrade_sweep(NEEDLESS_ROWS_SWEEP, SweepKind::NeedlessRows)?;
+    }
+    if old < RESERVATIONS_LEVEL && level >= RESERVATIONS_LEVEL {
+        step.begin_upgrade_sweep(RESERVATIONS_SWEEP, SweepKind::Reservations)?;
     }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);

@@ -6,7 +6,8 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::meta::history::{self, SweepKind};
+use crate::kv::prefix_range;
+use crate::meta::history::{self, RowPage, SweepKind, row_ino};
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
@@ -18,6 +19,8 @@ use super::tree_page::TreePage;
 const STEP_ROWS_MAX: usize = 2048;
 /// Extents or names that are read at once.
 const PAGE_ROWS: usize = 256;
+/// To skip this many rows that the snapshot does not show costs as much of the budget as to copy one.
+const SKIPPED_PER_ROW: usize = 8;
 
 /// An inode of the copy whose other rows are not complete.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -25,7 +28,7 @@ struct CopyTask {
     original: Ino,
     /// Number of attributes that are copied. `None` once all are.
     xattrs_done: Option<u32>,
-    /// The offset in a file, or the cookie in a directory, up to which the contents are copied.
+    /// The last row that was copied or skipped: the end of an extent, or the cookie of a name.
     contents_done: u64,
 }
 
@@ -119,17 +122,15 @@ impl Step<'_, '_> {
         let Some(done) = task.xattrs_done else {
             return Ok(true);
         };
-        let names = tables::xattr_names(self.txn, task.original)?;
-        for (count, name) in (0..).zip(names).filter(|(count, _)| *count >= done) {
+        // The limit of a file's attributes also limits this scan.
+        let range = prefix_range(&keys::xattr(row_ino(task.original), b""));
+        let page = RowPage::read(self.txn, task.original, range, usize::MAX, usize::MAX)?;
+        for (count, (key, coded)) in (0..).zip(page.rows).filter(|(count, _)| *count >= done) {
             if !self.has_budget() {
                 task.xattrs_done = Some(count);
                 return Ok(false);
             }
-            let found = tables::xattr(self.txn, task.original, &name)?;
-            let (key, coded) = (
-                keys::xattr(ino, &name),
-                value::encode(&found.unwrap_or_default())?,
-            );
+            let key = keys::xattr(ino, &key[9..]);
             self.spend(1);
             self.spend_for_value(coded.len());
             self.edit(ino)?.has_xattrs = true;
@@ -137,21 +138,49 @@ impl Step<'_, '_> {
             self.charge_metadata(&inode, signed(tables::xattr_row_bytes(&key, &coded)))?;
             self.txn.put(key.into(), coded);
         }
+        self.spend_for_skipped(page.skipped);
         task.xattrs_done = None;
         Ok(true)
     }
 
+    fn skipped_max(&self) -> usize {
+        if self.context.level >= BOUNDED_WALKS_LEVEL {
+            self.budget.saturating_mul(SKIPPED_PER_ROW)
+        } else {
+            usize::MAX
+        }
+    }
+
+    /// Callers copy the rows of a page first, so that each log entry makes progress.
+    fn spend_for_skipped(&mut self, skipped: usize) {
+        if self.context.level >= BOUNDED_WALKS_LEVEL {
+            self.spend(skipped / SKIPPED_PER_ROW);
+        }
+    }
+
     fn copy_extents(&mut self, ino: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
+        // A skipped row can end in the middle of the next extent. So only the copy knows which bytes it has.
+        let copied_end = match task.contents_done {
+            0 => 0,
+            _ => tables::last_extents(self.txn, ino, (0, u64::MAX), 1)?
+                .first()
+                .map_or(0, Extent::end),
+        };
         while self.has_budget() {
-            let page = PAGE_ROWS.min(self.budget);
-            let found = tables::extents(self.txn, task.original, task.contents_done, u64::MAX, page)?;
-            for extent in &found {
+            let rows_max = PAGE_ROWS.min(self.budget);
+            let range = keys::extents_ending_after(row_ino(task.original), task.contents_done);
+            let page = RowPage::read(self.txn, task.original, range, rows_max, self.skipped_max())?;
+            for (key, coded) in &page.rows {
+                let extent = tables::extent(key, coded)?;
                 // A merge may have joined the extent with one that an earlier log entry has copied.
-                self.put_extent(ino, extent.clip(task.contents_done, u64::MAX))?;
+                self.put_extent(ino, extent.clip(copied_end, u64::MAX))?;
                 task.contents_done = extent.end();
             }
-            self.spend(found.len());
-            if found.len() < page {
+            self.spend(page.rows.len());
+            self.spend_for_skipped(page.skipped);
+            if let Some(key) = page.stopped_at {
+                task.contents_done = tables::number("an extent", &key, 9)?;
+            } else if page.rows.len() < rows_max {
                 return Ok(true);
             }
         }
@@ -159,17 +188,36 @@ impl Step<'_, '_> {
     }
 
     fn copy_entries(&mut self, directory: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
+        let (snapshot, original) = history::split_ino(task.original).unwrap_or((NO_PROJECT, task.original));
+        let bound = |cookie| Bound::Excluded(keys::entry_by_cookie(original, cookie));
+        // All names from this cookie on are newer than the snapshot.
+        let end = self.edit(directory)?.next_cookie;
         loop {
             // A small file costs its name, its inode and an extent.
             let items_max = PAGE_ROWS.min(self.budget / 3 + 1);
-            let items = tables::list(self.txn, task.original, task.contents_done, items_max)?;
-            let mut page = TreePage::read(self.txn, &items.iter().map(|item| item.entry.ino).collect())?;
+            let range = (bound(task.contents_done), bound(end));
+            let names = RowPage::read(self.txn, task.original, range, items_max, self.skipped_max())?;
+            let mut items: Vec<_> = names
+                .rows
+                .iter()
+                .map(tables::dir_item)
+                .collect::<Result<_, _>>()?;
+            for item in &mut items {
+                item.entry.ino = history::snapshot_ino(snapshot, item.entry.ino);
+            }
+            let wanted = items.iter().map(|item| item.entry.ino).collect();
+            let mut page = TreePage::read(self.txn, &wanted, self.skipped_max())?;
             for item in &items {
                 if !self.has_budget() {
                     return Ok(false);
                 }
                 self.copy_entry(directory, item, &mut page)?;
                 task.contents_done = item.entry.cookie;
+            }
+            self.spend_for_skipped(names.skipped + page.skipped);
+            if let Some(key) = names.stopped_at {
+                task.contents_done = tables::number("a directory entry", &key, 9)?;
+                return Ok(false);
             }
             if items.len() < items_max {
                 return Ok(true);

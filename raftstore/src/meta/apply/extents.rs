@@ -20,6 +20,7 @@ impl Step<'_, '_> {
         let Extent { len, source, .. } = extent;
         let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
         self.charge_row(project, &key, 1)?;
+        self.count_reservation((project, ino), extent, 1)?;
         self.txn
             .put(key.into(), value::encode(&ExtentValue { len, source })?);
         self.count_extent(ino, extent, signed(len))
@@ -28,6 +29,7 @@ impl Step<'_, '_> {
     fn remove_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
         let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
         self.charge_row(project, &key, -1)?;
+        self.count_reservation((project, ino), extent, -1)?;
         self.txn.delete(key.into());
         self.count_extent(ino, extent, -signed(extent.len))
     }

@@ -20,6 +20,7 @@ mod reap;
 mod records;
 mod refs;
 mod rename;
+mod reservations;
 mod row_charges;
 mod saved_rows;
 mod sessions;

@@ -39,6 +39,10 @@ impl Projects {
         Ok((pending, record))
     }
 
+    pub(super) fn record(&mut self, txn: &Txn<'_>, id: ProjectId) -> Result<Option<Project>, KvError> {
+        Ok(self.load(txn, id)?.1)
+    }
+
     /// Adds inodes and bytes to a project's use. Negative numbers subtract.
     pub(super) fn charge(&mut self, id: ProjectId, inodes: i64, bytes: i64) {
         if id != NO_PROJECT {
@@ -100,7 +104,7 @@ impl Projects {
 impl Step<'_, '_> {
     /// The project, including changes of this operation, except those of its use.
     pub(super) fn project(&mut self, id: ProjectId) -> Result<Project, Fail> {
-        match self.projects.load(self.txn, id)?.1 {
+        match self.projects.record(self.txn, id)? {
             Some(project) => Ok(project),
             // The log has removed the project with all its inodes, but this node still has uncommitted
             // changes in it.

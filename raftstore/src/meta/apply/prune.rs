@@ -54,14 +54,17 @@ pub(super) fn lift_limits(step: &mut Step<'_, '_>) -> Result<(), Fail> {
 /// have it open.
 pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, Fail> {
     let mut left = usize::try_from(entries_max.min(PRUNE_ENTRIES_MAX)).unwrap_or(0);
-    for directory in volume_tables::doomed(step.txn, 0, left)? {
+    let mut position = volume_tables::prune_position(step.txn)?.unwrap_or_default();
+    for directory in volume_tables::doomed(step.txn, position.0.saturating_sub(1), left)? {
         if left == 0 {
             break;
         }
-        let items = tables::list(step.txn, directory, 0, left)?;
+        position = position.max((directory, 0));
+        let items = tables::list(step.txn, directory, position.1, left)?;
         let all = items.len() < left;
         left -= items.len();
         for item in items {
+            position.1 = item.entry.cookie;
             step.remove_entry(directory, &item.name, item.entry)?;
             if item.entry.kind == FileKind::Directory {
                 step.count_link(directory, -1)?;
@@ -74,6 +77,14 @@ pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, 
             left -= 1;
             step.txn.delete(keys::doomed(directory).into());
             step.drop_directory(directory)?;
+        }
+    }
+    if step.context.level >= BOUNDED_WALKS_LEVEL {
+        let key = keys::counter(keys::Counter::PrunePosition).into();
+        match volume_tables::doomed(step.txn, position.0.saturating_sub(1), 1)?.first() {
+            Some(next) => step.txn.put(key, value::encode(&position.max((*next, 0)))?),
+            // The next step begins again, with the directories that have lower numbers.
+            None => step.txn.delete(key),
         }
     }
     Ok(Reply::Done)

@@ -3,6 +3,9 @@
 //! A project can have more rows than one log entry may read when it is first charged. A [`Recount`] then walks
 //! through both tables in the order of their keys. Operations charge only for rows that it has passed, so each row
 //! counts exactly once.
+//!
+//! From [`BOUNDED_WALKS_LEVEL`] on, a new project pays for its names at once, and lists its files. The recount then reads
+//! only their extents.
 
 use std::ops::{Bound, Range};
 
@@ -37,7 +40,7 @@ impl Step<'_, '_> {
             Some(recounts) => recounts,
             None => self.recounts.insert(volume_tables::recounts(self.txn)?),
         };
-        if !recounts.iter().any(|recount| recount.awaits(project, key)) {
+        if !volume_tables::awaits_recount(self.txn, recounts, project, key)? {
             let names = name_in(key).map_or(0, |_| rows);
             self.projects.charge_rows(project, names, rows * row_bytes(key));
         }
@@ -50,9 +53,22 @@ impl Step<'_, '_> {
         if recounts.len() >= RECOUNTS_MAX {
             return Err(Refusal::Busy.into());
         }
-        let next_key = keys::table(Table::EntryByName);
+        let next_key = if self.context.level >= BOUNDED_WALKS_LEVEL {
+            keys::uncounted_file(projects.start, 0)
+        } else {
+            keys::table(Table::EntryByName)
+        };
         recounts.push(Recount { projects, next_key });
         self.put_recounts(recounts)
+    }
+
+    /// Lists a file whose project has not paid for the extents that end after `counted`.
+    pub(super) fn put_uncounted(&mut self, project: ProjectId, ino: Ino, counted: u64) -> Result<(), Fail> {
+        self.txn.put(
+            keys::uncounted_file(project, ino).into(),
+            value::encode(&counted)?,
+        );
+        Ok(())
     }
 
     fn put_recounts(&mut self, recounts: Vec<Recount>) -> Result<(), Fail> {
@@ -84,6 +100,55 @@ pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, F
     // The rows exist already, even if they exceed a limit.
     step.context.enforced = false;
     let rows_max = usize::try_from(rows_max.min(RECOUNT_ROWS_MAX)).unwrap_or(0);
+    let next_key = if recount.has_list() {
+        count_listed_files(step, recount, rows_max)?
+    } else {
+        count_tables(step, recount, rows_max)?
+    };
+    match next_key {
+        Some(key) => recount.next_key = key,
+        None => drop(recounts.remove(0)),
+    }
+    step.put_recounts(recounts)?;
+    Ok(Reply::Done)
+}
+
+/// Returns the next key, or `None` at the end.
+fn count_listed_files(
+    step: &mut Step<'_, '_>,
+    recount: &Recount,
+    mut rows_left: usize,
+) -> Result<Option<Vec<u8>>, Fail> {
+    let project = recount.projects.start;
+    let list = keys::of_project(Table::UncountedFile, project);
+    let range = (Bound::Included(recount.next_key.clone()), prefix_range(&list).1);
+    let files: Vec<Pair> = step
+        .txn
+        .scan(range, false)
+        .take(rows_left + 1)
+        .collect::<Result<_, _>>()?;
+    for (key, coded) in files {
+        let ino = tables::number("an uncounted file", &key, list.len())?;
+        let counted = value::decode("an uncounted file", &coded)?;
+        let extents = tables::extents(step.txn, ino, counted, u64::MAX, rows_left)?;
+        step.projects
+            .charge_rows(project, 0, signed(extents.len() * EXTENT_CHARGE_BYTES));
+        if extents.len() == rows_left {
+            step.put_uncounted(project, ino, extents.last().map_or(counted, Extent::end))?;
+            return Ok(Some(key.to_vec()));
+        }
+        rows_left -= extents.len() + 1;
+        step.txn.delete(key);
+    }
+    Ok(None)
+}
+
+/// Returns the next key, or `None` at the end.
+fn count_tables(
+    step: &mut Step<'_, '_>,
+    recount: &Recount,
+    rows_max: usize,
+) -> Result<Option<Vec<u8>>, Fail> {
     let extents = keys::table(Table::Extent);
     let is_at_names = recount.next_key < extents;
     let table = if is_at_names {
@@ -102,11 +167,6 @@ pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, F
             step.projects.charge_rows(owner.project, 0, row_bytes(key));
         }
     }
-    match rows.get(rows_max) {
-        Some((key, _)) => recount.next_key = key.to_vec(),
-        None if is_at_names => recount.next_key = extents,
-        None => drop(recounts.remove(0)),
-    }
-    step.put_recounts(recounts)?;
-    Ok(Reply::Done)
+    let next_key = rows.get(rows_max).map(|(key, _)| key.to_vec());
+    Ok(next_key.or(is_at_names.then_some(extents)))
 }

@@ -1,9 +1,13 @@
 //! Saves the rows that an operation replaces, for the snapshots that show them.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use bytes::Bytes;
 
 use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, SweepKind};
 use crate::meta::keys::{self, Counter, Table};
+use crate::meta::txn::PreviousChange;
 use crate::meta::*;
 
 use super::namespace::FIRST_INO;
@@ -14,6 +18,14 @@ const HISTORY_POINTS_MAX: usize = 4 * SNAPSHOTS_MAX;
 
 /// The newest snapshot of a project that is not removed, followed by the removed ones after it.
 pub(super) type HistoryTail = Vec<HistoryPoint>;
+
+/// An inode whose rows an operation may have changed.
+#[derive(Clone, Copy)]
+pub(super) struct RowOwner {
+    pub(super) project: ProjectId,
+    /// The inode had no name before the operation.
+    pub(super) was_orphan: bool,
+}
 
 /// Whether the newest snapshot may contain the inode.
 fn covers(tail: &[HistoryPoint], ino: Ino) -> bool {
@@ -89,57 +101,128 @@ impl Step<'_, '_> {
         self.begin_sweep(snapshot, SweepKind::Snapshot { source })
     }
 
-    /// Saves the earlier values of the rows that this operation has changed. `owners` has the project of each inode
-    /// that these rows belong to.
-    pub(super) fn save_replaced_rows(&mut self, owners: &BTreeMap<Ino, ProjectId>) -> Result<(), Fail> {
-        let mut tails = BTreeMap::new();
-        for project in owners.values() {
-            if !tails.contains_key(project) {
-                tails.insert(*project, self.history_tail(*project)?);
+    /// Saves the earlier values of the rows that this operation has changed.
+    pub(super) fn save_replaced_rows(&mut self, owners: &BTreeMap<Ino, RowOwner>) -> Result<(), Fail> {
+        let (mut tails, mut keepers) = (BTreeMap::new(), BTreeMap::new());
+        for (ino, owner) in owners {
+            let tail = match tails.entry(owner.project) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(self.history_tail(owner.project)?),
+            };
+            if let Some(last) = tail.last().filter(|_| covers(tail, *ino)) {
+                let keeper = if owner.was_orphan && self.context.level >= MINIMAL_HISTORY_LEVEL {
+                    self.keeper_of_deleted(*ino)?
+                } else {
+                    tail.first().map(|newest| newest.snapshot)
+                };
+                keepers.insert(*ino, (keeper, last.snapshot));
             }
         }
-        if tails.values().all(Vec::is_empty) {
+        if keepers.is_empty() {
             return Ok(());
         }
         for (row, previous) in self.txn.changed_since(self.start) {
-            let tail = keys::owner_of(&row).and_then(|ino| {
-                let tail = tails.get(owners.get(&ino)?)?;
-                covers(tail, ino).then_some(tail)
-            });
-            let Some(tail @ [newest, ..]) = tail.map(Vec::as_slice) else {
-                continue;
-            };
-            let new = self.txn.get(&row)?;
-            match self.first_saved(&row, tail)? {
-                // The row has come and gone since the last snapshot. Otherwise each temporary file would leave rows.
-                Some((point, None)) if new.is_none() && tail.last() == Some(&point) => {
-                    self.delete_saved(&row, point.snapshot, &None)?;
-                }
-                Some(_) => {}
-                // The snapshot shows the same bytes, and need not keep their old place.
-                None if self.only_moves_bytes => {}
-                None => {
-                    let old = self.txn.value_before(&row, previous)?;
-                    if old != new {
-                        self.put_saved(&row, newest.snapshot, &old)?;
-                    }
-                }
+            if let Some((keeper, last)) = keys::owner_of(&row).and_then(|ino| keepers.get(&ino)) {
+                self.save_row(&row, previous, *keeper, *last)?;
             }
         }
         Ok(())
     }
 
-    fn first_saved(
-        &self,
+    /// `keeper` is the newest snapshot that needs the row. `last` is the highest number in the history.
+    fn save_row(
+        &mut self,
         row: &[u8],
-        points: &[HistoryPoint],
-    ) -> Result<Option<(HistoryPoint, SavedValue)>, Fail> {
-        for point in points {
-            if let Some(saved) = history::saved(self.txn, row, point.snapshot)? {
-                return Ok(Some((*point, saved)));
+        previous: PreviousChange,
+        keeper: Option<ProjectId>,
+        last: ProjectId,
+    ) -> Result<(), Fail> {
+        let new = self.txn.get(row)?;
+        let first = match keeper {
+            // The usual case needs no scan, which would visit every level of the engine.
+            Some(keeper) if keeper == last => history::saved(self.txn, row, last)?.map(|saved| (last, saved)),
+            Some(keeper) => history::versions(self.txn, row, keeper, false)
+                .next()
+                .transpose()?,
+            None => None,
+        };
+        let newest = match (first, keeper) {
+            // After a move, the snapshot shows the same bytes, and need not keep their old place.
+            (None, Some(keeper)) if !self.only_moves_bytes => {
+                let old = self.txn.value_before(row, previous)?;
+                if old != new {
+                    self.put_saved(row, keeper, &old)?;
+                }
+                return Ok(());
+            }
+            _ if new.is_some() => return Ok(()),
+            (Some(version), _) if version.0 == last => Some(version),
+            _ if self.context.level < MINIMAL_HISTORY_LEVEL => return Ok(()),
+            _ => history::versions(self.txn, row, NO_PROJECT, true)
+                .next()
+                .transpose()?,
+        };
+        // The row has come and gone, and no snapshot shows it. Otherwise each temporary file would leave rows.
+        if let Some((snapshot, None)) = newest {
+            self.delete_saved(row, snapshot, &None)?;
+        }
+        Ok(())
+    }
+
+    /// The newest snapshot that may show an inode which has no name now. Such an inode never gets a name again.
+    fn keeper_of_deleted(&self, ino: Ino) -> Result<Option<ProjectId>, Fail> {
+        for version in history::versions(self.txn, &keys::inode(ino), NO_PROJECT, true) {
+            let (named_until, saved) = version?;
+            let inode = saved.map(|coded| value::decode_inode(&coded)).transpose()?;
+            if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
+                let keeper = history::points(self.txn, inode.project)?
+                    .into_iter()
+                    .rfind(|point| {
+                        !point.is_removed && point.snapshot <= named_until && ino < point.next_ino
+                    });
+                return Ok(keeper.map(|point| point.snapshot));
             }
         }
         Ok(None)
+    }
+
+    /// Deletes a version if the snapshot shows the same without it.
+    pub(super) fn delete_if_repeated(
+        &mut self,
+        row: &[u8],
+        snapshot: ProjectId,
+        saved: &SavedValue,
+    ) -> Result<(), Fail> {
+        if history::shown(self.txn, row, snapshot.saturating_add(1))? == *saved {
+            self.delete_saved(row, snapshot, saved)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the rules of [`MINIMAL_HISTORY_LEVEL`] to the versions that earlier levels have saved of a row.
+    pub(super) fn delete_needless_versions(&mut self, row: &[u8]) -> Result<(), Fail> {
+        let mut versions: Vec<_> =
+            history::versions(self.txn, row, NO_PROJECT, false).collect::<Result<_, _>>()?;
+        self.spend_for_value(versions.iter().flat_map(|(_, saved)| saved).map(Bytes::len).sum());
+        if let Some(ino) = keys::owner_of(row)
+            && self.find(ino)?.is_none_or(|inode| inode.nlink == 0)
+        {
+            let keeper = self.keeper_of_deleted(ino)?;
+            let later = versions.split_off(versions.partition_point(|(number, _)| Some(*number) <= keeper));
+            for (snapshot, saved) in later {
+                self.delete_saved(row, snapshot, &saved)?;
+                if let Some(keeper) = keeper
+                    && versions.last().is_none_or(|(number, _)| *number < keeper)
+                {
+                    self.put_saved(row, keeper, &saved)?;
+                    versions.push((keeper, saved));
+                }
+            }
+        }
+        for (snapshot, saved) in versions {
+            self.delete_if_repeated(row, snapshot, &saved)?;
+        }
+        Ok(())
     }
 
     /// The number of the newest snapshot that does not show the volume's version of a row.

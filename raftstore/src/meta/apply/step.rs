@@ -14,6 +14,7 @@ use crate::meta::{
 
 use super::projects::Projects;
 use super::refs::RefChanges;
+use super::saved_rows::RowOwner;
 
 /// Why an operation failed.
 #[derive(Debug)]
@@ -130,6 +131,16 @@ enum ChangedPart {
 struct LoadedInode {
     inode: Inode,
     changed: ChangedPart,
+    was_orphan: bool,
+}
+
+impl LoadedInode {
+    fn as_owner(&self) -> RowOwner {
+        RowOwner {
+            project: self.inode.project,
+            was_orphan: self.was_orphan,
+        }
+    }
 }
 
 /// The state as one operation sees and changes it. [`Step::finish`] writes changed inodes, reference counts
@@ -150,9 +161,10 @@ pub(super) struct Step<'a, 'b> {
     pub(super) only_moves_bytes: bool,
     /// Changes of the size of each snapshot's saved rows.
     pub(super) saved_bytes: BTreeMap<ProjectId, i64>,
+    /// Changes of each file's reservation.
+    pub(super) reserved_bytes: BTreeMap<Ino, i64>,
     inodes: BTreeMap<Ino, LoadedInode>,
-    /// The projects of removed inodes.
-    removed: BTreeMap<Ino, ProjectId>,
+    removed: BTreeMap<Ino, RowOwner>,
     /// Changes of the cluster's totals.
     inodes_delta: i64,
     allocated_delta: i64,
@@ -165,6 +177,7 @@ impl<'a, 'b> Step<'a, 'b> {
             start: txn.savepoint(),
             only_moves_bytes: false,
             saved_bytes: BTreeMap::new(),
+            reserved_bytes: BTreeMap::new(),
             removed: BTreeMap::new(),
             txn,
             context,
@@ -217,6 +230,7 @@ impl<'a, 'b> Step<'a, 'b> {
             self.inodes.insert(
                 ino,
                 LoadedInode {
+                    was_orphan: inode.nlink == 0,
                     inode,
                     changed: ChangedPart::None,
                 },
@@ -337,6 +351,7 @@ impl<'a, 'b> Step<'a, 'b> {
             LoadedInode {
                 inode,
                 changed: ChangedPart::Silent,
+                was_orphan: false,
             },
         );
     }
@@ -346,9 +361,10 @@ impl<'a, 'b> Step<'a, 'b> {
         if let Some(inode) = self.find(ino)? {
             self.count_inodes(inode.project, -1, 0);
             self.charge_metadata(&inode, -signed(inode.target.len()))?;
-            self.removed.insert(ino, inode.project);
         }
-        self.inodes.remove(&ino);
+        if let Some(loaded) = self.inodes.remove(&ino) {
+            self.removed.insert(ino, loaded.as_owner());
+        }
         self.txn.delete(keys::inode(ino).into());
         Ok(())
     }
@@ -375,7 +391,7 @@ impl<'a, 'b> Step<'a, 'b> {
         let mut owners = std::mem::take(&mut self.removed);
         for (ino, loaded) in std::mem::take(&mut self.inodes) {
             if loaded.inode.project != NO_PROJECT {
-                owners.insert(ino, loaded.inode.project);
+                owners.insert(ino, loaded.as_owner());
             }
             if loaded.changed == ChangedPart::None {
                 continue;
@@ -396,6 +412,7 @@ impl<'a, 'b> Step<'a, 'b> {
         }
         self.save_replaced_rows(&owners)?;
         self.put_saved_bytes()?;
+        self.put_reservations()?;
         let totals_change = self.inodes_delta != 0 || self.allocated_delta != 0;
         if totals_change && !self.context.speculative {
             let mut usage = tables::usage(self.txn)?;

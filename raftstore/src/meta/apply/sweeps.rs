@@ -1,4 +1,4 @@
-//! Cleans up after removed snapshots and ended copies. Each log entry handles a limited number of rows.
+//! Cleans up after removed snapshots, ended copies and upgrades. Each log entry handles a limited number of rows.
 
 use std::ops::Bound;
 
@@ -15,12 +15,22 @@ fn prefix_of(id: ProjectId, kind: SweepKind) -> Vec<u8> {
         SweepKind::ForeignFiles | SweepKind::ForeignNames => keys::table(Table::EntryByName),
         SweepKind::Snapshot { .. } => keys::saved_key(id, b""),
         SweepKind::Copy => keys::of_project(Table::CopyWork, id),
+        SweepKind::Reservations => keys::table(Table::Extent),
+        SweepKind::NeedlessRows => keys::table(Table::SavedRow),
     }
 }
 
 impl Step<'_, '_> {
     pub(super) fn begin_sweep(&mut self, id: ProjectId, kind: SweepKind) -> Result<(), Fail> {
         self.put_sweep(id, kind, prefix_of(id, kind))
+    }
+
+    /// Begins a sweep for a new feature level, unless it would find no rows.
+    pub(super) fn begin_upgrade_sweep(&mut self, id: ProjectId, kind: SweepKind) -> Result<(), Fail> {
+        if history::has_rows(self.txn, &prefix_of(id, kind))? {
+            self.begin_sweep(id, kind)?;
+        }
+        Ok(())
     }
 
     fn put_sweep(&mut self, id: ProjectId, kind: SweepKind, next_key: Vec<u8>) -> Result<(), Fail> {
@@ -38,9 +48,14 @@ impl Step<'_, '_> {
         self.delete_saved(row, snapshot, &saved)?;
         if let Some(heir) = heir
             && keys::owner_of(row).is_some_and(|ino| ino < heir.next_ino)
-            && history::saved(self.txn, row, heir.snapshot)?.is_none()
         {
-            self.put_saved(row, heir.snapshot, &saved)?;
+            let own = history::saved(self.txn, row, heir.snapshot)?;
+            if own.is_none() {
+                self.put_saved(row, heir.snapshot, &saved)?;
+            }
+            if self.context.level >= MINIMAL_HISTORY_LEVEL {
+                self.delete_if_repeated(row, heir.snapshot, &own.unwrap_or(saved))?;
+            }
         }
         Ok(())
     }
@@ -54,7 +69,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
     step.budget = step.budget.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
     let mut points = match kind {
         SweepKind::Snapshot { source } => history::points(step.txn, source)?,
-        SweepKind::ForeignFiles | SweepKind::ForeignNames | SweepKind::Copy => Vec::new(),
+        _ => Vec::new(),
     };
     let heir = points.iter().rfind(|point| point.snapshot < id).copied();
     let (_, end) = prefix_range(&prefix_of(id, kind));
@@ -62,6 +77,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
     let rows: Vec<Pair> = scan
         .take(step.budget.saturating_add(1))
         .collect::<Result<_, _>>()?;
+    let mut last_row = None;
     for pair @ (key, _) in &rows {
         if !step.has_budget() {
             step.put_sweep(id, kind, key.to_vec())?;
@@ -72,6 +88,13 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
             SweepKind::ForeignFiles | SweepKind::ForeignNames => step.check_for_foreign_name(pair)?,
             SweepKind::Snapshot { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
             SweepKind::Copy => step.txn.delete(key.clone()),
+            SweepKind::Reservations => step.count_old_reservation(pair)?,
+            SweepKind::NeedlessRows => {
+                let row = keys::row_of_saved_row(key);
+                if last_row.replace(row) != Some(row) {
+                    step.delete_needless_versions(row)?;
+                }
+            }
         }
     }
     match kind {
@@ -80,7 +103,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
             points.retain(|point| point.snapshot != id);
             step.put_history(source, &points)?;
         }
-        SweepKind::Copy => {}
+        SweepKind::Copy | SweepKind::Reservations | SweepKind::NeedlessRows => {}
     }
     step.txn.delete(keys::of_project(Table::Sweep, id).into());
     Ok(Reply::Done)

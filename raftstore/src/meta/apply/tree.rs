@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::kv::{Pair, Scan, prefix_range};
 use crate::meta::keys::{self, Counter};
-use crate::meta::tables::{self, ExtentValue, NamedEntry};
+use crate::meta::tables::{self, NamedEntry};
 use crate::meta::types::*;
 use crate::meta::{NO_PROJECT, ProjectId, TREE_BYTES_MAX, TREE_ROWS_MAX, VolumeError, history, value};
 
@@ -179,7 +179,7 @@ impl Copier<'_, '_, '_> {
             let complete = items.len() < PAGE_ENTRIES;
             let found = items.iter().map(|item| item.entry.ino);
             let wanted = found.filter(|ino| !self.links.contains_key(ino)).collect();
-            let mut page = TreePage::read(self.step.txn, &wanted)?;
+            let mut page = TreePage::read(self.step.txn, &wanted, usize::MAX)?;
             for item in items {
                 self.budget.take(item.name.len())?;
                 let Dirent { ino, kind, cookie } = item.entry;
@@ -232,13 +232,13 @@ impl Copier<'_, '_, '_> {
         let mut shown: BTreeMap<ChunkId, u64> = BTreeMap::new();
         for (key, coded) in rows {
             self.budget.take(coded.len())?;
-            let ExtentValue { len, source } = value::decode("an extent", &coded)?;
+            let extent @ Extent { len, source, .. } = tables::extent(&key, &coded)?;
+            self.step.count_reservation((self.project, to), extent, 1)?;
             if let Source::Chunk { id, .. } = source {
                 let bytes = shown.entry(id).or_default();
                 *bytes = bytes.saturating_add(len);
             }
-            let end = keys::u64_at(&key, 9).unwrap_or(0);
-            let key = keys::extent(to, end);
+            let key = keys::extent(to, extent.end());
             self.step.charge_row(self.project, &key, 1)?;
             self.step.txn.put(key.into(), coded);
         }
@@ -270,6 +270,7 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
     step.projects.charge(project, 1, 0);
     let inode = step.inode(root)?;
     step.charge_xattrs(&inode)?;
+    let lists_files = step.context.level >= BOUNDED_WALKS_LEVEL;
     let mut directories = vec![root];
     while let Some(directory) = directories.pop() {
         let mut after = 0;
@@ -281,6 +282,9 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                 let ino = item.entry.ino;
                 let inode = tables::inode(step.txn, ino)?.ok_or_else(|| missing(ino))?;
                 budget.take(inode.target.len())?;
+                if lists_files {
+                    step.charge_row(project, &keys::entry_by_name(directory, &item.name), 1)?;
+                }
                 if inode.kind == FileKind::Directory {
                     if inode.project != NO_PROJECT {
                         let what = "a directory in it is a volume or has a quota of its own";
@@ -294,6 +298,9 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                     let given = Inode { project, ..inode };
                     step.charge_metadata(&given, signed(given.target.len()))?;
                     step.charge_xattrs(&given)?;
+                    if lists_files && bytes > 0 {
+                        step.put_uncounted(project, ino, 0)?;
+                    }
                     step.txn
                         .put(keys::inode(ino).into(), value::encode_inode(&given)?);
                 } else if inode.project != project {

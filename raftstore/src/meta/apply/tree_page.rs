@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::kv::{KvError, Pair, Read};
-use crate::meta::history::{self, SnapshotView};
+use crate::meta::history::{RowPage, row_ino};
 use crate::meta::types::*;
 use crate::meta::{keys, value};
 
@@ -14,65 +14,64 @@ const GAP_MAX: u64 = 4;
 /// Extents that a scan reads, on average for each requested inode.
 const EXTENTS_EACH: usize = 4;
 
-/// The number in the keys of an inode's rows.
-fn row_ino(ino: Ino) -> Ino {
-    history::split_ino(ino).map_or(ino, |(_, ino)| ino)
-}
-
 /// The inodes and extents that were read.
 #[derive(Default)]
 pub(super) struct TreePage {
     inodes: BTreeMap<Ino, Inode>,
     extents: BTreeMap<Ino, Vec<Pair>>,
+    /// See [`RowPage::skipped`].
+    pub(super) skipped: usize,
 }
 
 impl TreePage {
     /// Reads the `wanted` inodes. Includes extents only of files with few of them.
-    /// They must be all in one snapshot, or all in none.
-    pub(super) fn read(kv: &dyn Read, wanted: &BTreeSet<Ino>) -> Result<Self, KvError> {
-        if let Some(first) = wanted.first().filter(|ino| history::split_ino(**ino).is_some()) {
-            let wanted = wanted.iter().map(|ino| row_ino(*ino)).collect();
-            let page = SnapshotView::read(kv, *first, |view, _| Self::read(view, &wanted))?;
-            return Ok(page.unwrap_or_default());
-        }
+    /// They must be all in one snapshot, or all in none. Stops early after `skipped_max` skipped rows.
+    pub(super) fn read(kv: &dyn Read, wanted: &BTreeSet<Ino>, skipped_max: usize) -> Result<Self, KvError> {
         let mut page = Self::default();
         let mut run: Vec<Ino> = Vec::new();
         for ino in wanted {
             if run.last().is_some_and(|last| ino - last > GAP_MAX) {
-                page.read_run(kv, &run)?;
+                page.read_run(kv, &run, skipped_max)?;
                 run.clear();
             }
             run.push(*ino);
         }
-        page.read_run(kv, &run)?;
+        page.read_run(kv, &run, skipped_max)?;
         Ok(page)
     }
 
-    fn read_run(&mut self, kv: &dyn Read, run: &[Ino]) -> Result<(), KvError> {
-        let (Some(first), Some(last)) = (run.first(), run.last()) else {
+    fn read_run(&mut self, kv: &dyn Read, run: &[Ino], skipped_max: usize) -> Result<(), KvError> {
+        let Some((first, last)) = run
+            .first()
+            .zip(run.last())
+            .filter(|_| self.skipped <= skipped_max)
+        else {
             return Ok(());
         };
-        let wanted: BTreeSet<Ino> = run.iter().copied().collect();
-        let range = (
-            Bound::Included(keys::inode(*first)),
-            Bound::Included(keys::inode(*last)),
-        );
-        for pair in kv.scan(range, false) {
-            let (key, coded) = pair?;
+        let mut read = |start, end, rows_max| {
+            let range = (Bound::Included(start), Bound::Included(end));
+            RowPage::read(
+                kv,
+                *first,
+                range,
+                rows_max,
+                skipped_max.saturating_sub(self.skipped),
+            )
+            .inspect(|page| self.skipped += page.skipped)
+        };
+        let wanted: BTreeSet<Ino> = run.iter().copied().map(row_ino).collect();
+        let (first, last) = (row_ino(*first), row_ino(*last));
+        for (key, coded) in read(keys::inode(first), keys::inode(last), usize::MAX)?.rows {
             if let Some(ino) = keys::u64_at(&key, 1).filter(|ino| wanted.contains(ino)) {
                 self.inodes.insert(ino, value::decode_inode(&coded)?);
             }
         }
-        let range = (
-            Bound::Included(keys::extent(*first, 0)),
-            Bound::Included(keys::extent(*last, u64::MAX)),
-        );
         let rows_max = run.len() * EXTENTS_EACH;
-        let rows: Result<Vec<Pair>, KvError> = kv.scan(range, false).take(rows_max).collect();
-        let rows = rows?;
+        let RowPage { rows, stopped_at, .. } =
+            read(keys::extent(first, 0), keys::extent(last, u64::MAX), rows_max)?;
         // The scan may have stopped in the middle of the last file's extents.
-        let cut_at = rows.last().filter(|_| rows.len() == rows_max);
-        let complete_below = cut_at.map_or(u64::MAX, |(key, _)| keys::u64_at(key, 1).unwrap_or(0));
+        let cut_at = stopped_at.as_ref().or(rows.get(rows_max - 1).map(|(key, _)| key));
+        let complete_below = cut_at.map_or(u64::MAX, |key| keys::u64_at(key, 1).unwrap_or(0));
         for ino in wanted.iter().filter(|ino| **ino < complete_below) {
             self.extents.insert(*ino, Vec::new());
         }

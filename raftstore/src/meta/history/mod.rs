@@ -14,7 +14,7 @@ use super::types::*;
 use super::volume::*;
 use super::{Reader, value};
 use crate::kv::{KvError, Read};
-pub(super) use view::SnapshotView;
+pub(super) use view::{RowPage, SnapshotView};
 
 /// The number of an inode in a snapshot has the volume's inode number in these low bits.
 const INO_BITS: u32 = 39;
@@ -32,6 +32,11 @@ pub(super) fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
 pub(super) fn split_ino(ino: Ino) -> Option<(ProjectId, Ino)> {
     let snapshot = ProjectId::try_from(ino >> INO_BITS).ok()?;
     (snapshot != NO_PROJECT).then_some((snapshot, ino & LIVE_INO_MAX))
+}
+
+/// The number in the keys of an inode's rows.
+pub(super) fn row_ino(ino: Ino) -> Ino {
+    split_ino(ino).map_or(ino, |(_, ino)| ino)
 }
 
 /// One snapshot in the history of a project.
@@ -75,6 +80,27 @@ pub(super) fn saved(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<Op
     get(kv, "a saved row", &keys::saved_row(row, snapshot))
 }
 
+/// The saved versions of a row from a snapshot's number on, each with the number that it is saved under.
+pub(super) fn versions<'a>(
+    kv: &'a dyn Read,
+    row: &[u8],
+    from: ProjectId,
+    reverse: bool,
+) -> impl Iterator<Item = Result<(ProjectId, SavedValue), KvError>> + use<'a> {
+    kv.scan(keys::saved_since(row, from), reverse).map(|pair| {
+        let (key, coded) = pair?;
+        Ok((last_project(&key)?, value::decode("a saved row", &coded)?))
+    })
+}
+
+/// The value of a row as the snapshot with this number shows it.
+pub(super) fn shown(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<SavedValue, KvError> {
+    match versions(kv, row, snapshot, false).next().transpose()? {
+        Some((_, saved)) => Ok(saved),
+        None => kv.get(row),
+    }
+}
+
 /// The extent in a saved row. `None` for the rows of other tables.
 pub(super) fn extent_in(row: &[u8], saved: &SavedValue) -> Result<Option<Extent>, KvError> {
     let coded = saved
@@ -101,6 +127,18 @@ pub(super) enum SweepKind {
     Copy,
     /// As `ForeignFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
     ForeignNames,
+    /// Counts the reservations of earlier feature levels. Stored under [`RESERVATIONS_SWEEP`].
+    Reservations,
+    /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SWEEP`].
+    NeedlessRows,
+}
+
+/// These sweeps have the highest numbers, so that a removed snapshot frees its space first.
+pub(super) const RESERVATIONS_SWEEP: ProjectId = ProjectId::MAX - 1;
+pub(super) const NEEDLESS_ROWS_SWEEP: ProjectId = ProjectId::MAX;
+
+pub(super) fn sweep(kv: &dyn Read, id: ProjectId) -> Result<Option<Sweep>, KvError> {
+    get(kv, "a sweep", &keys::of_project(Table::Sweep, id))
 }
 
 /// The sweep with the lowest number, and that number.
@@ -131,8 +169,7 @@ pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, Kv
 
 /// Whether any project may still have an unknown name for a file of another one.
 pub(super) fn is_searching_foreign_files(kv: &dyn Read) -> Result<bool, KvError> {
-    let sweep: Option<Sweep> = get(kv, "a sweep", &keys::of_project(Table::Sweep, NO_PROJECT))?;
-    Ok(sweep.is_some_and(|sweep| sweep.kind == SweepKind::ForeignFiles))
+    Ok(sweep(kv, NO_PROJECT)?.is_some_and(|sweep| sweep.kind == SweepKind::ForeignFiles))
 }
 
 pub(super) fn has_rows(kv: &dyn Read, prefix: &[u8]) -> Result<bool, KvError> {

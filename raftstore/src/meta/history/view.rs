@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{SavedValue, SnapshotTree, last_project, snapshot_ino, split_ino, tree};
+use super::{SavedValue, SnapshotTree, last_project, shown, snapshot_ino, split_ino, tree};
 use crate::kv::{KeyRange, KvError, Pair, Read, Scan};
 use crate::meta::types::*;
 use crate::meta::{ProjectId, keys, value};
@@ -67,25 +67,67 @@ impl<'a> SnapshotView<'a> {
     fn state(&self) -> &dyn Read {
         self.pinned.as_deref().unwrap_or(self.kv)
     }
-}
 
-impl Read for SnapshotView<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        let versions = keys::saved_since(key, self.snapshot);
-        match self.state().scan(versions, false).next().transpose()? {
-            Some((_, coded)) => value::decode("a saved row", &coded),
-            None => self.state().get(key),
-        }
-    }
-
-    fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
-        let mut scan = SnapshotScan {
+    fn begin_scan(&self, range: KeyRange, reverse: bool) -> SnapshotScan<'_> {
+        SnapshotScan {
             saved: self.state().scan(keys::saved_rows(&range), reverse).peekable(),
             live: self.state().scan(range, reverse).peekable(),
             snapshot: self.snapshot,
             reverse,
-        };
-        Box::new(std::iter::from_fn(move || scan.next_row().transpose()))
+            keys_read: 0,
+        }
+    }
+}
+
+impl Read for SnapshotView<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
+        shown(self.state(), key, self.snapshot)
+    }
+
+    fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
+        let mut scan = self.begin_scan(range, reverse);
+        let rows = std::iter::from_fn(move || scan.next_row().transpose());
+        Box::new(rows.filter_map(|row| row.map(|(key, value)| Some((key, value?))).transpose()))
+    }
+}
+
+/// The first rows of a range. A snapshot may have to skip any number of older and newer rows to find them.
+#[derive(Default)]
+pub(in crate::meta) struct RowPage {
+    pub(in crate::meta) rows: Vec<Pair>,
+    /// The number of other rows and versions that the scan has read.
+    pub(in crate::meta) skipped: usize,
+    /// The last key that the scan has read, if it has stopped because it had skipped too much.
+    pub(in crate::meta) stopped_at: Option<Bytes>,
+}
+
+impl RowPage {
+    /// Reads in the snapshot that contains `ino`, or else in the live rows. Keys and values have the volume's numbers.
+    pub(in crate::meta) fn read(
+        kv: &dyn Read,
+        ino: Ino,
+        range: KeyRange,
+        rows_max: usize,
+        skipped_max: usize,
+    ) -> Result<Self, KvError> {
+        let mut page = Self::default();
+        if split_ino(ino).is_none() {
+            page.rows = kv.scan(range, false).take(rows_max).collect::<Result<_, _>>()?;
+            return Ok(page);
+        }
+        SnapshotView::read(kv, ino, |view, _| {
+            let mut scan = view.begin_scan(range, false);
+            while page.rows.len() < rows_max
+                && page.stopped_at.is_none()
+                && let Some((key, value)) = scan.next_row()?
+            {
+                page.rows.extend(value.map(|value| (key.clone(), value)));
+                page.skipped = scan.keys_read - page.rows.len();
+                page.stopped_at = (page.skipped > skipped_max).then_some(key);
+            }
+            Ok(())
+        })?;
+        Ok(page)
     }
 }
 
@@ -95,25 +137,25 @@ struct SnapshotScan<'a> {
     saved: Peekable<Scan<'a>>,
     snapshot: ProjectId,
     reverse: bool,
+    keys_read: usize,
 }
 
 impl SnapshotScan<'_> {
-    fn next_row(&mut self) -> Result<Option<Pair>, KvError> {
-        loop {
-            let live = next_key(&mut self.live)?;
-            let saved = next_key(&mut self.saved)?.map(|key| key.slice_ref(keys::row_of_saved_row(&key)));
-            let keys = live.iter().chain(&saved);
-            let Some(row) = if self.reverse { keys.max() } else { keys.min() }.cloned() else {
-                return Ok(None);
-            };
-            let mut current = None;
-            if live.as_ref() == Some(&row) {
-                current = self.live.next().transpose()?.map(|(_, value)| value);
-            }
-            if let Some(value) = self.take_versions(&row)?.unwrap_or(current) {
-                return Ok(Some((row, value)));
-            }
+    /// The next row of the volume or of any snapshot, with the value that this snapshot shows.
+    fn next_row(&mut self) -> Result<Option<(Bytes, SavedValue)>, KvError> {
+        let live = next_key(&mut self.live)?;
+        let saved = next_key(&mut self.saved)?.map(|key| key.slice_ref(keys::row_of_saved_row(&key)));
+        let keys = live.iter().chain(&saved);
+        let Some(row) = if self.reverse { keys.max() } else { keys.min() }.cloned() else {
+            return Ok(None);
+        };
+        let mut current = None;
+        if live.as_ref() == Some(&row) {
+            current = self.live.next().transpose()?.map(|(_, value)| value);
+            self.keys_read += 1;
         }
+        let value = self.take_versions(&row)?.unwrap_or(current);
+        Ok(Some((row, value)))
     }
 
     /// Passes the saved versions of a row. Returns the one that the snapshot shows.
@@ -126,6 +168,7 @@ impl SnapshotScan<'_> {
         let mut shown = None;
         while let Some(pair) = self.saved.next_if(is_version) {
             let (key, coded) = pair?;
+            self.keys_read += 1;
             if last_project(&key)? >= self.snapshot && (self.reverse || shown.is_none()) {
                 shown = Some(coded);
             }

@@ -12,8 +12,8 @@ use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
     CHARGED_ROWS_LEVEL, ChunkId, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode, Lock,
-    NO_PROJECT, ProjectId, ProjectKind, ROOT_INO, Reader, SessionId, Source, Usage, VolumeHold,
-    name_charge_bytes, value,
+    NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source, Usage,
+    VolumeHold, name_charge_bytes, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -41,6 +41,8 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
     check.foreign_names()?;
     check.orphans()?;
     check.extents()?;
+    check.reservations()?;
+    check.walks()?;
     check.xattrs()?;
     check.sessions()?;
     check.projects()?;
@@ -59,7 +61,7 @@ pub(crate) fn row_charges(kv: &dyn Read) -> Result<BTreeMap<ProjectId, u64>, KvE
         for pair in kv.scan(prefix_range(&keys::table(table)), false) {
             let (key, _) = pair?;
             let project = tables::inode(kv, part(&key, 1))?.map_or(NO_PROJECT, |owner| owner.project);
-            if project != NO_PROJECT && !recounts.iter().any(|recount| recount.awaits(project, &key)) {
+            if project != NO_PROJECT && !volume_tables::awaits_recount(kv, &recounts, project, &key)? {
                 let bytes = match table {
                     Table::Extent => EXTENT_CHARGE_BYTES,
                     _ => name_charge_bytes(&key[9..]),
@@ -296,6 +298,61 @@ impl Check<'_> {
         self.rule(counted == refs, || {
             format!("chunk references are {counted:?}, should be {refs:?}")
         });
+        Ok(())
+    }
+
+    fn reservations(&mut self) -> Result<(), KvError> {
+        let sweep = history::sweep(self.kv, history::RESERVATIONS_SWEEP)?;
+        let is_counting = tables::feature_level(self.kv)? >= RESERVATIONS_LEVEL;
+        let mut unwritten: BTreeMap<Ino, u64> = BTreeMap::new();
+        for (key, row) in rows::<tables::ExtentValue>(self.kv, Table::Extent)? {
+            if is_counting
+                && row.source == Source::Zero
+                && sweep.as_ref().is_none_or(|sweep| key < sweep.next_key)
+            {
+                *unwritten.entry(part(&key, 1)).or_default() += row.len;
+            }
+        }
+        let mut total = 0_u64;
+        for (key, bytes) in rows::<u64>(self.kv, Table::Reservation)? {
+            unwritten.entry(part(&key, 1)).or_default();
+            total = total.saturating_add(bytes);
+        }
+        self.rule(tables::reserved_bytes(self.kv)? == total, || {
+            format!("the reserved bytes should be {total}")
+        });
+        for (ino, bytes) in unwritten {
+            let project = self.inodes.get(&ino).map_or(NO_PROJECT, |inode| inode.project);
+            let reserved = tables::reserved_bytes_of(self.kv, ino)?;
+            let holds = match volume_tables::project(self.kv, project)?.map(|project| project.kind) {
+                Some(ProjectKind::Snapshot) => reserved == 0,
+                // It may have been a snapshot.
+                Some(ProjectKind::Removed) => reserved <= bytes,
+                _ => reserved == bytes,
+            };
+            self.rule(holds, || {
+                format!("inode {ino} reserves {reserved} for {bytes} unwritten bytes")
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that removals and recounts have left no row behind their position.
+    fn walks(&mut self) -> Result<(), KvError> {
+        if let Some((directory, cookie)) = volume_tables::prune_position(self.kv)? {
+            let first = tables::list(self.kv, directory, 0, 1)?;
+            let holds =
+                self.unnamed.contains(&directory) && first.iter().all(|item| item.entry.cookie > cookie);
+            self.rule(holds, || {
+                format!("the removal cannot continue at {cookie} of {directory}")
+            });
+        }
+        let recounts = volume_tables::recounts(self.kv)?;
+        for (key, _) in rows::<u64>(self.kv, Table::UncountedFile)? {
+            let mut positions = recounts.iter().map(|recount| &recount.next_key);
+            let holds = positions.any(|next| next.get(..5) == key.get(..5) && key >= *next);
+            self.rule(holds, || format!("no recount will reach inode {}", part(&key, 5)));
+        }
         Ok(())
     }
 

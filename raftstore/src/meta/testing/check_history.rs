@@ -6,7 +6,7 @@ use super::check::rows;
 use crate::kv::{KvError, Read};
 use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, Sweep, SweepKind, last_project};
 use crate::meta::keys::{self, Table};
-use crate::meta::{ChunkId, Ino, Source, tables, volume_tables};
+use crate::meta::{ChunkId, Ino, MINIMAL_HISTORY_LEVEL, Source, tables, value, volume_tables};
 
 /// The chunk references that the saved extents need.
 pub(super) fn chunk_refs(kv: &dyn Read) -> Result<BTreeMap<(ChunkId, Ino), u64>, KvError> {
@@ -72,7 +72,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         match sweep.kind {
             SweepKind::Snapshot { source } => _ = swept.insert((last_project(&key)?, source)),
             SweepKind::Copy => _ = working.insert(last_project(&key)?),
-            SweepKind::ForeignFiles | SweepKind::ForeignNames => {}
+            _ => {}
         }
     }
     rule(swept == removed, "the sweeps differ from the removed snapshots");
@@ -83,12 +83,27 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
 
     let known: BTreeSet<_> = readable.union(&removed).map(|(id, _)| *id).collect();
     let mut expected = BTreeSet::new();
-    for (key, _) in rows::<SavedValue>(kv, Table::SavedRow)? {
-        rule(
-            known.contains(&last_project(&key)?),
-            "a saved row belongs to no snapshot",
-        );
-        expected.insert(keys::saved_key(last_project(&key)?, keys::row_of_saved_row(&key)));
+    let is_minimal = tables::feature_level(kv)? >= MINIMAL_HISTORY_LEVEL
+        && history::sweep(kv, history::NEEDLESS_ROWS_SWEEP)?.is_none();
+    for (key, saved) in rows::<SavedValue>(kv, Table::SavedRow)? {
+        let (row, snapshot) = (keys::row_of_saved_row(&key), last_project(&key)?);
+        if is_minimal && used.contains(&snapshot) {
+            if saved.is_none() {
+                rule(
+                    history::shown(kv, row, snapshot + 1)?.is_some(),
+                    "a saved row hides nothing",
+                );
+            } else {
+                let inode = history::shown(kv, &keys::inode(keys::owner_of(row).unwrap_or(0)), snapshot)?;
+                let inode = inode.map(|coded| value::decode_inode(&coded)).transpose()?;
+                rule(
+                    inode.is_some_and(|inode| inode.nlink > 0),
+                    "a snapshot keeps a row of a file that it does not show",
+                );
+            }
+        }
+        rule(known.contains(&snapshot), "a saved row belongs to no snapshot");
+        expected.insert(keys::saved_key(snapshot, row));
     }
     let listed = rows::<()>(kv, Table::SavedKey)?;
     rule(

@@ -46,6 +46,10 @@ fn the_format_has_not_changed() {
         })
         .unwrap();
     bench.try_make(ROOT_INO, "link", FileKind::Symlink).unwrap();
+    let adopted = bench.mkfile(bench.mkdir(ROOT_INO, "adopted"), "file");
+    bench.write(adopted, WriteAt::Append, b"x").1.unwrap();
+    bench.mkvolume("adopted", ProjectLimits::default());
+    bench.volume(VolumeOp::Prune { entries_max: 0 }).unwrap();
     bench
         .local
         .submit(

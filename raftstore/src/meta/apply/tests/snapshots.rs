@@ -140,3 +140,66 @@ fn a_volume_with_a_file_of_another_volume_gets_copies() {
         bench.check();
     }
 }
+
+#[test]
+fn names_that_only_removed_snapshots_showed_leave_nothing() {
+    // The kept snapshot needs one row: the directory's inode.
+    for (level, rows) in [(MINIMAL_HISTORY_LEVEL - 1, 21), (MINIMAL_HISTORY_LEVEL, 1)] {
+        let bench = Bench::at_level(level);
+        let root = bench.mkvolume("v", ProjectLimits::default()).root;
+        bench.snapshot("v", "kept");
+        for hour in 0..10 {
+            let name = hour.to_string();
+            bench.mkfile(root, &name);
+            bench.snapshot("v", "hourly");
+            let mut steps = [
+                Op::Unlink {
+                    parent: root,
+                    name: name.into(),
+                },
+                Op::Volume(remove_snapshot("v", "hourly")),
+            ];
+            steps.rotate_left(hour % 2);
+            for op in steps {
+                bench.submit(op).unwrap();
+            }
+            bench.prune_all();
+        }
+        assert_eq!(bench.rows_in(Table::SavedRow), rows);
+        bench.upgrade();
+        bench.prune_all();
+        assert_eq!(bench.rows_in(Table::SavedRow), 1);
+    }
+}
+
+#[test]
+fn only_snapshots_that_show_a_deleted_file_keep_its_bytes() {
+    let old = MINIMAL_HISTORY_LEVEL - 1;
+    for (level, upgrades, keeps) in [
+        (old, false, true),
+        (old, true, false),
+        (MINIMAL_HISTORY_LEVEL, false, false),
+    ] {
+        let bench = Bench::at_level(level);
+        let root = bench.mkvolume("v", ProjectLimits::default()).root;
+        let file = bench.mkfile(root, "log");
+        let append = || ChunkId::payload(bench.write(file, WriteAt::Append, b"line").0);
+        let is_kept = |chunk| bench.reader().chunk_is_live(chunk).unwrap();
+        let (shown, extents) = (append(), bench.extents(file));
+        let before = bench.snapshot("v", "before");
+        bench.unlink(root, "log").unwrap();
+        let never_shown = append();
+        bench.snapshot("v", "after");
+        append();
+        bench.prune_all();
+        if upgrades {
+            bench.upgrade();
+            bench.prune_all();
+        }
+        assert_eq!(bench.extents(bench.lookup(before.root, "log").unwrap()), extents);
+        assert_eq!((is_kept(shown), is_kept(never_shown)), (true, keeps));
+        bench.volume(remove_snapshot("v", "before")).unwrap();
+        bench.prune_all();
+        assert_eq!(is_kept(shown), keeps);
+    }
+}

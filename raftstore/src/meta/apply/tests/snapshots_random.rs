@@ -30,7 +30,7 @@ struct RandomHistory {
 
 impl RandomHistory {
     fn new(seed: u64) -> Self {
-        let bench = Bench::new();
+        let bench = Bench::at_level(FEATURE_LEVEL - u32::from(seed.is_multiple_of(3)));
         bench.mkvolume("v", ProjectLimits::default());
         let Ok(Reply::Reserved { first }) = bench.submit(Op::ReserveInodes { count: 1000 }) else {
             panic!("no inode numbers");
@@ -95,6 +95,8 @@ impl RandomHistory {
 
     fn pick(&mut self, kind: FileKind) -> Ino {
         let inodes = self.paths(self.root()).into_iter().map(|(_, ino)| ino);
+        // Programs keep writing to deleted files.
+        let inodes = inodes.chain(self.bench.reader().orphans(0, 2).unwrap());
         let fitting: Vec<Ino> = inodes.filter(|ino| self.bench.inode(*ino).kind == kind).collect();
         fitting.into_iter().choose(&mut self.rng).unwrap_or(self.root())
     }
@@ -112,7 +114,7 @@ impl RandomHistory {
         );
         let (offset, len) = (self.rng.random_range(0..12) * 4, self.rng.random_range(1..4) * 4);
         let mut payload = Vec::new();
-        let op = match self.rng.random_range(0..24) {
+        let op = match self.rng.random_range(0..28) {
             0..4 => {
                 let kind =
                     [FileKind::Regular, FileKind::Regular, FileKind::Directory][self.rng.random_range(0..3)];
@@ -142,14 +144,15 @@ impl RandomHistory {
                     ..AttrChange::default()
                 },
             },
-            16 => Op::Fallocate {
+            16 | 24 => Op::Fallocate {
                 ino,
-                what: Fallocate::PunchHole,
+                what: [Fallocate::PunchHole, Fallocate::Allocate, Fallocate::ZeroRange]
+                    [self.rng.random_range(0..3)],
                 offset,
                 len,
             },
             17 => Op::Link { ino, parent, name },
-            18 => Op::Unlink { parent, name },
+            18 | 25.. => Op::Unlink { parent, name },
             19 => Op::Rmdir { parent, name },
             20 => Op::Rename {
                 parent,
@@ -301,6 +304,8 @@ impl RandomHistory {
 
     /// Removes everything. No row and no chunk may stay.
     fn finish(&mut self) {
+        self.bench.sweep_all();
+        self.check();
         while self.merge(0) {}
         if let Some((copy, _)) = self.copy.take() {
             self.bench.volume(VolumeOp::DropCopy { copy }).unwrap();
@@ -318,6 +323,7 @@ impl RandomHistory {
             Table::History,
             Table::CopyWork,
             Table::Extent,
+            Table::Reservation,
         ] {
             assert_eq!(self.bench.rows_in(table), 0, "{table:?}");
         }
@@ -337,6 +343,9 @@ fn snapshots_and_copies_show_what_the_volume_had() {
         let mut random = RandomHistory::new(seed);
         for number in 0..400 {
             random.step(number);
+            if number == 250 {
+                random.bench.upgrade();
+            }
             if number % 10 == 0 {
                 random.check();
             }
