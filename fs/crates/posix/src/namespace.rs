@@ -2,7 +2,8 @@
 
 use raftstore::meta::{FileKind, Ino, Inode, NewInode, Op, Refusal, RenameMode, SYMLINK_BYTES_MAX};
 
-use super::vfs::{ENTRY_BYTES, check_name_length};
+use super::free_space::ENTRY_BYTES;
+use super::vfs::check_name_length;
 use super::{FsError, Vfs};
 
 impl Vfs {

@@ -3,9 +3,10 @@
 use bramble_backend::ReadSet;
 use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply};
 
+use super::free_space::ENTRY_BYTES;
 use super::lock_table::Changer;
 use super::open_inodes::Opening;
-use super::vfs::{ENTRY_BYTES, LOOKUP_TRIES, check_name_length, present};
+use super::vfs::{LOOKUP_TRIES, check_name_length, present};
 use super::{Caller, FsError, OpenCache, OpenFlags, OpenedFile, Vfs};
 
 impl Vfs {
@@ -198,7 +199,9 @@ impl Vfs {
             ..AttrChange::default()
         };
         let op = Op::SetAttr { ino, change };
-        self.submit_fenced_for_inode(fence, op).await
+        let truncated = self.submit_fenced_for_inode(fence, op).await?;
+        self.removals.note_truncation(ino, inode.allocated_bytes);
+        Ok(truncated)
     }
 }
 

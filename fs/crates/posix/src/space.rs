@@ -37,9 +37,10 @@ impl Vfs {
             return Err(Refusal::Invalid.into());
         }
         let fence = self.fence(ino, Changer::through(caller.handle))?;
-        if what != Fallocate::PunchHole {
-            self.check_space(len).await?;
-        }
+        let _reservation = match what {
+            Fallocate::PunchHole => None,
+            _ => Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?),
+        };
         let op = Op::Fallocate {
             ino,
             what,
@@ -48,6 +49,20 @@ impl Vfs {
         };
         let inode = self.submit_fenced_for_inode(fence, op).await?;
         self.drop_privileges(&inode, caller).await
+    }
+
+    /// The bytes of a range that are neither allocated nor written. Uncommitted overwrites make it a little too low.
+    async fn hole_bytes(&self, ino: Ino, offset: u64, len: u64) -> Result<u64, FsError> {
+        self.refresh(ReadSet::whole(&[ino])).await?;
+        let end = offset.saturating_add(len);
+        let unflushed: u64 = self
+            .backend
+            .unflushed(ino, offset, end)
+            .written()
+            .map(|(at, len)| end.min(at + len) - at.max(offset))
+            .sum();
+        let committed = self.allocated_in(ino, offset..end).await?;
+        Ok(len.saturating_sub(unflushed + committed.written + committed.unwritten))
     }
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
@@ -115,6 +130,7 @@ impl Vfs {
             return Err(Refusal::Invalid.into());
         }
         let fence = self.fence(target_ino, Changer::through(caller.handle))?;
+        self.refresh(ReadSet::whole(&[source_ino])).await?;
         let mut done = 0;
         while done < len {
             let step = (len - done).min(COPY_BYTES_MAX);
@@ -125,7 +141,17 @@ impl Vfs {
                 target_offset: target_offset + done,
                 len: step,
             };
-            match self.submit_fenced(fence, op, Bytes::new()).await {
+            let copy = async {
+                // The copy of an allocated range is allocated, too.
+                let start = source_offset + done;
+                let end = present(&self.backend.reader(), source_ino)?
+                    .size
+                    .min(start + step);
+                let shared = self.allocated_in(source_ino, start..end).await?;
+                let _reservation = self.reserve(shared.unwritten).await?;
+                self.submit_fenced(fence, op, Bytes::new()).await
+            };
+            match copy.await {
                 Ok(Reply::Copied { len: copied, inode }) => {
                     if done == 0 && copied > 0 {
                         self.drop_privileges(&inode, caller).await?;

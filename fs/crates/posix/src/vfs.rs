@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_backend::mount_log::{KeptMount, MountLog};
 use bramble_backend::{
-    AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ClusterSpace, KernelCache,
-    KernelEntry, KernelNotifier, LossMark, ReadSet,
+    AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
+    KernelNotifier, LossMark, ReadSet,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,22 +18,19 @@ use raftstore::meta::{
     SessionId,
 };
 
+use super::free_space::SpaceAccount;
 use super::listings::Listings;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
 use super::open_inodes::KeptInode;
 use super::path_walks::PathWalks;
+use super::removals::Removals;
 use super::wal_index::WalIndexes;
 use super::{FsError, Invalidations, OpenInodes};
 
 /// How often a lookup is repeated because the inode was freed meanwhile.
 pub(super) const LOOKUP_TRIES: u32 = 16;
-/// A new name or attribute only requires that any space is left. Its size on the devices depends on the
-/// engine.
-pub(super) const ENTRY_BYTES: u64 = 1;
-/// How long a reply about free space may be reused.
-const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long [`Vfs::show_new_name`] waits for programs that change the same directory.
 const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -132,7 +129,8 @@ pub struct Vfs {
     pub(super) wal_indexes: WalIndexes,
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
     pub(super) uncached_until: Mutex<Duration>,
-    space: Mutex<Option<(Duration, ClusterSpace)>>,
+    pub(super) space: Mutex<SpaceAccount>,
+    pub(super) removals: Removals,
     next_handle: AtomicU64,
 }
 
@@ -158,7 +156,8 @@ impl Vfs {
             backend,
             clock,
             limits,
-            space: Mutex::new(None),
+            space: Mutex::default(),
+            removals: Removals::default(),
             next_handle: AtomicU64::new(1),
         })
     }
@@ -431,28 +430,6 @@ impl Vfs {
             other => Err(FsError::unexpected(&other)),
         }
     }
-
-    /// Space for file data. The reply is at most a second old.
-    pub(super) async fn cluster_space(&self) -> Result<ClusterSpace, FsError> {
-        let now = self.clock.monotonic();
-        if let Some((at, space)) = *self.space.lock()
-            && now.saturating_sub(at) < SPACE_AGE_MAX
-        {
-            return Ok(space);
-        }
-        let space = self.backend.space().await?;
-        *self.space.lock() = Some((now, space));
-        Ok(space)
-    }
-
-    /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
-    /// reserve for the journal and the engine, and for removing files.
-    pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
-        if self.cluster_space().await?.available_bytes < len {
-            return Err(Refusal::NoSpace.into());
-        }
-        Ok(())
-    }
 }
 
 impl Observer for Vfs {
@@ -484,7 +461,10 @@ impl KernelCache for Vfs {
         for event in events {
             match event {
                 Event::LockFreed { ino } => self.locks.wake(*ino),
-                Event::Orphaned { ino } => self.forget_unreadable(*ino),
+                Event::Orphaned { ino } => {
+                    self.removals.note_orphan(*ino);
+                    self.forget_unreadable(*ino);
+                }
                 _ => {}
             }
         }

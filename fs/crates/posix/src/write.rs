@@ -72,7 +72,7 @@ impl Vfs {
         if !request.append && request.offset.saturating_add(len) > FILE_BYTES_MAX {
             return Err(Refusal::TooLarge.into());
         }
-        self.check_space(len).await?;
+        self.check_write_space(request.ino, request.offset, len).await?;
         self.backend.pace(len).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode, NAME_BYTES_MAX, Op, Refusal, XATTR_BYTES_MAX, XattrMode};
 
-use super::vfs::ENTRY_BYTES;
+use super::free_space::ENTRY_BYTES;
 use super::{Caller, FsError, Vfs};
 
 /// File capabilities. They are removed when the file's contents or owner change.

@@ -369,6 +369,19 @@ impl WriteBehindShared {
         .await
     }
 
+    /// The uncommitted bytes, without those for which their file has reserved space. Those would count twice.
+    fn unreserved_dirty_bytes(&self) -> Result<u64, BackendError> {
+        let mut bytes = self.state().pending.dirty_bytes() as u64;
+        if self.reader.reserved_bytes()? > 0 {
+            let files = self.state().pending.uncommitted_files();
+            for ino in files {
+                let dirty = self.state().pending.dirty_bytes_of(ino) as u64;
+                bytes = bytes.saturating_sub(dirty.min(self.reader.reserved_bytes_of(ino)?));
+            }
+        }
+        Ok(bytes)
+    }
+
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
         let files = match what {
             SyncWhat::Everything => Files::All,
@@ -549,7 +562,7 @@ impl Backend for LeasedBackend {
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         let space = self.shared.inner.space().await?;
-        let pending = u64::try_from(self.shared.state().pending.dirty_bytes()).unwrap_or(u64::MAX);
+        let pending = self.shared.unreserved_dirty_bytes()?;
         Ok(ClusterSpace {
             available_bytes: space.available_bytes.saturating_sub(pending),
             ..space

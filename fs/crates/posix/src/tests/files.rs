@@ -166,7 +166,7 @@ async fn nothing_is_allocated_on_a_full_cluster() {
     let ino = file(&vfs, "f").await;
     write(&vfs, ino, 0, b"12345").await;
     refused(vfs.write(at(ino, 5, b"123456")).await, libc::ENOSPC);
-    let allocate = vfs.fallocate(ino, Fallocate::Allocate, 0, 6, ROOT).await;
+    let allocate = vfs.fallocate(ino, Fallocate::Allocate, 5, 6, ROOT).await;
     refused(allocate, libc::ENOSPC);
     vfs.fallocate(ino, Fallocate::PunchHole, 0, 6, ROOT)
         .await

@@ -5,6 +5,7 @@ mod backlogs;
 mod copies;
 mod extents;
 mod files;
+mod free_space;
 mod full_devices;
 mod leases;
 mod locks;

@@ -1,0 +1,231 @@
+//! How much space is free: for statfs, and for the calls that need some.
+//!
+//! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
+//! into their range may use that much.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bramble_backend::ClusterSpace;
+use raftstore::meta::{Ino, NAME_BYTES_MAX, NO_PROJECT, Project, Refusal, Source};
+
+use super::removals::RemovalWait;
+use super::{FileSystemSpace, FsError, Vfs};
+
+/// A new name or attribute only requires that any space is left. Its size on the devices depends on the
+/// engine.
+pub(super) const ENTRY_BYTES: u64 = 1;
+/// How long a measurement may admit changes. Only a new one refuses them.
+const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
+/// Devices report their space late, so other writers can take a little of the reserved space. Writes into allocated
+/// ranges then take up to this share of the capacity from the space that statfs never shows.
+const OVERDRAFT_PERCENT: u64 = 1;
+/// Smallest unit in which statfs counts.
+const BLOCK_BYTES: u32 = 4096;
+const BLOCK_BYTES_MAX: u32 = 1 << 20;
+/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit programs get EOVERFLOW for
+/// more than fit their fields.
+const INODES_TOTAL: u64 = i32::MAX as u64;
+
+/// What this node knows of the cluster's space.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SpaceAccount {
+    measured_at: Option<Duration>,
+    devices: ClusterSpace,
+    reserved_bytes: u64,
+    /// The total of all [`PendingReservation`]s.
+    pending_bytes: u64,
+}
+
+impl SpaceAccount {
+    fn free_bytes(&self) -> u64 {
+        self.devices
+            .available_bytes
+            .saturating_sub(self.reserved_bytes.saturating_add(self.pending_bytes))
+    }
+
+    /// Whether a write of `len` bytes fits, if `reserved` of them go into allocated ranges.
+    fn fits(&self, len: u64, reserved: u64) -> bool {
+        let may_overdraw = self.reserved_bytes <= self.devices.capacity_bytes / 100 * OVERDRAFT_PERCENT;
+        len.saturating_sub(reserved) <= self.free_bytes()
+            && (len <= self.devices.available_bytes || may_overdraw)
+    }
+}
+
+/// Keeps space free until its allocation has committed or failed.
+#[must_use]
+pub(super) struct PendingReservation<'a> {
+    vfs: &'a Vfs,
+    bytes: u64,
+}
+
+impl Drop for PendingReservation<'_> {
+    fn drop(&mut self) {
+        self.vfs.notice_reservations();
+        self.vfs.space.lock().pending_bytes -= self.bytes;
+    }
+}
+
+/// The bytes of a range that committed extents cover.
+#[derive(Default)]
+pub(super) struct AllocatedBytes {
+    pub(super) written: u64,
+    pub(super) unwritten: u64,
+}
+
+impl Vfs {
+    /// Below a directory with a quota, this reports the quota and its use instead of the whole filesystem.
+    pub async fn statfs(&self, ino: Ino) -> Result<FileSystemSpace, FsError> {
+        self.wait_for_removals(RemovalWait::STATFS).await?;
+        let space = self.measure_space().await?;
+        let reader = self.backend.reader();
+        let mut usage = reader.usage()?;
+        let (mut capacity, mut available) = (space.devices.capacity_bytes, space.free_bytes());
+        let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
+        let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
+        let project = match inode {
+            Some(inode) => reader.project(inode.project)?,
+            None => None,
+        };
+        if let Some(Project {
+            id,
+            limits,
+            usage: used,
+            ..
+        }) = project.filter(|project| project.limits.any())
+        {
+            let pending = self.backend.pending(id);
+            if limits.bytes > 0 {
+                let used = used.allocated_bytes.saturating_add(pending.allocated_bytes);
+                capacity = limits.bytes;
+                available = available.min(capacity.saturating_sub(used));
+            }
+            if limits.inodes > 0 {
+                usage.inodes = used.inodes.saturating_add(pending.inodes);
+                inodes_free = limits.inodes.saturating_sub(usage.inodes);
+            }
+        }
+        // From 16 TiB on, only larger blocks keep their number within 32 bits.
+        let mut block_bytes = BLOCK_BYTES;
+        while capacity / u64::from(block_bytes) > u64::from(u32::MAX) && block_bytes < BLOCK_BYTES_MAX {
+            block_bytes *= 2;
+        }
+        Ok(FileSystemSpace {
+            block_bytes,
+            blocks: capacity / u64::from(block_bytes),
+            blocks_free: available.min(capacity) / u64::from(block_bytes),
+            inodes: usage.inodes,
+            inodes_free,
+            name_bytes_max: u32::try_from(NAME_BYTES_MAX).unwrap_or(u32::MAX),
+        })
+    }
+
+    /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
+    /// reserve for the journal and the engine, and for removing files.
+    pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
+        self.admit(|space| len <= space.free_bytes()).await
+    }
+
+    /// As [`Vfs::check_space`], for a write, which may use the space that its range has reserved.
+    pub(super) async fn check_write_space(&self, ino: Ino, offset: u64, len: u64) -> Result<(), FsError> {
+        if self.admits_at_once(|space| len <= space.free_bytes()) {
+            return Ok(());
+        }
+        let reserved = match self.backend.reader().reserved_bytes_of(ino)? {
+            0 => 0,
+            _ => {
+                self.allocated_in(ino, offset..offset.saturating_add(len))
+                    .await?
+                    .unwritten
+            }
+        };
+        self.admit(|space| space.fits(len, reserved)).await
+    }
+
+    /// As [`Vfs::check_space`], for a change that reserves `bytes` when it commits.
+    pub(super) async fn reserve(&self, bytes: u64) -> Result<PendingReservation<'_>, FsError> {
+        self.notice_reservations();
+        self.admit(|space| {
+            let fits = bytes <= space.free_bytes();
+            if fits {
+                space.pending_bytes += bytes;
+            }
+            fits
+        })
+        .await?;
+        Ok(PendingReservation { vfs: self, bytes })
+    }
+
+    pub(super) async fn allocated_in(
+        &self,
+        ino: Ino,
+        Range { mut start, end }: Range<u64>,
+    ) -> Result<AllocatedBytes, FsError> {
+        let end = self.backend.unflushed(ino, end, end).committed_end(end);
+        let mut bytes = AllocatedBytes::default();
+        loop {
+            let extents = self
+                .backend
+                .reader()
+                .extents(ino, start, end, self.limits.extents_max)?;
+            for extent in &extents {
+                let len = extent.clip(start, end).len;
+                match extent.source {
+                    Source::Zero => bytes.unwritten += len,
+                    Source::Chunk { .. } => bytes.written += len,
+                }
+                start = extent.end();
+            }
+            if extents.len() < self.limits.extents_max {
+                return Ok(bytes);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn admits_at_once(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> bool {
+        let (now, mut space) = (self.clock.monotonic(), self.space.lock());
+        space
+            .measured_at
+            .is_some_and(|at| now.saturating_sub(at) < SPACE_AGE_MAX)
+            && fits(&mut space)
+    }
+
+    async fn admit(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<(), FsError> {
+        if self.admits_at_once(&fits) {
+            return Ok(());
+        }
+        self.measure_space().await?;
+        if fits(&mut self.space.lock()) {
+            return Ok(());
+        }
+        // In a box, because few calls need this large future.
+        Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
+        self.measure_space().await?;
+        fits(&mut self.space.lock())
+            .then_some(())
+            .ok_or(Refusal::NoSpace.into())
+    }
+
+    async fn measure_space(&self) -> Result<SpaceAccount, FsError> {
+        let devices = self.backend.space().await?;
+        let reserved_bytes = self.backend.reader().reserved_bytes()?;
+        let mut space = self.space.lock();
+        *space = SpaceAccount {
+            measured_at: Some(self.clock.monotonic()),
+            devices,
+            reserved_bytes,
+            ..*space
+        };
+        Ok(*space)
+    }
+
+    /// One call can reserve all space, so a measurement must not miss it for a second.
+    fn notice_reservations(&self) {
+        let reserved = self.backend.reader().reserved_bytes();
+        let mut space = self.space.lock();
+        if !reserved.is_ok_and(|bytes| bytes <= space.reserved_bytes) {
+            space.measured_at = None;
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Waits for the space that programs on this node have just freed.
+//!
+//! Only the committed state tells whether a snapshot or a clone keeps the bytes. Only the leader learns whether another
+//! node has a removed file open. So the node waits for both, and does not guess.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bramble_backend::SyncWhat;
+use parking_lot::Mutex;
+use raftstore::meta::{Ino, ROOT_INO};
+
+use super::{FsError, Vfs};
+
+/// The newest removals stay. The leader frees the older ones at about the same time.
+const REMOVALS_MAX: usize = 1024;
+/// A removal counts as at least this, so that many small ones cannot hide an older, large one.
+const REMOVAL_BYTES_MIN: u64 = 4096;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy)]
+pub(super) struct RemovalWait {
+    /// Less space is not worth the wait.
+    bytes_min: u64,
+    timeout: Duration,
+}
+
+impl RemovalWait {
+    /// Databases remove small files all the time. The leader frees removed files twice a second.
+    pub(super) const STATFS: Self = Self {
+        bytes_min: 1 << 20,
+        timeout: Duration::from_secs(2),
+    };
+    /// For a call that would fail with ENOSPC.
+    pub(super) const REFUSAL: Self = Self {
+        bytes_min: 1,
+        timeout: Duration::from_secs(5),
+    };
+}
+
+#[derive(Clone, Copy)]
+struct Removal {
+    ino: Ino,
+    /// The most that a truncation frees. `None` if the file has lost its last name.
+    cut_bytes: Option<u64>,
+    /// The longest timeout of a call that has waited for it. Only a more patient call waits again.
+    waited: Duration,
+}
+
+/// The removals and truncations that may not have taken effect yet.
+#[derive(Default)]
+pub(super) struct Removals(Mutex<NumberedRemovals>);
+
+#[derive(Default)]
+struct NumberedRemovals {
+    last_number: u64,
+    by_number: BTreeMap<u64, Removal>,
+}
+
+impl Removals {
+    pub(super) fn note_orphan(&self, ino: Ino) {
+        self.note(ino, None);
+    }
+
+    pub(super) fn note_truncation(&self, ino: Ino, cut_bytes: u64) {
+        if cut_bytes > 0 {
+            self.note(ino, Some(cut_bytes));
+        }
+    }
+
+    fn note(&self, ino: Ino, cut_bytes: Option<u64>) {
+        let removals = &mut *self.0.lock();
+        removals.last_number += 1;
+        removals.by_number.insert(
+            removals.last_number,
+            Removal {
+                ino,
+                cut_bytes,
+                waited: Duration::ZERO,
+            },
+        );
+        if removals.by_number.len() > REMOVALS_MAX {
+            removals.by_number.pop_first();
+        }
+    }
+}
+
+impl Vfs {
+    /// Returns when the earlier removals of this node have freed their space, or after the timeout.
+    pub(super) async fn wait_for_removals(&self, wait: RemovalWait) -> Result<(), FsError> {
+        let mut noted = self.removals.0.lock().by_number.clone();
+        noted.retain(|_, removal| removal.waited < wait.timeout);
+        let (mut awaited, mut bytes) = (BTreeMap::new(), 0_u64);
+        for (number, removal) in noted {
+            match self.bytes_to_free(removal)? {
+                None => _ = self.removals.0.lock().by_number.remove(&number),
+                Some(_) if removal.cut_bytes.is_none() && self.locks.handles_of(removal.ino) > 0 => {}
+                Some(more) => {
+                    bytes = bytes.saturating_add(more.max(REMOVAL_BYTES_MIN));
+                    awaited.insert(number, removal);
+                }
+            }
+        }
+        if bytes >= wait.bytes_min {
+            // After a failure or a timeout, the space is not free. fsync reports lost changes.
+            let _ = tokio::time::timeout(wait.timeout, self.complete_removals(&awaited)).await;
+            for (number, removal) in &mut self.removals.0.lock().by_number {
+                if awaited.contains_key(number) {
+                    removal.waited = removal.waited.max(wait.timeout);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if the removal has taken effect.
+    fn bytes_to_free(&self, Removal { ino, cut_bytes, .. }: Removal) -> Result<Option<u64>, FsError> {
+        if cut_bytes.is_some() {
+            return Ok(cut_bytes.filter(|_| self.has_uncommitted_cut(ino)));
+        }
+        let orphan = self.backend.reader().inode(ino)?.filter(|inode| inode.nlink == 0);
+        Ok(orphan.map(|inode| inode.allocated_bytes))
+    }
+
+    fn has_uncommitted_cut(&self, ino: Ino) -> bool {
+        self.backend
+            .unflushed(ino, u64::MAX, u64::MAX)
+            .committed_end(u64::MAX)
+            < u64::MAX
+    }
+
+    async fn complete_removals(&self, removals: &BTreeMap<u64, Removal>) -> Result<(), FsError> {
+        // The sync of any inode commits all changes of names.
+        let mut syncs = vec![self.backend.sync(SyncWhat::Inode(ROOT_INO))];
+        for Removal { ino, .. } in removals.values() {
+            if !self.backend.unflushed(*ino, 0, 0).is_empty() {
+                syncs.push(self.backend.sync(SyncWhat::Inode(*ino)));
+            }
+        }
+        futures::future::try_join_all(syncs).await?;
+        for removal in removals.values() {
+            while removal.cut_bytes.is_none() && self.backend.reader().is_orphan(removal.ino)? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
