@@ -26,6 +26,7 @@ mod databases;
 mod deletions;
 mod docker;
 mod files;
+mod free_space;
 mod growth;
 mod import;
 mod kernel_cache;
