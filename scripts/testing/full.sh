@@ -51,6 +51,7 @@ full_cluster() {
     if [ "$part" = cluster ]; then select_cluster 'quick|all' "$filter"; else select_cluster "full $part" "$filter"; fi
     case $part in
         cluster) check_readme ;;
+        measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
         sites) install_sites ;;
         upgrade) [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release ;;

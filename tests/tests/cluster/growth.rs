@@ -3,6 +3,7 @@
 //! Each test prints a table with `--nocapture`. `BRAMBLE_TEST_FILES`, `BRAMBLE_TEST_LOCKS` and
 //! `BRAMBLE_TEST_OPEN_FILES` set the sizes.
 
+mod chunks;
 mod phases;
 
 use std::fs::{self, File};
