@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 
+use super::chunk_map::ChunkMap;
 use super::format::{BLOCK_BYTES, DirectoryEntry, record_blocks};
 
 /// Set in [`Location::len`] once a read found damage.
@@ -12,7 +13,7 @@ const DAMAGED: u32 = 1 << 31;
 const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
 const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 
-/// Where a chunk's record is. It has only twelve bytes, since a store has hundreds of thousands of chunks.
+/// Where a chunk's record is. It has only twelve bytes, since a store can have a million chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     pub pack: u32,
@@ -80,7 +81,7 @@ pub struct Pack {
 /// The in-memory index.
 #[derive(Debug, Default)]
 pub struct Index {
-    chunks: BTreeMap<ChunkId, Location>,
+    chunks: ChunkMap,
     packs: BTreeMap<u32, Pack>,
     damaged: BTreeSet<ChunkId>,
     /// Packs that may have no live chunk. There are few, so each batch and each removal can check all of
@@ -120,12 +121,10 @@ impl Index {
     /// Up to `max` chunks after `after`, in order, with their lengths.
     #[must_use]
     pub fn after(&self, after: Option<ChunkId>, max: usize) -> Vec<(ChunkId, u32)> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let from = after.map_or(Unbounded, Excluded);
         self.chunks
-            .range((from, Unbounded))
+            .after(after)
             .take(max)
-            .map(|(id, location)| (*id, location.len()))
+            .map(|(id, location)| (id, location.len()))
             .collect()
     }
 
@@ -146,9 +145,8 @@ impl Index {
         self.visit(self.chunks.len());
         let mut found: Vec<_> = self
             .chunks
-            .iter()
+            .after(None)
             .filter(|(_, at)| at.pack == pack)
-            .map(|(id, at)| (*id, *at))
             .collect();
         found.sort_unstable_by_key(|(_, at)| at.block);
         found
@@ -242,7 +240,7 @@ impl Index {
         self.empty.retain(|number| match packs.get(number) {
             Some(pack) if pack.live_blocks == 0 && pack.sealed => {
                 assert_eq!(pack.live_chunks, 0, "pack {number} still has chunks");
-                debug_assert!(self.chunks.values().all(|at| at.pack != *number));
+                debug_assert!(self.chunks.after(None).all(|(_, at)| at.pack != *number));
                 packs.remove(number);
                 dead.push(*number);
                 false

@@ -9,6 +9,7 @@
 
 mod buffers;
 mod cache_budget;
+mod chunk_map;
 mod compact;
 mod damage_list;
 mod error;
