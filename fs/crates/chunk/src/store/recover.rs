@@ -1,6 +1,6 @@
 //! Finds the chunks of a store when it is opened, also after a crash.
 //!
-//! A sealed pack ends with a directory, so two reads list its chunks. Only the newest pack can have
+//! A sealed pack ends with a directory, so one read usually lists its chunks. Only the newest pack can have
 //! unfinished writes after a power cut. Each record says up to which block its pack was durable when the
 //! record was written. Recovery verifies all records beyond the highest such mark, and drops incomplete ones:
 //! they were never acknowledged. Errors below the mark are damage. They are counted, and repair fetches those
@@ -20,6 +20,10 @@ use super::format::{
     encode_pack_header, encode_void, pack_name, parse_pack_name, record_blocks,
 };
 use super::index::{Index, Location};
+
+/// A start reads the headers of this many of the newest packs, where a later format would show. In an older pack, a
+/// valid directory proves the cluster and the pack's number. That halves the reads of a large store.
+const CHECKED_HEADERS_MAX: usize = 64;
 
 /// The pack that new chunks are appended to.
 pub(super) struct ActivePack {
@@ -82,7 +86,7 @@ pub(super) fn recover(
         next_pack: newest.map_or(1, |pack| pack.saturating_add(1)),
         bad_blocks: 0,
     };
-    for pack in packs {
+    for (newer_packs, pack) in (0..packs.len()).rev().zip(packs) {
         let file = match files.get(pack) {
             // Its chunks count as missing, so repair fetches them from other nodes.
             Err(error) if is_unreadable(&error) => {
@@ -92,7 +96,7 @@ pub(super) fn recover(
             }
             file => file.map_err(io)?,
         };
-        let scan = scan_pack(file.as_ref(), identity, pack, newest == Some(pack)).map_err(io_or(io))?;
+        let scan = scan_pack(file.as_ref(), identity, pack, newer_packs).map_err(io_or(io))?;
         recovered.bad_blocks += scan.bad_blocks;
         if scan.entries.is_empty() {
             if scan.bad_blocks > 0 {
@@ -187,10 +191,17 @@ fn scan_pack(
     file: &dyn DiskFile,
     identity: StoreIdentity,
     pack: u32,
-    newest: bool,
+    newer_packs: usize,
 ) -> Result<Scan, ScanError> {
     let blocks = blocks_of(file)?;
-    let headless = match read_block(file, 0).map_or(PackHeader::Damaged, |block| decode_pack_header(&block)) {
+    let newest = newer_packs == 0;
+    let directory = read_directory(file, identity, pack, blocks);
+    let header = if directory.is_some() && newer_packs >= CHECKED_HEADERS_MAX {
+        PackHeader::Good { identity, pack }
+    } else {
+        read_block(file, 0).map_or(PackHeader::Damaged, |block| decode_pack_header(&block))
+    };
+    let headless = match header {
         PackHeader::Newer(found) => {
             return Err(ScanError::Store(ChunkStoreError::NewerFormat {
                 found,
@@ -203,7 +214,7 @@ fn scan_pack(
         PackHeader::Good { .. } => false,
         PackHeader::Damaged => true,
     };
-    let mut scan = match read_directory(file, identity, pack, blocks) {
+    let mut scan = match directory {
         Some((durable_to, entries)) => {
             let durable_to = if newest { durable_to } else { blocks };
             Scan {
@@ -253,10 +264,16 @@ fn read_directory(
         pack,
         block: blocks.checked_sub(1)?,
     };
-    let header = decode_directory_header(&read_block(file, position.block)?, &position)?;
-    let mut body = vec![0; header.len as usize];
-    file.read_exact_at(&mut body, at_block(position.block - body_blocks(header.len)))
+    // One block lists a pack of large chunks, so it is read together with the header.
+    let mut body = vec![0; 2 * BLOCK_BYTES];
+    file.read_exact_at(&mut body, at_block(blocks.checked_sub(2)?))
         .ok()?;
+    let header = decode_directory_header(&body[BLOCK_BYTES..], &position)?;
+    body.resize(header.len as usize, 0);
+    if body.len() > BLOCK_BYTES {
+        file.read_exact_at(&mut body, at_block(position.block - body_blocks(header.len)))
+            .ok()?;
+    }
     let entries = decode_directory(&header, &position, &body)?;
     Some((header.durable_to, entries))
 }

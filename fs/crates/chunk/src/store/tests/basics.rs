@@ -217,3 +217,37 @@ async fn removing_and_compacting_looks_at_each_chunk_a_few_times_only() {
     let visited = store.shared.index().visited.get() as u64;
     assert!(visited < 4 * CHUNKS, "{visited} for {CHUNKS} chunks");
 }
+
+#[tokio::test]
+async fn a_start_reads_each_further_pack_with_one_request() {
+    let (disk, mut reads) = (SimDisk::new(), Vec::new());
+    for packs in [100, 200] {
+        let store = open(&disk).expect("open");
+        for seq in 0..packs {
+            store.put(id(seq), vec![1; 40_000].into()).await.expect("put");
+        }
+        drop(store);
+        let before = disk.counters().reads;
+        let stats = open(&disk).expect("reopen").stats();
+        assert_eq!((stats.packs, stats.chunks, stats.bad_blocks), (packs, packs, 0));
+        reads.push(disk.counters().reads - before);
+    }
+    assert_eq!(reads[1] - reads[0], 100);
+}
+
+#[tokio::test]
+async fn a_directory_of_several_blocks_lists_all_chunks() {
+    let disk = SimDisk::new();
+    let options = StoreOptions {
+        pack_bytes: 4 << 20,
+        ..options()
+    };
+    let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options).expect("open");
+    let puts = (0..512).map(|seq| store.put(id(seq), body(seq, 1)));
+    futures::future::try_join_all(puts).await.expect("put");
+    let file = store.shared.files.get(1).expect("pack");
+    assert_eq!(
+        recover::listed(&*file, IDENTITY, 1).map(|entries| entries.len()),
+        Some(511)
+    );
+}
