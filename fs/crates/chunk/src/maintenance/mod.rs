@@ -77,6 +77,8 @@ impl Default for MaintenanceOptions {
 const REPAIR_BYTES_PER_S: RangeInclusive<u64> = 1 << 20..=32 << 20;
 /// Bounds of the compaction rate. They are lower, since compaction only frees space.
 const COMPACT_BYTES_PER_S: RangeInclusive<u64> = 256 << 10..=8 << 20;
+/// Bounds of the scrub rate. At the upper one, a pass over 1 TiB takes a day and a half.
+const SCRUB_BYTES_PER_S: RangeInclusive<u64> = 1 << 20..=8 << 20;
 
 impl MaintenanceOptions {
     /// Repairs at half of the device's write rate, so that programs have the other half. Compacts at an
@@ -86,6 +88,7 @@ impl MaintenanceOptions {
         Self {
             repair_bytes_per_s_max: device.share(2, REPAIR_BYTES_PER_S),
             compact_bytes_per_s_max: device.share(8, COMPACT_BYTES_PER_S),
+            scrub_bytes_per_s_max: device.share(16, SCRUB_BYTES_PER_S),
             ..Self::default()
         }
     }

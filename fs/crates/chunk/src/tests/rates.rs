@@ -19,10 +19,11 @@ fn work_in_the_background_gets_its_share() {
             merger.merge_bytes_per_s_max,
             maintenance.repair_bytes_per_s_max,
             maintenance.compact_bytes_per_s_max,
+            maintenance.scrub_bytes_per_s_max,
         ];
         rates.map(|rate| rate >> 10)
     };
-    assert_eq!(rates(10 << 20), [5 << 10, 5 << 10, 1280]);
-    assert_eq!(rates(1), [1 << 10, 1 << 10, 256]);
-    assert_eq!(rates(u64::MAX), [32 << 10, 32 << 10, 8 << 10]);
+    assert_eq!(rates(10 << 20), [5 << 10, 5 << 10, 1280, 1 << 10]);
+    assert_eq!(rates(1), [1 << 10, 1 << 10, 256, 1 << 10]);
+    assert_eq!(rates(u64::MAX), [32 << 10, 32 << 10, 8 << 10, 8 << 10]);
 }
