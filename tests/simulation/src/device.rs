@@ -118,6 +118,11 @@ impl Device {
         self.resize("/filler", free_bytes.saturating_sub(left_bytes));
     }
 
+    /// What a node with the default settings keeps from programs.
+    pub fn reserve_bytes(&self) -> u64 {
+        (self.capacity_bytes / 100 * 3).max(64 << 20)
+    }
+
     /// Undoes [`Device::fill`].
     pub fn free(&self) {
         self.resize("/filler", 0);

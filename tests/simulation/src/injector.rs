@@ -36,7 +36,7 @@ pub fn pick<T: SampleUniform>(range: impl SampleRange<T>) -> T {
 }
 
 /// Returns false if `is_done` is still false after `limit`.
-fn poll(limit: Duration, is_done: impl Fn() -> bool) -> bool {
+pub fn poll(limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
     let deadline = os::now() + limit;
     while !is_done() && os::now() < deadline {
         sleep(POLL_INTERVAL);

@@ -9,6 +9,7 @@
 
 mod admin;
 mod administrator;
+mod aging;
 mod archivist;
 mod cluster;
 mod deaths;
@@ -78,6 +79,9 @@ struct Options {
     /// Shortens the pauses between rounds to a few seconds. This plays more faults a minute
     #[arg(long)]
     busy: bool,
+    /// Lets a database age on nearly full devices after each round, instead of after one round in twenty
+    #[arg(long)]
+    aging: bool,
     /// Nodes of each cluster. Without it, the seed chooses
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=8))]
     nodes: Option<u8>,
@@ -88,6 +92,7 @@ impl Options {
     fn of_run(&self) -> Vec<String> {
         let mut options = vec![format!("--rounds={}", self.rounds)];
         options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
+        options.extend(self.aging.then(|| "--aging".to_owned()));
         options.extend(self.busy.then(|| "--busy".to_owned()));
         options.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         options
@@ -173,6 +178,9 @@ fn simulate(seed: u64, options: &Options) -> Report {
     let cluster = Cluster::found(&mut rng, options.nodes);
     for _ in 0..options.rounds {
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
+        if rng.random_ratio(1, 20) || options.aging {
+            aging::play(&cluster, &mut report);
+        }
         // Idle nodes move payloads out of the journal, free chunks and return leases. Some of their timers run for an hour.
         let idle_s = if options.busy {
             rng.random_range(0..30) >> rng.random_range(0..4)

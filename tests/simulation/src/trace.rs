@@ -26,6 +26,8 @@ const FORBIDDEN: [(&str, &str); 2] = [
     ("the metadata of this node differed", "invariant 7"),
 ];
 const RAISED_LEVEL: &str = "raising the feature level: every node supports it level=";
+/// A debug message with this target says that a node begins to move bytes.
+const CLEANER_TARGET: &str = "bramble_chunk::cleaner";
 
 struct Trace {
     is_printed: bool,
@@ -34,6 +36,7 @@ struct Trace {
     checksums: BTreeMap<String, String>,
     compared_checksums: u64,
     raised_level: u32,
+    cleaning_host: Option<HostId>,
 }
 
 static TRACE: Mutex<Trace> = Mutex::new(Trace {
@@ -42,6 +45,7 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     checksums: BTreeMap::new(),
     compared_checksums: 0,
     raised_level: 0,
+    cleaning_host: None,
 });
 
 /// With `level` above INFO, the nodes may do additional work. So the run can differ from one without it.
@@ -91,6 +95,11 @@ pub fn raised_level() -> u32 {
     TRACE.lock().raised_level
 }
 
+/// A node whose cleaner has begun to move bytes since the last call.
+pub fn take_cleaning_host() -> Option<HostId> {
+    TRACE.lock().cleaning_host.take()
+}
+
 /// `text` is the debug form of a `StateSum`.
 fn compare_checksum(text: &str) {
     let (index, sum) = text.split_once(',').unwrap();
@@ -111,11 +120,11 @@ impl Subscriber for DaemonLog {
         let is_own = ["bramble", "raftstore"]
             .iter()
             .any(|name| metadata.target().starts_with(name));
-        metadata.is_event() && is_own && *metadata.level() <= self.0
+        metadata.is_event() && is_own && (*metadata.level() <= self.0 || metadata.target() == CLEANER_TARGET)
     }
 
     fn max_level_hint(&self) -> Option<tracing::level_filters::LevelFilter> {
-        Some(self.0.into())
+        Some(Level::DEBUG.into())
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -134,6 +143,9 @@ impl Subscriber for DaemonLog {
                 os::current_host(),
                 format_args!("{} {text}", event.metadata().level()),
             );
+        }
+        if event.metadata().target() == CLEANER_TARGET && *event.metadata().level() == Level::DEBUG {
+            TRACE.lock().cleaning_host = os::current_host();
         }
         if let Some(checksum) = checksum {
             compare_checksum(&checksum);

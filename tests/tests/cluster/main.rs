@@ -9,6 +9,7 @@
 )]
 
 mod acknowledged;
+mod aging;
 mod alerts;
 mod ansible;
 mod backups;

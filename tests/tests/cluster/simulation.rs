@@ -41,3 +41,9 @@ fn one_seed_gives_one_run_to_the_last_message() {
     let digest = |report: &str| report.rsplit(' ').next().map(str::to_owned);
     assert_ne!(digest(&report), digest(&simulate(seed + 1, &[]).1));
 }
+
+#[test]
+fn faults_interrupt_the_cleaner() {
+    let (trace, _) = simulate(Seed::new().value, &["--trace", "--aging", "--busy", "--nodes=3"]);
+    assert!(trace.contains("cleans: Fault"));
+}

@@ -79,10 +79,12 @@ impl KernelFile {
         if offset as usize >= size {
             return Ok(Vec::new());
         }
-        assert!(
-            size <= REQUEST_BYTES_MAX,
-            "the model reads a file with one request"
-        );
+        if size > REQUEST_BYTES_MAX {
+            // The model caches only files that one request reads.
+            return kernel
+                .connection
+                .call(self.transfer(Opcode::Read, offset, len, 0));
+        }
         kernel.caches.lock().inode(self.ino).page_reads += 1;
         let pages =
             kernel

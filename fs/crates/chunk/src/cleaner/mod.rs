@@ -149,6 +149,9 @@ impl<'a> Cleaner<'a> {
         });
         let (level, chunks) = planned.await.map_err(BackendError::from)?;
         done.planning = begun.elapsed();
+        if !chunks.is_empty() {
+            tracing::debug!(new_chunks = chunks.len(), ?done.planning, ?planned_for, "emptying sparse chunks");
+        }
         let moves = chunks.into_iter().map_while(|survivors| {
             let now = need().filter(|now| planned_for.lasts(*now))?;
             Some(self.move_survivors(survivors, now, level))
@@ -156,9 +159,6 @@ impl<'a> Cleaner<'a> {
         let mut moves = stream::iter(moves).buffer_unordered(CHUNKS_AT_A_TIME);
         while let Some(moved) = moves.next().await {
             done.moved_bytes += moved?;
-        }
-        if done.moved_bytes > 0 {
-            tracing::debug!(?done, ?planned_for, "emptied sparse chunks");
         }
         Ok(done)
     }
