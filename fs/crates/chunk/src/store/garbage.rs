@@ -15,6 +15,8 @@ use super::{ChunkOrigin, ChunkStore, DeviceRoom, Shortage};
 
 /// Less than one part in this many of a chunk or pack is not worth moving the rest, and does not count as garbage.
 pub(super) const GARBAGE_PARTS_MAX: u32 = 32;
+/// Packs whose merits differ by less than this are emptied in the order of their age.
+const SIMILAR_MERIT_FACTOR: f64 = 1.5;
 /// New chunks that can wait for their first count. The hourly walk finds dead ones among the others.
 const ARRIVALS_MAX: usize = 8192;
 /// After this time, the reports of all working nodes include a dead chunk.
@@ -184,6 +186,13 @@ impl ChunkStore {
                 * f64::from(newest - number + 1).sqrt()
         };
         packs.sort_by(|a, b| merit(b).total_cmp(&merit(a)));
+        // Other nodes cut their packs at other chunks. Their packs become empty only if neighbours are emptied together.
+        let mut rest = packs.as_mut_slice();
+        while let Some(best) = rest.first().map(merit) {
+            let similar = rest.partition_point(|pack| merit(pack) * SIMILAR_MERIT_FACTOR >= best);
+            rest[..similar].sort_by_key(|(number, _)| *number);
+            rest = &mut rest[similar..];
+        }
         if shortage == Shortage::Short {
             // The cheaper half of the garbage is enough. The other half gets cheaper while it waits.
             let blocks = |pack: &Pack| i64::from(pack.garbage_blocks());
