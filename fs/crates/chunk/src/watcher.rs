@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{ChunkId, Event, Observer};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Chunks that each queue can hold. If there are more, the background work checks all chunks instead.
 const QUEUE_CHUNKS_MAX: usize = 8192;
@@ -26,6 +27,8 @@ struct PendingChecks {
     /// Chunks of which the files may now use another number of bytes.
     uncounted: BTreeSet<ChunkId>,
     walk_for_usage: bool,
+    /// When a chunk has last lost bytes.
+    shrunk_at: Option<Instant>,
     /// Index of the last log entry in which a chunk lost its last reference.
     dead_at: u64,
     /// Index of the last log entry that changed the contents of a file.
@@ -128,6 +131,10 @@ impl ChunkWatcher {
         }
     }
 
+    pub(super) fn shrunk_at(&self) -> Option<Instant> {
+        self.pending().shrunk_at
+    }
+
     pub(super) fn dead_at(&self) -> u64 {
         self.pending().dead_at
     }
@@ -182,7 +189,10 @@ impl Observer for ChunkWatcher {
                     pending.dead_at = index;
                     pending.add_dead(*id);
                 }
-                Event::ChunkShrunk { id } => pending.recount(*id),
+                Event::ChunkShrunk { id } => {
+                    pending.shrunk_at = Some(Instant::now());
+                    pending.recount(*id);
+                }
                 Event::Data { .. } => pending.written_at = index,
                 Event::Nodes | Event::Placement | Event::Reset => {
                     (repair, reclaim) = (true, true);

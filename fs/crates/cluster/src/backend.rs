@@ -1,12 +1,12 @@
 //! Gives the POSIX layer access to the cluster.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
-use bramble_chunk::ChunkReplicator;
+use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
 use bytes::Bytes;
 use raftstore::disk::Space;
 use raftstore::journal::JournalError;
@@ -26,6 +26,8 @@ use super::view::{ClusterView, space_of, space_with_stand_ins};
 
 /// A chunk waits for the cleaner for at most this time. Older nodes give the cleaner no room on a full device.
 const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
+/// After this time, the nodes' reports show the garbage of an overwrite.
+const GARBAGE_REPORT_DELAY: Duration = Duration::from_secs(4);
 const CLEANER_WAIT_STEP: Duration = Duration::from_millis(500);
 
 /// Implements [`Backend`] on Raft, the metadata store and the chunks.
@@ -36,6 +38,7 @@ pub struct NodeBackend {
     chunks: Arc<ChunkReplicator>,
     journal_poison: watch::Receiver<Option<JournalError>>,
     node: NodeId,
+    maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pacer: WritePacer,
     reads: Coalescer<Result<u64, WireError>>,
     reserve_percent: u8,
@@ -43,6 +46,8 @@ pub struct NodeBackend {
 
 pub struct NodeBackendParts {
     pub node: NodeId,
+    /// Chunk maintenance, once it has started.
+    pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pub leader: Arc<LeaderClient>,
     pub proposer: Arc<Proposer>,
     pub session: Arc<SessionKeeper>,
@@ -67,6 +72,7 @@ impl NodeBackend {
             chunks: parts.chunks,
             journal_poison: parts.journal_poison,
             node: parts.node,
+            maintenance: parts.maintenance,
             pacer: WritePacer::default(),
             reads,
             reserve_percent: parts.reserve_percent,
@@ -95,6 +101,20 @@ impl NodeBackend {
             &devices,
             self.chunks.durable_copies(replicas as usize)?,
         ))
+    }
+
+    /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
+    fn may_get_room(&self, waited: Duration) -> Result<bool, KvError> {
+        let shrunk_at = self
+            .maintenance
+            .get()
+            .and_then(|maintenance| maintenance.shrunk_at());
+        let has_new_garbage = shrunk_at.is_some_and(|at| at.elapsed().max(waited) < GARBAGE_REPORT_DELAY);
+        let has_garbage = self
+            .room()?
+            .deciding()
+            .is_some_and(|device| device.is_worth_waiting());
+        Ok(has_new_garbage || (has_garbage && waited < CLEANER_WAIT_MAX))
     }
 
     /// The nodes that take new chunks, and the number of homes of a chunk.
@@ -181,16 +201,10 @@ impl Backend for NodeBackend {
     async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError> {
         self.session.open_session().await.map_err(BackendError::stopped)?;
         let namer = self.session.numbers().namer();
-        let end = Instant::now() + CLEANER_WAIT_MAX;
-        let may_get_room = || {
-            self.room()
-                .ok()?
-                .deciding()
-                .map(|device| device.is_worth_waiting())
-        };
+        let begun = Instant::now();
         loop {
             match self.chunks.write(&namer, data.clone()).await {
-                Err(BackendError::NoSpace) if Instant::now() < end && may_get_room() == Some(true) => {
+                Err(BackendError::NoSpace) if self.may_get_room(begun.elapsed())? => {
                     tokio::time::sleep(CLEANER_WAIT_STEP).await;
                 }
                 written => return written,

@@ -228,6 +228,12 @@ impl ChunkMaintenance {
         self.maintainer.replicator.foreign.count()
     }
 
+    /// When a chunk has last lost a part of its bytes. The counts of garbage show that a little later.
+    #[must_use]
+    pub fn shrunk_at(&self) -> Option<Instant> {
+        self.maintainer.watcher.shrunk_at()
+    }
+
     /// Index of the last log entry that changed the contents of a file.
     #[must_use]
     pub fn written_at(&self) -> u64 {

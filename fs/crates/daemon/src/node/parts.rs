@@ -283,6 +283,7 @@ pub(crate) fn backend(
         limits,
     ));
     Arc::new(NodeBackend::new(NodeBackendParts {
+        maintenance: Arc::clone(&shared.maintenance),
         node: shared.id,
         leader: Arc::clone(&shared.leader),
         proposer,
