@@ -6,6 +6,7 @@
 //! directory. A power cut may lose or reorder everything else, or tear it at any byte.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -87,6 +88,14 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Drops these bytes from the kernel's cache, so that the next read comes from the device. A `len` of 0
     /// means up to the end. This is a hint: bytes that are not on the device yet stay in the cache.
     fn drop_cached(&self, _offset: u64, _len: u64) {}
+    /// Whether all these bytes are in the kernel's cache. Does not use the device. This is a hint: it is also true if
+    /// the kernel refuses to tell.
+    fn is_cached(&self, _bytes: Range<u64>) -> bool {
+        false
+    }
+    /// Begins to read exactly these bytes into the kernel's cache. A read of them then causes no read-ahead. This is a
+    /// hint.
+    fn prefetch(&self, _bytes: Range<u64>) {}
     /// Whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)

@@ -3,6 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -11,6 +12,9 @@ use std::sync::Arc;
 use rustix::fs::{Advice, FallocateFlags};
 
 use super::{Disk, DiskFile, Open, Space};
+
+/// Of a longer range, the kernel may prefetch only the beginning.
+const PREFETCH_BYTES_MAX: u64 = 128 << 10;
 
 /// The machine's filesystem.
 #[derive(Debug, Clone, Copy, Default)]
@@ -151,5 +155,40 @@ impl DiskFile for RealFile {
 
     fn drop_cached(&self, offset: u64, len: u64) {
         let _ = rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed);
+    }
+
+    // A read with RWF_NOWAIT would start the device's read, and cachestat(2) needs Linux 6.5.
+    fn is_cached(&self, bytes: Range<u64>) -> bool {
+        let page_bytes = rustix::param::page_size();
+        let start = bytes.start - bytes.start % page_bytes as u64;
+        let (Ok(offset), Ok(len)) = (start.try_into(), usize::try_from(bytes.end.saturating_sub(start)))
+        else {
+            return true;
+        };
+        let (mut pages, file) = (vec![1_u8; len.div_ceil(page_bytes)], self.0.as_raw_fd());
+        #[expect(unsafe_code, reason = "mincore has no safe wrapper")]
+        // SAFETY: the mapping is new, and nothing accesses it. `pages` has a byte for each of its pages.
+        unsafe {
+            let mapping = libc::mmap(
+                std::ptr::null_mut(),
+                len,
+                libc::PROT_NONE,
+                libc::MAP_SHARED,
+                file,
+                offset,
+            );
+            if mapping != libc::MAP_FAILED {
+                libc::mincore(mapping, len, pages.as_mut_ptr());
+                libc::munmap(mapping, len);
+            }
+        }
+        pages.iter().all(|page| page & 1 == 1)
+    }
+
+    fn prefetch(&self, bytes: Range<u64>) {
+        for offset in bytes.clone().step_by(PREFETCH_BYTES_MAX as usize) {
+            let len = NonZeroU64::new(PREFETCH_BYTES_MAX.min(bytes.end - offset));
+            let _ = rustix::fs::fadvise(&self.0, offset, len, Advice::WillNeed);
+        }
     }
 }

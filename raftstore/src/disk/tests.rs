@@ -218,3 +218,15 @@ fn forks_are_independent_and_corruption_is_silent() {
     assert_eq!(disk.contents(p("/f")).unwrap()[9], 7);
     assert!(fork.flip_bits(p("/f"), 10, 1).is_err());
 }
+
+#[test]
+fn a_real_file_knows_which_bytes_are_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk.open(&dir.path().join("f"), Open::New).unwrap();
+    file.set_len(16 << 20).unwrap();
+    file.write_all_at(&[1; 10_000], 5000).unwrap();
+    assert!(file.is_cached(5000..15_000));
+    assert!(!file.is_cached(5000..16 << 20));
+    // The question itself has read nothing.
+    assert!(!file.is_cached(8 << 20..9 << 20));
+}

@@ -158,8 +158,16 @@ pub trait Backend: Propose {
     /// [`ChunkGuard`]; otherwise the chunk is deleted.
     async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError>;
 
-    /// Reads verified bytes of a chunk or log payload from the nearest good copy.
+    /// Reads verified bytes of a chunk or log payload from the good copy that answers first.
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError>;
+
+    /// As [`Backend::read_chunk`], for bytes that no program waits for yet.
+    async fn read_chunk_ahead(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
+        self.read_chunk(id, offset, len).await
+    }
+
+    /// Whether reads are so slow at present that read-ahead is worth its memory and processor time.
+    fn wants_read_ahead(&self) -> bool;
 
     /// Delays a write of `bytes` while writers would outrun the cleaner. Call it before the write is acknowledged, so
     /// that a later sync need not wait.

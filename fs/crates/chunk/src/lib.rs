@@ -6,6 +6,8 @@
 //! segments. [`Cleaner`] moves live bytes out of sparse chunks.
 
 mod arriving;
+mod balanced_read;
+mod balancer;
 mod cleaner;
 mod floor;
 mod foreign;
@@ -20,6 +22,7 @@ mod rate_limit;
 mod read;
 mod replication;
 mod replicator;
+mod scans;
 mod serve;
 mod silent;
 pub mod store;

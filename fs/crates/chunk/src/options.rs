@@ -25,6 +25,8 @@ pub struct ReplicatorOptions {
     pub backoff_max: Duration,
     /// After this time without an answer the next node is asked too.
     pub read_hedge_after: Duration,
+    /// A read that went to another node only to be faster returns to the nearest copy after this time.
+    pub balanced_read_timeout: Duration,
     /// How long this node keeps a copy after it told another node that it has it.
     pub promise_time: Duration,
     /// How long a read retries while nodes that may have the chunk cannot be reached.
@@ -43,6 +45,7 @@ impl Default for ReplicatorOptions {
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(2),
             read_hedge_after: Duration::from_secs(1),
+            balanced_read_timeout: Duration::from_millis(300),
             promise_time: Duration::from_secs(60),
             read_patience: Duration::from_secs(30),
         }

@@ -241,7 +241,7 @@ impl ChunkReplicator {
         }
     }
 
-    fn gone_or_lost(&self, id: ChunkId) -> Result<BackendError, KvError> {
+    pub(super) fn gone_or_lost(&self, id: ChunkId) -> Result<BackendError, KvError> {
         Ok(if self.view.is_live(id)? {
             BackendError::ChunkLost(id)
         } else {

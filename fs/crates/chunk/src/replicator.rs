@@ -12,11 +12,13 @@ use raftstore::meta::{ChunkId, Ino, NodeId};
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::arriving::Arriving;
+use super::balancer::Balancer;
 use super::foreign::ForeignChunks;
 use super::local_reads::LocalReads;
 use super::options::ReplicatorOptions;
 use super::payload::PayloadSource;
 use super::promises::Promises;
+use super::scans::Scans;
 use super::silent::SilentNodes;
 use super::store::{ChunkOrigin, ChunkStore, ChunkStoreError, ReadError};
 use super::transport::ChunkTransport;
@@ -27,6 +29,9 @@ const PERMIT_BYTES: usize = 1024;
 
 /// Damaged chunks that can wait for repair. Scrubbing or the next read finds the others again.
 const REPAIR_REQUESTS_MAX: usize = 1024;
+
+/// Reads of the page cache need only a processor.
+const CACHE_READS_MAX: usize = 4;
 
 #[derive(Clone)]
 pub struct ReplicatorParts {
@@ -74,6 +79,10 @@ pub struct ChunkReplicator {
     pub(super) inflight: Arc<Semaphore>,
     pub(super) laggards: Arc<Semaphore>,
     pub(super) local_reads: LocalReads,
+    /// These do not wait behind reads of the device.
+    pub(super) cache_reads: LocalReads,
+    pub(super) balancer: Balancer,
+    pub(super) scans: Scans,
     /// Locks that let only one task at a time fetch a chunk. The others wait, and then find it on this node.
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) arriving: Arriving,
@@ -105,6 +114,9 @@ impl ChunkReplicator {
             inflight: permits(options.inflight_bytes_max),
             laggards: permits(options.laggard_bytes_max),
             local_reads: LocalReads::new(options.local_reads_max),
+            cache_reads: LocalReads::new(CACHE_READS_MAX),
+            balancer: Balancer::new(parts.node),
+            scans: Scans::default(),
             fetching: Mutex::default(),
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
@@ -219,6 +231,18 @@ impl ChunkReplicator {
         }
         let store = Arc::clone(&self.store);
         let read = self.local_reads.run(move || store.read(id, offset, len));
+        read.await.unwrap_or(Err(ReadError::Missing(id)))
+    }
+
+    /// As [`ChunkReplicator::read_local`], without the kernel's read-ahead.
+    pub(super) async fn read_local_exactly(
+        &self,
+        id: ChunkId,
+        offset: u32,
+        len: u32,
+    ) -> Result<Bytes, ReadError> {
+        let store = Arc::clone(&self.store);
+        let read = self.local_reads.run(move || store.read_exactly(id, offset, len));
         read.await.unwrap_or(Err(ReadError::Missing(id)))
     }
 

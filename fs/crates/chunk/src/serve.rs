@@ -107,7 +107,12 @@ impl ChunkReplicator {
                 return Ok(bytes);
             }
         }
-        match self.read_local(id, offset, len).await {
+        let read = if len == 0 || self.scans.note(id, offset, len) {
+            self.read_local(id, offset, len).await
+        } else {
+            self.read_local_exactly(id, offset, len).await
+        };
+        match read {
             Ok(bytes) => Ok(bytes),
             Err(ReadError::Range { .. }) => Err(TransportError::Failed(
                 self.node,

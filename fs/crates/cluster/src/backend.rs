@@ -218,7 +218,17 @@ impl Backend for NodeBackend {
     }
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
-        self.chunks.read(id, offset, len).await
+        self.chunks
+            .read_for_program(id, offset, len, self.caught_up())
+            .await
+    }
+
+    async fn read_chunk_ahead(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
+        self.chunks.read_ahead(id, offset, len).await
+    }
+
+    fn wants_read_ahead(&self) -> bool {
+        self.chunks.wants_read_ahead()
     }
 
     async fn sync(&self, _what: SyncWhat) -> Result<(), BackendError> {

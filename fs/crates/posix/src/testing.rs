@@ -316,6 +316,10 @@ impl Backend for LocalBackend {
         Ok(bytes.slice(range))
     }
 
+    fn wants_read_ahead(&self) -> bool {
+        true
+    }
+
     async fn sync(&self, _what: SyncWhat) -> Result<(), BackendError> {
         Ok(())
     }

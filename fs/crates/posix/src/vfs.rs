@@ -25,6 +25,7 @@ use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
 use super::open_inodes::KeptInode;
 use super::path_walks::PathWalks;
+use super::read_ahead::ReadAhead;
 use super::removals::Removals;
 use super::wal_index::WalIndexes;
 use super::{FsError, Invalidations, OpenInodes};
@@ -124,6 +125,7 @@ pub struct Vfs {
     invalidations: Arc<Invalidations>,
     notifier: OnceLock<Arc<dyn KernelNotifier>>,
     pub(super) mapped_pages: MappedPages,
+    pub(super) read_ahead: ReadAhead,
     pub(super) listings: Listings,
     pub(super) walks: PathWalks,
     pub(super) wal_indexes: WalIndexes,
@@ -148,6 +150,7 @@ impl Vfs {
             invalidations: Arc::new(Invalidations::new(limits.cached_inodes_max)),
             notifier: OnceLock::new(),
             mapped_pages: MappedPages::default(),
+            read_ahead: ReadAhead::default(),
             listings: Listings::default(),
             walks: PathWalks::default(),
             wal_indexes: WalIndexes::default(),

@@ -556,6 +556,14 @@ impl Backend for LeasedBackend {
         self.shared.inner.read_chunk(id, offset, len).await
     }
 
+    async fn read_chunk_ahead(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
+        self.shared.inner.read_chunk_ahead(id, offset, len).await
+    }
+
+    fn wants_read_ahead(&self) -> bool {
+        self.shared.inner.wants_read_ahead()
+    }
+
     async fn pace(&self, bytes: u64) {
         self.shared.inner.pace(bytes).await;
     }

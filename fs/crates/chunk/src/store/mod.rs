@@ -17,6 +17,7 @@ mod files;
 mod format;
 mod garbage;
 mod index;
+mod page_cache;
 mod recover;
 mod room;
 mod writer;

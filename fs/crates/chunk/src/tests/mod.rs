@@ -1,5 +1,6 @@
 //! Tests of chunk replication and of the background work: several nodes in one process, on simulated disks.
 
+mod balancing;
 mod cleaning;
 mod merging;
 mod model;

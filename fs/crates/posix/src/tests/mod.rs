@@ -15,6 +15,7 @@ mod names;
 mod orphans;
 mod projects;
 mod ranges;
+mod read_ahead;
 mod replaced;
 mod sessions;
 mod successors;

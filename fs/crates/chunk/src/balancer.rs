@@ -1,0 +1,296 @@
+//! Chooses the node that will answer a read first. `docs/design/reads.md` gives the reasons.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bramble_base::backoff::next_backoff;
+use parking_lot::Mutex;
+use raftstore::meta::NodeId;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// A card or stick needs as long to begin a read as to send this many bytes.
+const REQUEST_BYTES: u64 = 24 << 10;
+/// A link of 1 Gbit/s adds little to a device with this rate.
+const FAST_BYTES_PER_S: f64 = (100 << 20) as f64;
+/// The local device is slow once it is this far behind a fast one, and until it has caught up.
+const SLOW_LAG: Duration = Duration::from_millis(50);
+const LAG_MAX: Duration = Duration::from_millis(300);
+/// A rate is the mean of about this much work. Less work does not prove that the local device is slow.
+const SAMPLE_BYTES: u64 = 6 << 20;
+/// Limits of a node's queue. A sync that arrives waits for this queue on the device and on the link.
+const QUEUE_READS_MAX: usize = 4;
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(60);
+/// After a commit, more syncs are likely for this long.
+const SYNCS_LIKELY_FOR: Duration = Duration::from_secs(2);
+/// Limits of a read that goes to another node while syncs are likely.
+const BESIDE_SYNCS_BYTES_MAX: u32 = 32 << 10;
+const BESIDE_SYNCS_TIME_MAX: Duration = Duration::from_millis(2);
+/// An unused node is measured again after this time, or after `PROBE_SPACING` times the duration of a read.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+const PROBE_SPACING: u32 = 20;
+/// How long a node gets no reads after one has failed. The pause doubles with each failure.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const NODES_MAX: usize = 256;
+
+/// Whether a program waits for a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Now,
+    /// Read-ahead. It waits until a queue has room.
+    Ahead,
+}
+
+/// The nodes that have a chunk.
+pub(super) struct Candidates {
+    /// Gets the read unless its queue is full or another is clearly faster. It is this node, if that has a copy.
+    pub(super) nearest: NodeId,
+    pub(super) others: Vec<NodeId>,
+}
+
+pub(super) struct Balancer {
+    node: NodeId,
+    state: Mutex<BalancerState>,
+    /// Keeps read-ahead in the order of its arrival.
+    turn: tokio::sync::Mutex<()>,
+    read_ended: Notify,
+}
+
+#[derive(Default)]
+struct BalancerState {
+    queues: BTreeMap<NodeId, ReadQueue>,
+    local: LocalSpeed,
+    /// The applied log index at the last choice, and the time of that choice.
+    last_choice: Option<(u64, Instant)>,
+    committed_at: Option<Instant>,
+}
+
+/// Compares local reads with those of a fast device.
+#[derive(Default)]
+struct LocalSpeed {
+    work_bytes: u64,
+    lag: Duration,
+    is_slow: bool,
+}
+
+impl LocalSpeed {
+    fn record(&mut self, work_bytes: u64, time: Duration) {
+        let fast_time = Duration::from_secs_f64(work_bytes as f64 / FAST_BYTES_PER_S);
+        self.work_bytes = self.work_bytes.saturating_add(work_bytes);
+        self.lag = (self.lag + time).saturating_sub(fast_time).min(LAG_MAX);
+        let limit = if self.is_slow { Duration::ZERO } else { SLOW_LAG };
+        self.is_slow = self.lag > limit && self.work_bytes >= SAMPLE_BYTES;
+    }
+}
+
+/// This node's running reads from one node, and the rate of earlier ones. The rate includes the link, and all other
+/// work of that node.
+struct ReadQueue {
+    reads: usize,
+    queued_bytes: u64,
+    /// When a read last ended, or began in the empty queue.
+    moved_at: Instant,
+    sample_bytes: u64,
+    sample_time: Duration,
+    pause: Duration,
+    paused_until: Instant,
+}
+
+impl ReadQueue {
+    fn new(now: Instant) -> Self {
+        Self {
+            reads: 0,
+            queued_bytes: 0,
+            moved_at: now,
+            sample_bytes: 0,
+            sample_time: Duration::ZERO,
+            pause: Duration::ZERO,
+            paused_until: now,
+        }
+    }
+
+    /// When another read would end. An idle node without a recent rate gets zero, so that one read measures it.
+    fn estimate(&mut self, work_bytes: u64, now: Instant) -> Duration {
+        let share = (self.queued_bytes + work_bytes) as f64 / self.sample_bytes.max(1) as f64;
+        let (time, still_for) = (self.sample_time.mul_f64(share), now - self.moved_at);
+        if self.reads > 0 {
+            // A card can stall at any time. The longer it has, the longer it probably will.
+            return time + still_for;
+        }
+        if still_for < PROBE_AFTER.max(time * PROBE_SPACING) {
+            return time;
+        }
+        (self.sample_bytes, self.sample_time) = (0, Duration::ZERO);
+        Duration::ZERO
+    }
+
+    fn has_room(&self, estimate: Duration) -> bool {
+        let reads_max = if self.sample_bytes == 0 {
+            1
+        } else {
+            QUEUE_READS_MAX
+        };
+        self.reads < reads_max && estimate <= QUEUE_TIME_MAX
+    }
+
+    fn record(&mut self, work_bytes: u64, time: Duration) {
+        self.pause = Duration::ZERO;
+        self.sample_bytes += work_bytes;
+        self.sample_time += time;
+        if self.sample_bytes > SAMPLE_BYTES {
+            self.sample_bytes -= self.sample_bytes / 4;
+            self.sample_time -= self.sample_time / 4;
+        }
+    }
+}
+
+impl BalancerState {
+    fn queue(&mut self, node: NodeId, now: Instant) -> &mut ReadQueue {
+        if self.queues.len() > NODES_MAX {
+            self.queues.retain(|_, queue| queue.reads > 0);
+        }
+        self.queues.entry(node).or_insert_with(|| ReadQueue::new(now))
+    }
+
+    /// Each sync in the cluster is a log entry, which this node applies too.
+    fn are_syncs_likely(&mut self, applied: u64, now: Instant) -> bool {
+        if let Some((before, at)) = self.last_choice.replace((applied, now))
+            && before != applied
+        {
+            self.committed_at = Some(at);
+        }
+        self.committed_at.is_some_and(|at| now - at < SYNCS_LIKELY_FOR)
+    }
+
+    fn best(&mut self, among: &Candidates, len: u32, urgency: Urgency, applied: u64) -> Option<NodeId> {
+        let now = Instant::now();
+        let are_syncs_likely = self.are_syncs_likely(applied, now);
+        let queue = self.queue(among.nearest, now);
+        let estimate = queue.estimate(work_bytes(len), now);
+        let accepts = queue.reads == 0 || queue.has_room(estimate);
+        // A remote read costs processor time on two nodes, so it must be clearly faster.
+        let mut best = accepts.then_some((estimate * 3 / 4, among.nearest));
+        for &node in &among.others {
+            let queue = self.queue(node, now);
+            let estimate = queue.estimate(work_bytes(len), now);
+            let is_brief =
+                queue.reads == 0 && len <= BESIDE_SYNCS_BYTES_MAX && estimate <= BESIDE_SYNCS_TIME_MAX;
+            let delays_syncs = are_syncs_likely && !is_brief;
+            let accepts = queue.has_room(estimate) && now >= queue.paused_until && !delays_syncs;
+            if accepts && best.is_none_or(|(shortest, _)| estimate < shortest) {
+                best = Some((estimate, node));
+            }
+        }
+        let without_room = (urgency == Urgency::Now).then_some(among.nearest);
+        best.map(|(_, node)| node).or(without_room)
+    }
+}
+
+fn work_bytes(len: u32) -> u64 {
+    u64::from(len) + REQUEST_BYTES
+}
+
+impl Balancer {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            state: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            read_ended: Notify::new(),
+        }
+    }
+
+    /// Whether recent local reads were so slow that other nodes can help.
+    pub(super) fn is_local_slow(&self) -> bool {
+        self.state.lock().local.is_slow
+    }
+
+    pub(super) fn count_cache_hit(&self, len: u32) {
+        // A hit counts less, so that the misses among many hits still get help.
+        self.state
+            .lock()
+            .local
+            .record(work_bytes(len) / 4, Duration::ZERO);
+    }
+
+    /// Queues a read on the node that will answer first. `applied` returns this node's applied log index.
+    pub(super) async fn choose(
+        &self,
+        among: &Candidates,
+        len: u32,
+        urgency: Urgency,
+        applied: impl Fn() -> u64,
+    ) -> QueuedRead<'_> {
+        let _turn = match urgency {
+            Urgency::Now => None,
+            Urgency::Ahead => Some(self.turn.lock().await),
+        };
+        loop {
+            let applied = applied();
+            let best = self.state.lock().best(among, len, urgency, applied);
+            match best {
+                Some(node) => return self.enqueue(node, len),
+                None => self.read_ended.notified().await,
+            }
+        }
+    }
+
+    pub(super) fn enqueue(&self, node: NodeId, len: u32) -> QueuedRead<'_> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let queue = state.queue(node, now);
+        if queue.reads == 0 {
+            queue.moved_at = now;
+        }
+        queue.reads += 1;
+        queue.queued_bytes += work_bytes(len);
+        QueuedRead {
+            balancer: self,
+            node,
+            work_bytes: work_bytes(len),
+            is_success: None,
+        }
+    }
+}
+
+/// Leaves its node's queue when it is dropped.
+pub(super) struct QueuedRead<'a> {
+    balancer: &'a Balancer,
+    pub(super) node: NodeId,
+    work_bytes: u64,
+    /// `None` if the read was cancelled.
+    is_success: Option<bool>,
+}
+
+impl QueuedRead<'_> {
+    pub(super) fn finish(mut self, is_success: bool) {
+        self.is_success = Some(is_success);
+    }
+}
+
+impl Drop for QueuedRead<'_> {
+    fn drop(&mut self) {
+        let (mut state, now) = (self.balancer.state.lock(), Instant::now());
+        let queue = state.queue(self.node, now);
+        queue.reads -= 1;
+        queue.queued_bytes -= self.work_bytes;
+        let time = now - std::mem::replace(&mut queue.moved_at, now);
+        match self.is_success {
+            Some(true) => {
+                queue.record(self.work_bytes, time);
+                if self.node == self.balancer.node {
+                    state.local.record(self.work_bytes, time);
+                }
+            }
+            Some(false) if now >= queue.paused_until => {
+                queue.pause = next_backoff(queue.pause, PAUSE_MIN, PAUSE_MAX);
+                queue.paused_until = now + queue.pause;
+            }
+            _ => {}
+        }
+        self.balancer.read_ended.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests;

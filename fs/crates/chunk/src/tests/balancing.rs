@@ -1,0 +1,100 @@
+//! The reads of programs, which may go to any copy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::BackendError;
+use bytes::Bytes;
+use raftstore::meta::{ChunkId, Ino, NodeId};
+
+use super::support::*;
+
+/// Nodes 1 to 3 have the only chunk of the file "f". Then the time is paused.
+async fn with_a_chunk() -> (Arc<ChunkCluster>, Ino, ChunkId) {
+    let cluster = ChunkCluster::new(4);
+    let ino = cluster.create(1, "f");
+    let id = cluster.write(1, ino, 0, &bytes(1, 5000)).await.expect("write");
+    eventually("all have it", || (1..=3).all(|node| cluster.node(node).has(id))).await;
+    tokio::time::pause();
+    (cluster, ino, id)
+}
+
+async fn make_slow(node: &ChunkNode) {
+    while !node.replicator.wants_read_ahead() {
+        let queued = node.replicator.balancer.enqueue(node.id, 1 << 20);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        queued.finish(true);
+    }
+}
+
+async fn read(cluster: &ChunkCluster, node: NodeId, id: ChunkId) -> Result<Bytes, BackendError> {
+    let catch_up = async {
+        cluster.catch_up(node, true);
+        Ok(())
+    };
+    cluster
+        .node(node)
+        .replicator
+        .read_for_program(id, 0, 5000, catch_up)
+        .await
+}
+
+#[tokio::test]
+async fn only_programs_on_a_slow_device_read_from_other_nodes() {
+    let (cluster, _, id) = with_a_chunk().await;
+    read(&cluster, 1, id).await.expect("read");
+    make_slow(cluster.node(1)).await;
+    cluster.node(1).replicator.read(id, 0, 5000).await.expect("read");
+    assert_eq!(cluster.net.count("get"), 0);
+    assert_eq!(read(&cluster, 1, id).await.expect("read"), bytes(1, 5000));
+    assert_eq!(cluster.node(1).replicator.stats().remote_reads, 1);
+}
+
+#[tokio::test]
+async fn the_local_copy_answers_if_other_nodes_lack_the_chunk_or_hang() {
+    let (cluster, _, id) = with_a_chunk().await;
+    make_slow(cluster.node(1)).await;
+    assert!(cluster.node(2).replicator.store().remove(id));
+    let slow = Duration::from_secs(3600);
+    cluster.net.set(
+        3,
+        Fault {
+            slow,
+            ..Fault::default()
+        },
+    );
+    let started = tokio::time::Instant::now();
+    for _ in 0..5 {
+        assert_eq!(read(&cluster, 1, id).await.expect("read"), bytes(1, 5000));
+    }
+    assert_eq!(cluster.net.count("get"), 2, "each was asked once");
+    assert!(started.elapsed() < Duration::from_millis(400));
+}
+
+#[tokio::test]
+async fn a_slow_node_restores_its_missing_copy() {
+    let (cluster, _, id) = with_a_chunk().await;
+    make_slow(cluster.node(1)).await;
+    tokio::time::resume();
+    assert!(cluster.node(1).replicator.store().remove(id));
+    assert_eq!(read(&cluster, 1, id).await.expect("read"), bytes(1, 5000));
+    eventually("the copy is written", || cluster.node(1).has(id)).await;
+}
+
+#[tokio::test]
+async fn a_chunk_that_nodes_with_a_newer_state_have_dropped_is_gone_and_not_lost() {
+    // Node 3 is a home of the chunk, and node 4 is not.
+    for reader in [3, 4] {
+        let (cluster, ino, id) = with_a_chunk().await;
+        assert!((1..=3).all(|node| cluster.node(node).replicator.store().remove(id)));
+        let lost = read(&cluster, reader, id).await;
+        assert!(matches!(lost, Err(BackendError::ChunkLost(_))), "{lost:?}");
+        cluster.hold_back(reader);
+        cluster.unlink(1, "f", ino);
+        let stale = cluster.node(reader).replicator.read(id, 0, 5000).await;
+        assert!(matches!(stale, Err(BackendError::ChunkLost(_))), "{stale:?}");
+        let gone = read(&cluster, reader, id).await;
+        assert!(matches!(gone, Err(BackendError::ChunkGone(_))), "{gone:?}");
+        tokio::time::resume();
+    }
+}

@@ -1,0 +1,148 @@
+//! Fetches the bytes of extents, with few reads of chunks and several at a time.
+
+use bramble_backend::{Backend, BackendError};
+use bytes::Bytes;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use raftstore::meta::{ChunkId, Extent, Source};
+
+use super::FsError;
+
+/// Read-ahead divides a chunk into reads of this size. So no device and no link is taken for long.
+const AHEAD_BYTES_MAX: u32 = 256 << 10;
+const AHEAD_READS_MAX: usize = 4;
+/// Unneeded bytes between two pieces of a chunk that one read may include.
+const GAP_BYTES_MAX: u32 = 16 << 10;
+
+/// Bytes of a chunk that a read needs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Piece {
+    /// Offset in the result.
+    pub(super) at: usize,
+    chunk: ChunkId,
+    /// Offset in the chunk.
+    offset: u32,
+    pub(super) len: u32,
+}
+
+impl Piece {
+    fn end(&self) -> u32 {
+        self.offset.saturating_add(self.len)
+    }
+
+    /// Whether one read for this piece and the `next` one is cheaper than two.
+    fn is_read_with(&self, next: &Self) -> bool {
+        // The journal reads and verifies a whole payload for any part of it.
+        self.chunk == next.chunk
+            && (self.chunk.payload_index().is_some()
+                || next.offset.saturating_sub(self.end()) <= GAP_BYTES_MAX)
+    }
+}
+
+pub(super) struct Fetcher<'a> {
+    backend: &'a dyn Backend,
+    reads_max: usize,
+    is_ahead: bool,
+}
+
+impl<'a> Fetcher<'a> {
+    /// For a program that waits.
+    pub(super) fn new(backend: &'a dyn Backend, reads_max: usize) -> Self {
+        Self {
+            backend,
+            reads_max,
+            is_ahead: false,
+        }
+    }
+
+    pub(super) fn ahead(backend: &'a dyn Backend) -> Self {
+        Self {
+            backend,
+            reads_max: AHEAD_READS_MAX,
+            is_ahead: true,
+        }
+    }
+
+    /// Copies the bytes of `extents` in `from..end` to `data`. The first byte of `data` is at `start` in the
+    /// file.
+    pub(super) async fn fetch(
+        &self,
+        extents: &[Extent],
+        start: u64,
+        from: u64,
+        end: u64,
+        data: &mut [u8],
+    ) -> Result<(), FsError> {
+        let mut pieces: Vec<Piece> = extents
+            .iter()
+            .filter_map(|extent| clip(extent, start, from, end))
+            .collect();
+        pieces.sort_unstable_by_key(|piece| (piece.chunk, piece.offset));
+        // A loop collects them: the compiler cannot prove that a stream over a closure is `Send`.
+        let mut reads = Vec::new();
+        for group in pieces.chunk_by(Piece::is_read_with) {
+            for part in self.reads_for(group) {
+                reads.push(async move { Ok::<_, FsError>((group, part, self.fetch_piece(part).await?)) });
+            }
+        }
+        let mut fetched = stream::iter(reads).buffer_unordered(self.reads_max);
+        while let Some((group, part, bytes)) = fetched.try_next().await? {
+            for piece in group {
+                let (first, last) = (piece.offset.max(part.offset), piece.end().min(part.end()));
+                if first < last {
+                    let source = &bytes[(first - part.offset) as usize..(last - part.offset) as usize];
+                    let at = piece.at + (first - piece.offset) as usize;
+                    data[at..at + source.len()].copy_from_slice(source);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The reads that cover one or more sorted pieces of a chunk.
+    fn reads_for(&self, pieces: &[Piece]) -> impl Iterator<Item = Piece> + use<> {
+        let (first, end) = (pieces[0], pieces.iter().map(Piece::end).fold(0, u32::max));
+        let is_divided = self.is_ahead && first.chunk.payload_index().is_none();
+        let step = if is_divided { AHEAD_BYTES_MAX } else { u32::MAX };
+        (first.offset..end)
+            .step_by(step as usize)
+            .map(move |offset| Piece {
+                offset,
+                len: step.min(end - offset),
+                ..first
+            })
+    }
+
+    pub(super) async fn fetch_piece(&self, piece: Piece) -> Result<Bytes, FsError> {
+        let bytes = if self.is_ahead {
+            self.backend
+                .read_chunk_ahead(piece.chunk, piece.offset, piece.len)
+                .await?
+        } else {
+            self.backend
+                .read_chunk(piece.chunk, piece.offset, piece.len)
+                .await?
+        };
+        if bytes.len() != piece.len as usize {
+            return Err(BackendError::ChunkLost(piece.chunk).into());
+        }
+        Ok(bytes)
+    }
+}
+
+/// Returns the part of an extent in `from..end`. `None` if there is none, or if it has only zeros.
+pub(super) fn clip(extent: &Extent, start: u64, from: u64, end: u64) -> Option<Piece> {
+    let first = extent.offset.max(from);
+    let last = extent.end().min(end);
+    if first >= last {
+        return None;
+    }
+    let Source::Chunk { id, offset } = extent.source else {
+        return None;
+    };
+    Some(Piece {
+        at: usize::try_from(first - start).ok()?,
+        chunk: id,
+        offset: offset.checked_add(u32::try_from(first - extent.offset).ok()?)?,
+        len: u32::try_from(last - first).ok()?,
+    })
+}
