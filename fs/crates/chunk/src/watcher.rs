@@ -1,12 +1,14 @@
 //! Tells the background work which chunks the state machine has changed.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{ChunkId, Event, Observer};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use crate::store::ChunkStore;
 
 /// Chunks that each queue can hold. If there are more, the background work checks all chunks instead.
 const QUEUE_CHUNKS_MAX: usize = 8192;
@@ -15,6 +17,7 @@ const QUEUE_CHUNKS_MAX: usize = 8192;
 #[derive(Debug, Default)]
 pub struct ChunkWatcher {
     pending: Mutex<PendingChecks>,
+    store: OnceLock<Weak<ChunkStore>>,
     repair: Notify,
     reclaim: Notify,
 }
@@ -29,8 +32,6 @@ struct PendingChecks {
     walk_for_usage: bool,
     /// When a chunk has last lost bytes.
     shrunk_at: Option<Instant>,
-    /// Index of the last log entry in which a chunk lost its last reference.
-    dead_at: u64,
     /// Index of the last log entry that changed the contents of a file.
     written_at: u64,
     walk_for_missing: bool,
@@ -135,8 +136,8 @@ impl ChunkWatcher {
         self.pending().shrunk_at
     }
 
-    pub(super) fn dead_at(&self) -> u64 {
-        self.pending().dead_at
+    pub(super) fn set_store(&self, store: &Arc<ChunkStore>) {
+        let _ = self.store.set(Arc::downgrade(store));
     }
 
     pub(super) fn written_at(&self) -> u64 {
@@ -173,7 +174,7 @@ impl ChunkWatcher {
 
 impl Observer for ChunkWatcher {
     fn applied(&self, index: u64, events: &[Event]) {
-        let (mut repair, mut reclaim) = (false, false);
+        let (mut repair, mut reclaim, mut dead) = (false, false, Vec::new());
         let mut pending = self.pending();
         for event in events {
             match event {
@@ -186,7 +187,7 @@ impl Observer for ChunkWatcher {
                 }
                 Event::ChunkDead { id } => {
                     reclaim = true;
-                    pending.dead_at = index;
+                    dead.push(*id);
                     pending.add_dead(*id);
                 }
                 Event::ChunkShrunk { id } => {
@@ -212,6 +213,12 @@ impl Observer for ChunkWatcher {
             }
         }
         drop(pending);
+        // A program may be waiting for this room, so `df` must show it together with the log entry.
+        if !dead.is_empty()
+            && let Some(store) = self.store.get().and_then(Weak::upgrade)
+        {
+            store.set_unreferenced(&dead, index);
+        }
         if repair {
             self.repair.notify_one();
         }

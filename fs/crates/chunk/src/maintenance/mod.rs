@@ -118,6 +118,7 @@ impl Maintainer {
         watcher: Arc<ChunkWatcher>,
         options: MaintenanceOptions,
     ) -> Self {
+        watcher.set_store(&replicator.store);
         Self {
             repair_budget: Budget::new(options.repair_bytes_per_s_max),
             scrub_budget: Budget::new(options.scrub_bytes_per_s_max),

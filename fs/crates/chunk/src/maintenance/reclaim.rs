@@ -47,7 +47,6 @@ impl Maintainer {
             tokio::select! {
                 () = self.replicator.foreign.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
                 changed = self.watcher.dead() => {
-                    self.replicator.store.set_unreferenced(&changed.chunks, self.watcher.dead_at());
                     let fits = dead.add(changed.chunks, self.options.dead_grace);
                     if changed.walk || !fits {
                         walk_at = walk_at.min(Instant::now() + self.grace());

@@ -145,7 +145,7 @@ impl Maintainer {
         let mut used_bytes: u64 = parts().sum();
         if used_bytes == 0 {
             match view.fate(id)? {
-                Fate::Dead if store.used_bytes(id).is_some() => self.watcher.add_dead(id),
+                Fate::Dead if store.set_used_bytes(id, 0) > 0 => self.watcher.add_dead(id),
                 Fate::Dead => {}
                 Fate::Live | Fate::Undecided => open.unsettled.extend([id]),
             }
