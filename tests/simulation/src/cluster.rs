@@ -16,6 +16,8 @@ use crate::{admin, os, trace};
 
 const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
+/// The feature level of the last release.
+const RELEASED_LEVEL: u32 = 6;
 /// A new node must be healthy within this time.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(90);
 
@@ -45,7 +47,11 @@ impl Cluster {
     /// Sets a cluster up as an administrator does, and waits until it is healthy.
     pub fn found(rng: &mut StdRng, nodes: Option<u8>) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
-        let feature_level = FEATURE_LEVEL - u32::from(rng.random_bool(0.3));
+        let feature_level = if rng.random_bool(0.3) {
+            RELEASED_LEVEL
+        } else {
+            FEATURE_LEVEL
+        };
         let node = |host| {
             Node::new(
                 host,
