@@ -1,9 +1,10 @@
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
-use raftstore::meta::{AttrChange, Data, Ino, Op};
+use raftstore::meta::{AttrChange, Data, FEATURE_LEVEL, Ino, Op, ROOT_INO, Reply, VolumeOp, VolumeOptions};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -212,7 +213,7 @@ async fn await_copies(cluster: &ChunkCluster) {
 
 #[tokio::test]
 async fn with_room_the_cleaner_waits_until_programs_rest() {
-    for level in [0, 6, raftstore::meta::FEATURE_LEVEL] {
+    for level in [0, 6, FEATURE_LEVEL] {
         let cluster = ChunkCluster::new(3);
         assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
         let (ino, content) = overwritten_file(&cluster).await;
@@ -346,4 +347,91 @@ async fn a_file_of_half_the_device_can_be_overwritten_for_ever() {
         }
     }
     assert!(refusals > 5 && cluster.read_file(1, ino).await.expect("read") == content);
+}
+
+/// Overwrites runs of pages for ten days under the schedule `hourly:24,daily:7`, and cleans once a day. Returns the bytes
+/// in chunks, as a multiple of the different pages that the file and its snapshots show.
+async fn space_under_snapshots(level: u32) -> f64 {
+    const PAGE_BYTES: usize = 4096;
+    const PAGES: usize = 256;
+    let cluster = ChunkCluster::new(1);
+    assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
+    let (node, mut rng) = (cluster.node(1), StdRng::seed_from_u64(1));
+    let run = |op| cluster.system(Op::Volume(op)).1.expect("volume");
+    let Reply::Volume(volume) = run(VolumeOp::Create {
+        name: "v".into(),
+        parent: ROOT_INO,
+        entry: "v".into(),
+        options: VolumeOptions::default(),
+        labels: BTreeMap::new(),
+        source: None,
+    }) else {
+        panic!("no volume")
+    };
+    let ino = cluster.create_in(1, volume.root, "f");
+    let (mut content, mut snapshots) = (vec![0; PAGES * PAGE_BYTES], BTreeMap::new());
+    for hour in 0..240 {
+        let pages = if hour == 0 { PAGES } else { rng.random_range(1..16) };
+        let (at, data) = (
+            rng.random_range(0..=PAGES - pages) * PAGE_BYTES,
+            bytes(hour, pages * PAGE_BYTES),
+        );
+        content[at..at + data.len()].copy_from_slice(&data);
+        cluster.write(1, ino, at as u64, &data).await.expect("write");
+        let Reply::Snapshot(snapshot) = run(VolumeOp::Snapshot {
+            volume: "v".into(),
+            name: format!("s{hour}"),
+        }) else {
+            panic!("no snapshot")
+        };
+        snapshots.insert(hour, (snapshot.root, content.clone()));
+        snapshots.retain(|taken, _| {
+            let stays = hour - taken < if taken % 24 == 0 { 7 * 24 } else { 24 };
+            if !stays {
+                run(VolumeOp::RemoveSnapshot {
+                    volume: "v".into(),
+                    name: format!("s{taken}"),
+                });
+            }
+            stays
+        });
+        while node.meta.reader().has_sweeps().expect("sweeps") {
+            run(VolumeOp::Sweep { rows_max: 4096 });
+        }
+        if hour % 24 == 23 {
+            cluster.clean(1, EXHAUSTED).await.expect("clean");
+            node.reclaim().await;
+        }
+    }
+    for (root, content) in snapshots.values() {
+        let entry = node
+            .meta
+            .reader()
+            .lookup(*root, b"f")
+            .expect("lookup")
+            .expect("file");
+        assert!(cluster.read_file(1, entry.ino).await.expect("read") == *content);
+    }
+    let pages: BTreeSet<_> = snapshots
+        .values()
+        .flat_map(|(_, content)| content.chunks(PAGE_BYTES))
+        .collect();
+    let stored: u32 = node
+        .replicator
+        .store()
+        .chunks(None, usize::MAX)
+        .iter()
+        .map(|(_, len)| len)
+        .sum();
+    f64::from(stored) / (pages.len() * PAGE_BYTES) as f64
+}
+
+#[tokio::test]
+async fn snapshots_hide_no_garbage() {
+    let (old, new) = (
+        space_under_snapshots(6).await,
+        space_under_snapshots(FEATURE_LEVEL).await,
+    );
+    println!("space at level 6: {old:.2}; now: {new:.2}");
+    assert!(new < 1.02 && old > 1.05);
 }

@@ -254,6 +254,10 @@ impl ChunkCluster {
     }
 
     pub fn create(&self, node: NodeId, name: &str) -> Ino {
+        self.create_in(node, ROOT_INO, name)
+    }
+
+    pub fn create_in(&self, node: NodeId, parent: Ino, name: &str) -> Ino {
         let new = NewInode {
             kind: FileKind::Regular,
             mode: 0o644,
@@ -265,7 +269,7 @@ impl ChunkCluster {
         };
         let name = Bytes::copy_from_slice(name.as_bytes());
         let op = Op::Create {
-            parent: ROOT_INO,
+            parent,
             name,
             new,
             exclusive: true,
