@@ -62,7 +62,7 @@ impl ChunkReplicator {
                 return Ok(bytes);
             }
         }
-        let queued = is_here.then(|| self.balancer.enqueue(self.node, len));
+        let queued = is_here.then(|| self.balancer.enqueue(self.node, len, urgency));
         let read = self.read(id, offset, len).await;
         if let Some(queued) = queued {
             queued.finish(read.is_ok());
@@ -91,10 +91,11 @@ impl ChunkReplicator {
         let Some(among) = self.candidates(id, is_here)? else {
             return Ok(None);
         };
-        let queued = self
-            .balancer
-            .choose(&among, len, urgency, || self.view.applied())
-            .await;
+        let choice = self.balancer.choose(&among, len, urgency, || self.view.applied());
+        // The queue of a node that hangs gets no room.
+        let Ok(queued) = timeout(patience, choice).await else {
+            return Ok(None);
+        };
         let bytes = if queued.node == self.node {
             let read = timeout(patience, self.read_local_exactly(id, offset, len));
             read.await.ok().and_then(Result::ok)

@@ -88,6 +88,7 @@ impl LocalSpeed {
 /// work of that node.
 struct ReadQueue {
     reads: usize,
+    ahead_reads: usize,
     queued_bytes: u64,
     /// When a read last ended, or began in the empty queue.
     moved_at: Instant,
@@ -101,6 +102,7 @@ impl ReadQueue {
     fn new(now: Instant) -> Self {
         Self {
             reads: 0,
+            ahead_reads: 0,
             queued_bytes: 0,
             moved_at: now,
             sample_bytes: 0,
@@ -168,7 +170,9 @@ impl BalancerState {
         let are_syncs_likely = self.are_syncs_likely(applied, now);
         let queue = self.queue(among.nearest, now);
         let estimate = queue.estimate(work_bytes(len), now);
-        let accepts = queue.reads == 0 || queue.has_room(estimate);
+        // Read-ahead always has one place here. Otherwise random readers could starve a sequential one.
+        let has_own_place = urgency == Urgency::Ahead && queue.ahead_reads == 0;
+        let accepts = has_own_place || queue.reads == 0 || queue.has_room(estimate);
         // A remote read costs processor time on two nodes, so it must be clearly faster.
         let mut best = accepts.then_some((estimate * 3 / 4, among.nearest));
         for &node in &among.others {
@@ -230,24 +234,26 @@ impl Balancer {
             let applied = applied();
             let best = self.state.lock().best(among, len, urgency, applied);
             match best {
-                Some(node) => return self.enqueue(node, len),
+                Some(node) => return self.enqueue(node, len, urgency),
                 None => self.read_ended.notified().await,
             }
         }
     }
 
-    pub(super) fn enqueue(&self, node: NodeId, len: u32) -> QueuedRead<'_> {
+    pub(super) fn enqueue(&self, node: NodeId, len: u32, urgency: Urgency) -> QueuedRead<'_> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let queue = state.queue(node, now);
         if queue.reads == 0 {
             queue.moved_at = now;
         }
         queue.reads += 1;
+        queue.ahead_reads += usize::from(urgency == Urgency::Ahead);
         queue.queued_bytes += work_bytes(len);
         QueuedRead {
             balancer: self,
             node,
             work_bytes: work_bytes(len),
+            urgency,
             is_success: None,
         }
     }
@@ -258,6 +264,7 @@ pub(super) struct QueuedRead<'a> {
     balancer: &'a Balancer,
     pub(super) node: NodeId,
     work_bytes: u64,
+    urgency: Urgency,
     /// `None` if the read was cancelled.
     is_success: Option<bool>,
 }
@@ -273,6 +280,7 @@ impl Drop for QueuedRead<'_> {
         let (mut state, now) = (self.balancer.state.lock(), Instant::now());
         let queue = state.queue(self.node, now);
         queue.reads -= 1;
+        queue.ahead_reads -= usize::from(self.urgency == Urgency::Ahead);
         queue.queued_bytes -= self.work_bytes;
         let time = now - std::mem::replace(&mut queue.moved_at, now);
         match self.is_success {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 
 use super::*;
 
@@ -189,4 +189,12 @@ async fn failing_nodes_are_asked_less_and_less_often() {
         queued.finish(is_local);
     }
     assert_eq!(failures, 2 * 7, "in a minute");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_queues_do_not_starve_read_ahead() {
+    let model = Model::new([STICK; 3], GIGABIT);
+    let _random = futures::future::join_all((0..20).map(|_| model.choose(PAGE, Urgency::Now))).await;
+    let [first, second] = [(); 2].map(|()| model.choose(PART, Urgency::Ahead).now_or_never());
+    assert!(first.is_some() && second.is_none());
 }

@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
+use raftstore::disk::RealDisk;
 use raftstore::meta::{ChunkId, Ino, NodeId};
 
 use super::support::*;
+use crate::balancer::Urgency;
+use crate::store::{ChunkStore, StoreIdentity, StoreOptions};
+use crate::{ChunkReplicator, ReplicatorParts};
 
 /// Nodes 1 to 3 have the only chunk of the file "f". Then the time is paused.
 async fn with_a_chunk() -> (Arc<ChunkCluster>, Ino, ChunkId) {
@@ -19,9 +23,11 @@ async fn with_a_chunk() -> (Arc<ChunkCluster>, Ino, ChunkId) {
     (cluster, ino, id)
 }
 
-async fn make_slow(node: &ChunkNode) {
-    while !node.replicator.wants_read_ahead() {
-        let queued = node.replicator.balancer.enqueue(node.id, 1 << 20);
+async fn make_slow(replicator: &ChunkReplicator) {
+    while !replicator.wants_read_ahead() {
+        let queued = replicator
+            .balancer
+            .enqueue(replicator.node, 1 << 20, Urgency::Now);
         tokio::time::sleep(Duration::from_millis(50)).await;
         queued.finish(true);
     }
@@ -43,7 +49,7 @@ async fn read(cluster: &ChunkCluster, node: NodeId, id: ChunkId) -> Result<Bytes
 async fn only_programs_on_a_slow_device_read_from_other_nodes() {
     let (cluster, _, id) = with_a_chunk().await;
     read(&cluster, 1, id).await.expect("read");
-    make_slow(cluster.node(1)).await;
+    make_slow(&cluster.node(1).replicator).await;
     cluster.node(1).replicator.read(id, 0, 5000).await.expect("read");
     assert_eq!(cluster.net.count("get"), 0);
     assert_eq!(read(&cluster, 1, id).await.expect("read"), bytes(1, 5000));
@@ -53,7 +59,7 @@ async fn only_programs_on_a_slow_device_read_from_other_nodes() {
 #[tokio::test]
 async fn the_local_copy_answers_if_other_nodes_lack_the_chunk_or_hang() {
     let (cluster, _, id) = with_a_chunk().await;
-    make_slow(cluster.node(1)).await;
+    make_slow(&cluster.node(1).replicator).await;
     assert!(cluster.node(2).replicator.store().remove(id));
     let slow = Duration::from_secs(3600);
     cluster.net.set(
@@ -74,7 +80,7 @@ async fn the_local_copy_answers_if_other_nodes_lack_the_chunk_or_hang() {
 #[tokio::test]
 async fn a_slow_node_restores_its_missing_copy() {
     let (cluster, _, id) = with_a_chunk().await;
-    make_slow(cluster.node(1)).await;
+    make_slow(&cluster.node(1).replicator).await;
     tokio::time::resume();
     assert!(cluster.node(1).replicator.store().remove(id));
     assert_eq!(read(&cluster, 1, id).await.expect("read"), bytes(1, 5000));
@@ -97,4 +103,38 @@ async fn a_chunk_that_nodes_with_a_newer_state_have_dropped_is_gone_and_not_lost
         assert!(matches!(gone, Err(BackendError::ChunkGone(_))), "{gone:?}");
         tokio::time::resume();
     }
+}
+
+#[tokio::test]
+async fn the_page_cache_of_a_slow_device_wins() {
+    let (cluster, _, id) = with_a_chunk().await;
+    let (dir, simulated) = (tempfile::tempdir().expect("dir"), &cluster.node(1).replicator);
+    let store = ChunkStore::open(
+        Arc::new(RealDisk),
+        dir.path(),
+        StoreIdentity([1; 16]),
+        StoreOptions::default(),
+    );
+    let parts = ReplicatorParts {
+        node: 1,
+        store: Arc::new(store.expect("open")),
+        view: Arc::clone(&simulated.view),
+        transport: Arc::clone(&simulated.transport),
+        payloads: Arc::clone(&simulated.payloads),
+    };
+    let real = ChunkReplicator::new(parts, replicator_options());
+    real.store().put(id, bytes(1, 5000)).await.expect("put");
+    make_slow(&real).await;
+    let cached = real.store().read(id, 0, 0).expect("read");
+    assert_eq!(real.read_ahead(id, 0, 5000).await.expect("read"), cached);
+    assert_eq!(cluster.net.count("get"), 0);
+}
+
+#[tokio::test]
+async fn read_ahead_does_not_wait_for_ever_behind_reads_that_hang() {
+    let (cluster, _, id) = with_a_chunk().await;
+    let replicator = &cluster.node(1).replicator;
+    let _hanging = [1, 2, 3].map(|node| replicator.balancer.enqueue(node, 1, Urgency::Ahead));
+    let read = tokio::time::timeout(Duration::from_secs(2), replicator.read_ahead(id, 0, 5000));
+    assert_eq!(read.await.expect("in time").expect("read"), bytes(1, 5000));
 }
