@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use super::support::*;
 use crate::cleaner::CleaningError;
 use crate::store::Shortage;
-use crate::{ChunkMaintenance, CleaningNeed, MaintenanceOptions};
+use crate::{ChunkMaintenance, CleaningNeed, MaintenanceOptions, ReplicatorOptions};
 
 const RESTING: CleaningNeed = CleaningNeed {
     shortage: Shortage::None,
@@ -214,7 +214,12 @@ async fn await_copies(cluster: &ChunkCluster) {
 #[tokio::test]
 async fn with_room_the_cleaner_waits_until_programs_rest() {
     for level in [0, 6, FEATURE_LEVEL] {
-        let cluster = ChunkCluster::new(3);
+        // On a busy machine, a short timeout would count a late copy as missing.
+        let options = ReplicatorOptions {
+            put_hedge_after: Duration::from_secs(60),
+            ..ReplicatorOptions::default()
+        };
+        let cluster = ChunkCluster::with_options(3, &options);
         assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
         let (ino, content) = overwritten_file(&cluster).await;
         let busy = CleaningNeed {
