@@ -107,7 +107,12 @@ impl AgingDatabase<'_> {
     fn interrupt_cleaner(&mut self, cluster: &Cluster) -> bool {
         let stop = AtomicBool::new(false);
         scope(|scope| {
-            scope.spawn(|| while !stop.load(Ordering::Relaxed) && self.overwrite().is_ok() {});
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    self.overwrite()?;
+                }
+                io::Result::Ok(())
+            });
             trace::take_cleaning_host();
             let mut host = None;
             poll(CLEANER_START_MAX, || {

@@ -313,6 +313,26 @@ mod tests {
     }
 
     #[test]
+    fn a_row_that_a_scan_has_passed_is_freed_when_it_is_replaced() {
+        for (reverse, key) in [(false, "a"), (true, "b")] {
+            let dir = crate::kv::test_dir();
+            let engine = FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap();
+            put(&engine, "a", 0);
+            put(&engine, "b", 0);
+            let value = engine.get(key.as_bytes()).unwrap().unwrap();
+            assert_eq!(engine.scan(crate::kv::prefix_range(b""), reverse).count(), 2);
+            assert!(!value.is_unique());
+            // The memtable frees replaced rows during later calls.
+            let is_freed = (0..2000).any(|_| {
+                (0..100).for_each(|value| put(&engine, key, value));
+                thread::sleep(Duration::from_millis(5));
+                value.is_unique()
+            });
+            assert!(is_freed, "the row {key} stays in memory");
+        }
+    }
+
+    #[test]
     fn a_buffer_is_full_by_what_it_holds_or_by_what_would_be_done_again() {
         let dir = crate::kv::test_dir();
         let options = EngineOptions {
