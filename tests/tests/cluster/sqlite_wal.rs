@@ -171,6 +171,11 @@ fn the_second_node_waits_through_restarts_and_status_names_the_file() {
         let reader = scope.spawn(|| Connection::open(&second.path(name)).execute_when_free(COUNT));
         (0..20).for_each(|_| drop(writer.execute(INSERT).unwrap()));
         first.kill9();
+        // A notification that waits for a mapped page keeps the connection open. The next daemon would abort it like this.
+        let _ = Command::new("umount")
+            .args(["-f", "-c"])
+            .arg(&first.mount)
+            .output();
         writer.process.kill().unwrap();
         assert_eq!(reader.join().unwrap(), "23");
     });

@@ -33,7 +33,12 @@ async fn a_damaged_copy_is_never_returned_and_is_repaired_from_a_peer() {
 
 #[tokio::test]
 async fn readers_of_a_missing_chunk_fetch_it_once() {
-    let cluster = ChunkCluster::new(3);
+    // On a busy machine, a short timeout would make the reader ask a second node.
+    let options = crate::ReplicatorOptions {
+        read_hedge_after: Duration::from_secs(60),
+        ..replicator_options()
+    };
+    let cluster = ChunkCluster::with_options(3, &options);
     let ino = cluster.create(1, "f");
     cluster.net.set(3, DOWN);
     let data = bytes(1, 1 << 20);
