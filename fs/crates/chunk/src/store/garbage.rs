@@ -23,7 +23,7 @@ const ARRIVALS_MAX: usize = 8192;
 const FREED_AGE_MAX: Duration = Duration::from_secs(5);
 const FREED_ENTRIES_MAX: usize = 1024;
 
-/// What has changed recently.
+/// The chunks that have recently arrived or lost their last reference.
 #[derive(Default)]
 pub(super) struct GarbageNews {
     arrivals: Vec<ChunkId>,

@@ -20,7 +20,7 @@ const PACED_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// No writer waits for less garbage than this.
 const AWAITED_BYTES_MIN: u64 = 1 << 20;
 
-/// Who has written a new chunk.
+/// The writer of a new chunk. The origin decides how much space the device must keep free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
     Program,
