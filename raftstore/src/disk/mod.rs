@@ -86,7 +86,8 @@ pub trait DiskFile: Send + Sync + 'static {
     /// it. [`DiskFile::set_len`] frees the space beyond the file's length.
     fn reserve(&self, _bytes: u64) {}
     /// Drops these bytes from the kernel's cache, so that the next read comes from the device. A `len` of 0
-    /// means up to the end. This is a hint: bytes that are not on the device yet stay in the cache.
+    /// means up to the end. This is a hint: bytes that are not on the device yet stay in the cache, and
+    /// adjacent bytes may leave it.
     fn drop_cached(&self, _offset: u64, _len: u64) {}
     /// Whether all these bytes are in the kernel's cache. Does not use the device. This is a hint: it is also true if
     /// the kernel refuses to tell.

@@ -15,6 +15,8 @@ use super::{Disk, DiskFile, Open, Space};
 
 /// Of a longer range, the kernel may prefetch only the beginning.
 const PREFETCH_BYTES_MAX: u64 = 128 << 10;
+/// The largest unit of the page cache that the store's reads and writes create.
+const FOLIO_BYTES_MAX: u64 = 4 << 20;
 
 /// The machine's filesystem.
 #[derive(Debug, Clone, Copy, Default)]
@@ -154,7 +156,18 @@ impl DiskFile for RealFile {
     }
 
     fn drop_cached(&self, offset: u64, len: u64) {
-        let _ = rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed);
+        // The kernel drops only folios that lie wholly in the range. A folio is one page or several, and the kernel does
+        // not tell its size. So the range grows until both ends have left the cache.
+        let (end, mut folio_bytes) = (offset + len, rustix::param::page_size() as u64);
+        while folio_bytes <= FOLIO_BYTES_MAX {
+            let start = offset - offset % folio_bytes;
+            let widened = NonZeroU64::new(end.next_multiple_of(folio_bytes) - start).filter(|_| len > 0);
+            let _ = rustix::fs::fadvise(&self.0, start, widened, Advice::DontNeed);
+            if len == 0 || !(self.is_cached(offset..offset + 1) || self.is_cached(end - 1..end)) {
+                return;
+            }
+            folio_bytes *= 2;
+        }
     }
 
     // A read with RWF_NOWAIT would start the device's read, and cachestat(2) needs Linux 6.5.

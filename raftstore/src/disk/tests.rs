@@ -230,3 +230,18 @@ fn a_real_file_knows_which_bytes_are_cached() {
     // The question itself has read nothing.
     assert!(!file.is_cached(8 << 20..9 << 20));
 }
+
+#[test]
+fn a_real_file_drops_cached_bytes_that_share_a_page_or_a_folio() {
+    // The directory for temporary files may be in memory.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let file = RealDisk.open(&dir.path().join("f"), Open::New).unwrap();
+    for bytes in [5000..6000, 20 << 10..40 << 10, 4096..(1 << 20) + 8192] {
+        file.write_all_at(&vec![1; 8 << 20], 0).unwrap();
+        file.sync_data().unwrap();
+        assert!(file.is_cached(bytes.clone()));
+        file.drop_cached(bytes.start, bytes.end - bytes.start);
+        assert_eq!(bytes.step_by(512).find(|at| file.is_cached(*at..at + 1)), None);
+        assert!(file.is_cached(4 << 20..8 << 20));
+    }
+}
