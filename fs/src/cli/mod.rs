@@ -118,7 +118,11 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Upgrade { store } => upgrade::upgrade(&store),
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
-        Command::NotifyKernel => notify_process::serve().map_err(text),
+        Command::NotifyKernel => {
+            // Recalls wait for this process. If the lock fails, the daemon has reported that already.
+            let _ = daemon::process::memory_lock::lock();
+            notify_process::serve().map_err(text)
+        }
         Command::ProbeMount {
             mount,
             directory: Some(directory),

@@ -110,6 +110,8 @@ fn the_units_start_restart_and_stop_in_the_right_order() {
     );
     let soon = daemon();
     assert_ne!(soon, before);
+    // The unit's sandbox lets the daemon lock its memory.
+    machine.run(&format!("grep -q '^VmLck:.*[1-9]' /proc/{soon}/status"));
     std::thread::sleep(Duration::from_secs(5));
     assert_in_time!(
         daemon() == soon,

@@ -25,7 +25,7 @@ use super::lifecycle;
 use super::lifecycle::ProcessParts;
 use super::predecessor::{self, Predecessor};
 use super::process::pid_file::PidFile;
-use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, panics};
+use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, memory_lock, panics};
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
 
@@ -88,6 +88,7 @@ fn run_node(
         }
     };
     mount_point::check_privileges()?;
+    memory_lock::lock_or_warn();
     if let Some(locks) = locks {
         instance_locks::lock_mount_point(locks, &config.mount)?;
         if let Err(error) = fd_store::keep(fd_store::LOCKS, locks.as_fd()) {

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bramble_base::task;
 use bramble_status::process::memory_resident_bytes;
 
+use super::memory_lock;
+
 /// Each arena keeps its own free memory. Two are enough, because few threads allocate much at a time.
 const ARENAS_MAX: libc::c_int = 2;
 /// Larger than any buffer that is allocated often.
@@ -42,7 +44,9 @@ pub(crate) async fn return_free_memory() {
         task::next_round(INTERVAL).await;
         // On a blocking thread, because malloc walks through all its free memory.
         if is_worth_it(&mut lowest_bytes, memory_resident_bytes())
-            && tokio::task::spawn_blocking(trim).await.is_ok()
+            && tokio::task::spawn_blocking(|| memory_lock::while_unlocked(trim))
+                .await
+                .is_ok()
         {
             lowest_bytes = memory_resident_bytes();
         }

@@ -5,6 +5,7 @@ pub mod fd_store;
 pub mod instance_locks;
 pub mod logging;
 pub(crate) mod malloc;
+pub mod memory_lock;
 pub(crate) mod panics;
 pub(crate) mod pid_file;
 pub(crate) mod program;
