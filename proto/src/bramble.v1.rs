@@ -82,6 +82,9 @@ pub struct KeepAliveRequest {
     /// The highest feature level that the caller supports. Programs older than feature levels send 0.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
+    /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.
+    #[prost(uint64, repeated, tag = "8")]
+    pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeepAliveResponse {

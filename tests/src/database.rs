@@ -96,6 +96,11 @@ impl Database {
         )
     }
 
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
     /// A client with pipes for its statements and answers.
     #[must_use]
     pub fn client(&self) -> Command {

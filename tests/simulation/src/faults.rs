@@ -26,6 +26,8 @@ pub enum FaultKind {
     CrashInBatch,
     /// The daemon is killed, and the device hangs while the next one starts.
     StalledStart,
+    /// The daemon is killed, and the service manager takes long to start the next one.
+    LateSuccessor,
     /// The daemon hands over to the next one, which is the newest program.
     Upgrade,
     /// As `Upgrade`, but the new program does not get through its start, and the old one returns.
@@ -66,7 +68,7 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 37] = [
+const KINDS: [FaultKind; 38] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
@@ -80,6 +82,7 @@ const KINDS: [FaultKind; 37] = [
     CrashInWrite,
     CrashInBatch,
     StalledStart,
+    LateSuccessor,
     Upgrade,
     Upgrade,
     FailedUpgrade,
@@ -191,8 +194,20 @@ impl Fault {
     pub fn hands_over(self) -> bool {
         matches!(
             self.kind,
-            Crash | CrashInWrite | CrashInBatch | StalledStart | Upgrade | FailedUpgrade | Refusal(_)
+            Crash
+                | CrashInWrite
+                | CrashInBatch
+                | StalledStart
+                | LateSuccessor
+                | Upgrade
+                | FailedUpgrade
+                | Refusal(_)
         )
+    }
+
+    /// Whether the node's machine and its links keep working, and the node loses nothing by itself.
+    pub fn only_slows(self) -> bool {
+        matches!(self.kind, Pause | StalledDevice | StalledStart | LateSuccessor)
     }
 
     /// Whether a daemon of `node` may end with an error.

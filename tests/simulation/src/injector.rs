@@ -108,6 +108,12 @@ impl<'a> Injector<'a> {
                 sleep(fault.lasts);
                 node.device.set_stalled(false);
             }
+            FaultKind::LateSuccessor => {
+                let Some(daemon) = node.daemon() else { return false };
+                node.state().start_delay = fault.lasts;
+                os::kill(daemon);
+                sleep(fault.lasts);
+            }
             FaultKind::Upgrade => {
                 node.state().feature_level = FEATURE_LEVEL;
                 node.signal(StopRequest::Restart);

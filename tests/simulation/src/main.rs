@@ -25,6 +25,7 @@ mod publisher;
 mod report;
 mod round;
 mod search;
+mod slow_node;
 mod tenant;
 mod trace;
 mod witness;

@@ -37,6 +37,8 @@ pub struct NodeState {
     pub fatal_calls: VecDeque<u32>,
     /// The next daemon dies after this many lines of its log.
     pub fatal_line: Option<u32>,
+    /// The next daemon starts this much later than usual.
+    pub start_delay: Duration,
     /// Daemons that have ended.
     pub ended_daemons: u32,
     /// The device has refused a write or a sync before.
@@ -181,8 +183,9 @@ impl Node {
                 assert!(state.is_stopping, "{} has unmounted its filesystem", self.name());
             }
             if !state.is_stopping && os::has_power(self.host) {
+                let delay = RESTART_DELAY + std::mem::take(&mut state.start_delay);
                 drop(state);
-                std::thread::sleep(RESTART_DELAY);
+                std::thread::sleep(delay);
             }
         }
         kernel.abort();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -39,9 +40,13 @@ impl Report {
             *self.faults.entry(kind).or_default() += count;
         }
         for (kind, wait_ms) in run.longest_waits_ms {
-            let longest = self.longest_waits_ms.entry(kind).or_default();
-            *longest = wait_ms.max(*longest);
+            self.note_wait(kind, Duration::from_millis(wait_ms));
         }
+    }
+
+    pub fn note_wait(&mut self, kind: String, wait: Duration) {
+        let longest = self.longest_waits_ms.entry(kind).or_default();
+        *longest = (*longest).max(wait.as_millis() as u64);
     }
 
     pub fn hours(&self) -> f64 {

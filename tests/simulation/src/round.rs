@@ -25,7 +25,7 @@ use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
 use crate::witness::Testimony;
-use crate::{administrator, os, publisher, trace};
+use crate::{administrator, os, publisher, slow_node, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -34,7 +34,7 @@ const SLOWNESS: [u32; 4] = [4, 30, 100, 100];
 /// Programs are fast for this long before a fault and after its start.
 const BURST_TIME: Duration = Duration::from_millis(400);
 /// After the last fault, all nodes must be healthy and all calls must end within this time.
-const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
+pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 /// The lock of a dead program takes longest.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(60);
 /// With a single fault, a call on a healthy node waits no longer. docs/SEMANTICS.md promises 8 s. A call here can make
@@ -99,7 +99,7 @@ impl ProgramHost for SimulatedHost {
     }
 }
 
-fn join_within<T>(limit: Duration, what: &str, threads: Vec<ScopedJoinHandle<'_, T>>) -> Vec<T> {
+pub fn join_within<T>(limit: Duration, what: &str, threads: Vec<ScopedJoinHandle<'_, T>>) -> Vec<T> {
     wait_until(limit, || {
         match threads.iter().position(|thread| !thread.is_finished()) {
             Some(node) => Err(format!("{what} of node{node} still wait")),
@@ -243,6 +243,14 @@ impl<'a> Round<'a> {
             join_within(LOOK_TIME_MAX, "the witness's listings", vec![thread]);
         });
         self.check_calls(&consequences, report);
+        if self.faults[0].only_slows()
+            && cluster
+                .nodes
+                .iter()
+                .all(|node| node.state().feature_level == FEATURE_LEVEL)
+        {
+            slow_node::play(&Injector::new(cluster, &hosts), self.faults[0], &dir, report);
+        }
         archive
     }
 
@@ -344,11 +352,7 @@ impl<'a> Round<'a> {
                 "during {fault:?}, a healthy node has waited too long:\n{}",
                 call.describe(0)
             );
-            let longest = report
-                .longest_waits_ms
-                .entry(format!("{:?}", fault.kind))
-                .or_default();
-            *longest = (*longest).max(wait.as_millis() as u64);
+            report.note_wait(format!("{:?}", fault.kind), wait);
         }
     }
 }

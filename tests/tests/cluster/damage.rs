@@ -188,10 +188,10 @@ pub(super) fn holds(dir: &Path, needle: &[u8]) -> bool {
 }
 
 /// A device on which every write waits until this is dropped.
-struct FrozenDevice(PathBuf);
+pub struct FrozenDevice(PathBuf);
 
 impl FrozenDevice {
-    fn new(device_dir: &Path) -> Self {
+    pub fn new(device_dir: &Path) -> Self {
         run("fsfreeze", ["-f", device_dir.to_str().unwrap()]);
         Self(device_dir.to_owned())
     }

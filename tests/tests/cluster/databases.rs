@@ -1,5 +1,6 @@
 //! PostgreSQL and MariaDB with their default settings. Under short faults, their clients notice only a pause.
 
+mod slow_nodes;
 mod volume_commands;
 
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -230,7 +230,7 @@ fn a_start_that_stalls_does_not_stop_the_others() {
         ));
     }
     if full() {
-        assert!(!stall_start(
+        assert!(stall_start(
             &cluster,
             cluster.follower(),
             "synced",

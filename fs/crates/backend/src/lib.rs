@@ -128,6 +128,12 @@ pub trait Backend: Propose {
     /// The session under which this node proposes changes. If it expires, a new one replaces it.
     fn session(&self) -> SessionId;
 
+    /// Called when a lock or an open file of the session `other` holds up a program. A slow node keeps its session only
+    /// while no other node wants it. Returns true if the session has ended during this call. Waits only for a silent node.
+    async fn end_if_silent(&self, _other: SessionId) -> Result<bool, BackendError> {
+        Ok(false)
+    }
+
     /// Like [`Propose::submit`], but only under this session, if one is given. A change that relies on the
     /// session's locks must not happen under another session.
     ///

@@ -212,6 +212,10 @@ impl Backend for NodeBackend {
         }
     }
 
+    async fn end_if_silent(&self, other: SessionId) -> Result<bool, BackendError> {
+        Ok(self.session.end_if_silent(other).await?)
+    }
+
     async fn pace(&self, bytes: u64) {
         let rate = || self.room().ok()?.deciding()?.write_bytes_per_s_max();
         self.pacer.admit(bytes, rate).await;

@@ -22,7 +22,7 @@ use super::session::EarlierSession;
 /// Time between two keep-alives of a starting node. It is short, because other nodes may wait for its leases.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A start that makes no progress for this long has stalled. Its session must end, which frees its locks.
+/// A start that makes no progress for this long has stalled. Other nodes can then take its locks.
 const STALL_MAX: Duration = Duration::from_secs(15);
 /// Fewer bytes of I/O are no progress: a waiting process also writes log lines and reads its counters.
 const PROGRESS_BYTES_MIN: u64 = 256 << 10;

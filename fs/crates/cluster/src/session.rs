@@ -1,5 +1,6 @@
 //! Keeps this node's session alive, and opens a new one if the cluster has ended it.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use bramble_proto::{KeepAliveRequest, NodeStats};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
+use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tokio::sync::{Notify, watch};
 
@@ -26,6 +28,12 @@ use super::view::ClusterView;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A keep-alive without an answer is sent again after this time.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The session of a node that has been silent for this long ends soon if another node wants it.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3);
+/// A call waits for that in steps, and no longer than their sum.
+const OVERDUE_STEP: Duration = Duration::from_millis(100);
+const OVERDUE_STEPS_MAX: u32 = 40;
 
 /// A stopping node waits no longer than this for the end of its session.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,8 +71,8 @@ pub trait StatsSource: Send + Sync + 'static {
     /// The highest feature level that this daemon supports.
     fn feature_level(&self) -> u32;
 
-    /// True if the device has not answered for too long. The node then sends no keep-alives, and its session
-    /// expires.
+    /// True if the device has not answered for too long. The node then sends no keep-alives, so that other nodes can
+    /// end its session.
     fn is_stalled(&self) -> bool {
         false
     }
@@ -84,6 +92,8 @@ pub struct SessionKeeper {
     validity: watch::Sender<Option<Validity>>,
     /// Asks for a keep-alive at once.
     wake: Notify,
+    /// Open sessions of other nodes that the next keep-alive reports as wanted.
+    wanted: Mutex<BTreeSet<u64>>,
     /// This daemon continues a session, and has not taken over its leases yet.
     is_starting: AtomicBool,
     is_mounted: Arc<AtomicBool>,
@@ -119,6 +129,7 @@ impl SessionKeeper {
             view: watch::Sender::new(Arc::default()),
             validity: watch::Sender::new(None),
             wake: Notify::new(),
+            wanted: Mutex::default(),
             is_starting: AtomicBool::new(earlier.is_some()),
             is_mounted: Arc::default(),
             earlier: Mutex::new(earlier),
@@ -198,6 +209,29 @@ impl SessionKeeper {
             );
             self.wake.notify_one();
         }
+    }
+
+    /// See [`bramble_backend::Backend::end_if_silent`].
+    pub(super) async fn end_if_silent(&self, other: SessionId) -> Result<bool, KvError> {
+        let node = self.meta.reader().session(other)?.map(|session| session.node);
+        let Some(node) = node.filter(|node| *node != self.node) else {
+            return Ok(false);
+        };
+        for _ in 0..OVERDUE_STEPS_MAX {
+            // Also for a node that seems healthy: its silence may have just begun.
+            self.wanted.lock().insert(other.0);
+            let view = Arc::clone(&self.view.borrow());
+            let report = view.nodes.iter().find(|report| report.node_id == node);
+            if report.and_then(|report| view.silence(report)) < Some(OVERDUE_AFTER) {
+                break;
+            }
+            self.wake.notify_one();
+            tokio::time::sleep(OVERDUE_STEP).await;
+            if self.meta.reader().session(other)?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Ends the session, so that other nodes need not wait for the leases and locks of this one. Called when
@@ -338,8 +372,7 @@ impl SessionKeeper {
     /// Returns true if a leader has answered.
     async fn send_keep_alive(&self, session: SessionId) -> bool {
         if self.stats.is_stalled() {
-            // Other nodes may be waiting for its leases, and this node cannot return them. Its session must
-            // expire.
+            // Other nodes may be waiting for its leases, and this node cannot return them. They must run out.
             return false;
         }
         let is_starting = self.is_starting.load(Ordering::Relaxed);
@@ -353,6 +386,7 @@ impl SessionKeeper {
             stats: (!is_starting).then(|| self.stats.stats()),
             listen: self.listen.clone(),
             feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
+            wanted_sessions: std::mem::take(&mut *self.wanted.lock()).into_iter().collect(),
         };
         let sent = self.clock.monotonic();
         let call = self.leader.unless_replaced(self.leader.keep_alive(&request));

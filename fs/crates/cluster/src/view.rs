@@ -53,8 +53,13 @@ impl ClusterView {
 
     /// Whether the node has been silent for so long that it counts as one that takes no chunks.
     fn is_silent(&self, node: &NodeReport) -> bool {
+        self.silence(node) >= Some(SESSION_TIMEOUT)
+    }
+
+    /// For how long the leader had not heard from the node when it sent the report.
+    pub(super) fn silence(&self, node: &NodeReport) -> Option<Duration> {
         let unheard = || self.at?.checked_sub(*self.unheard_since.get(&node.node_id)?);
-        node.silent_ms.map(Duration::from_millis).or_else(unheard) >= Some(SESSION_TIMEOUT)
+        node.silent_ms.map(Duration::from_millis).or_else(unheard)
     }
 }
 

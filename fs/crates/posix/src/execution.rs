@@ -46,9 +46,12 @@ impl Vfs {
             let session = self.backend.session();
             let locks = self.backend.reader().locks(inode.ino)?;
             let mut owners = locks.iter().map(|lock| lock.owner);
-            if !owners.any(|owner| owner.kind == LockKind::Execution && owner.session != session) {
+            let Some(runner) =
+                owners.find(|owner| owner.kind == LockKind::Execution && owner.session != session)
+            else {
                 return Ok(());
-            }
+            };
+            self.backend.end_if_silent(runner.session).await?;
             tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
             self.refresh(ReadSet::whole(&[inode.ino])).await?;
         }

@@ -75,19 +75,26 @@ impl Vfs {
     }
 
     async fn lock_at_once(&self, request: &LockRequest) -> Result<(), FsError> {
+        while let Some(blocker) = self.try_lock(request).await? {
+            if !self.backend.end_if_silent(blocker.owner.session).await? {
+                return Err(FsError::WouldBlock);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the conflicting lock if there is one.
+    async fn try_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let lock = self.lock_of(request);
         // Propose the lock only if it may be granted. Otherwise, programs that poll for a lock would fill the
         // log.
         if self.conflicting(request.ino, &lock)?.is_some() {
             self.refresh(ReadSet::whole(&[request.ino])).await?;
-            if self.conflicting(request.ino, &lock)?.is_some() {
-                return Err(FsError::WouldBlock);
+            if let Some(blocker) = self.conflicting(request.ino, &lock)? {
+                return Ok(Some(blocker));
             }
         }
-        match self.propose_lock(request).await? {
-            None => Ok(()),
-            Some(_) => Err(FsError::WouldBlock),
-        }
+        self.propose_lock(request).await
     }
 
     async fn lock_waiting(
@@ -138,6 +145,8 @@ impl Vfs {
         {
             return Err(FsError::Deadlock);
         }
+        // The end of that session frees its locks, which wakes the caller.
+        self.backend.end_if_silent(blocker.owner.session).await?;
         Ok(false)
     }
 
@@ -158,9 +167,15 @@ impl Vfs {
     /// Returns a lock that conflicts with `request`, from any node of the cluster.
     pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         self.refresh(ReadSet::whole(&[request.ino])).await?;
-        match self.wal_index_blocker(request).await? {
-            None => self.conflicting(request.ino, &self.lock_of(request)),
-            blocker => Ok(blocker),
+        loop {
+            let blocker = match self.wal_index_blocker(request).await? {
+                None => self.conflicting(request.ino, &self.lock_of(request))?,
+                blocker => blocker,
+            };
+            match blocker {
+                Some(held) if self.backend.end_if_silent(held.owner.session).await? => {}
+                _ => return Ok(blocker),
+            }
         }
     }
 

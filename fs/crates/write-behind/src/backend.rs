@@ -564,6 +564,10 @@ impl Backend for LeasedBackend {
         self.shared.inner.wants_read_ahead()
     }
 
+    async fn end_if_silent(&self, other: SessionId) -> Result<bool, BackendError> {
+        self.shared.inner.end_if_silent(other).await
+    }
+
     async fn pace(&self, bytes: u64) {
         self.shared.inner.pace(bytes).await;
     }

@@ -45,6 +45,10 @@ impl WriteBehindShared {
         if orphans.is_empty() {
             return Ok(false);
         }
+        // The leader frees the files only after the node of each session has answered.
+        for session in reader.sessions()? {
+            self.inner.end_if_silent(session.id).await?;
+        }
         let freed = async {
             while !reader
                 .project(before.id)?

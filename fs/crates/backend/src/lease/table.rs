@@ -55,7 +55,7 @@ pub enum Overrun {
 }
 
 /// Position in the queue of requests. The oldest request has the lowest one.
-type QueuePosition = u64;
+pub type QueuePosition = u64;
 
 #[derive(Debug)]
 struct SessionLease {
@@ -161,17 +161,17 @@ impl LeaseTable {
         &self.awaited
     }
 
-    /// The sessions for which a request of another session waits.
+    /// The sessions for which a request of another session waits, each with the oldest such request.
     #[must_use]
-    pub fn blocking(&self) -> BTreeSet<SessionId> {
-        let mut blocking = BTreeSet::new();
-        for request in self.requests.values() {
-            blocking.extend(&self.awaited);
+    pub fn blocking(&self) -> BTreeMap<SessionId, QueuePosition> {
+        let mut blocking = BTreeMap::new();
+        for (&position, request) in self.requests.iter().rev() {
+            blocking.extend(self.awaited.iter().map(|session| (*session, position)));
             for (ino, mode) in &request.leases {
                 let entries = [*ino, range_of(*ino)].map(|key| self.entries.get(&key));
                 let holders = entries.into_iter().flatten().flat_map(|entry| &entry.holders);
                 let in_the_way = holders.filter(|holder| holder.excludes(request.session, *mode));
-                blocking.extend(in_the_way.map(|holder| holder.session));
+                blocking.extend(in_the_way.map(|holder| (holder.session, position)));
             }
         }
         blocking

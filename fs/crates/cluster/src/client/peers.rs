@@ -146,6 +146,16 @@ impl Peers {
         Ok(channel)
     }
 
+    /// Whether the kernel on `listen` accepts a connection. It does so also for a daemon that hangs, and between two
+    /// daemons.
+    pub async fn is_port_open(&self, listen: &str) -> bool {
+        let Ok(uri) = format!("https://{listen}").parse() else {
+            return false;
+        };
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.names.open(uri, CONNECT_TIMEOUT)).await;
+        matches!(opened, Ok(Ok(_)))
+    }
+
     /// Makes the next call open a new connection. After a brief outage, an old connection may hang for much
     /// longer, until TCP tries again.
     pub fn renew(&self, listen: &str, lane: Lane) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use bramble_backend::lease::table::{LeaseOrder, LeaseTable};
+use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition};
 use bramble_backend::lease::{Lease, ToLeader};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::kv::KvError;
@@ -38,6 +38,15 @@ pub struct HolderLink {
     number: u64,
     /// Cancelled when the lease manager closes the link.
     pub ended: CancellationToken,
+}
+
+/// A session whose lease another session waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockingSession {
+    pub session: SessionId,
+    /// Without a link, the session cannot return leases.
+    pub has_link: bool,
+    oldest_request: QueuePosition,
 }
 
 /// Grants and recalls leases while this node leads.
@@ -113,13 +122,16 @@ impl LeaseManager {
         state.links.clear();
     }
 
-    /// The sessions for which another one waits, and that cannot return leases because they have no link.
     #[must_use]
-    pub fn blocking(&self) -> Vec<SessionId> {
+    pub fn blocking(&self) -> Vec<BlockingSession> {
         let state = self.state();
         let blocking = state.table.iter().flat_map(LeaseTable::blocking);
         blocking
-            .filter(|session| !state.links.contains_key(session))
+            .map(|(session, oldest_request)| BlockingSession {
+                session,
+                has_link: state.links.contains_key(&session),
+                oldest_request,
+            })
             .collect()
     }
 

@@ -164,6 +164,11 @@ impl Liveness {
         timer
             .or_insert(SessionTimer::new(now))
             .note_keep_alive(now, request.stats.is_none());
+        for wanted in &request.wanted_sessions {
+            if let Some(timer) = state.sessions.get_mut(&SessionId(*wanted)) {
+                timer.note_lock_wanted();
+            }
+        }
     }
 
     /// Forgets nodes that are not members.
@@ -251,7 +256,7 @@ impl Liveness {
     }
 
     /// Returns the sessions that must be expired. `sessions` must have all open sessions. One that this leader has
-    /// not seen before gets the full time. Other nodes wait for those in `blocking`, which have no lease connection.
+    /// not seen before gets the full time. Other nodes wait for leases of those in `blocking`.
     /// Later keep-alives do not change the result.
     #[must_use]
     pub fn expired(&self, sessions: &[SessionId], blocking: &[SessionId]) -> Vec<SessionId> {
@@ -287,6 +292,13 @@ impl Liveness {
     pub fn record_probe(&self, session: SessionId, has_answered: bool) {
         if let Some(timer) = self.state().sessions.get_mut(&session) {
             timer.note_probe(self.clock.monotonic(), has_answered);
+        }
+    }
+
+    /// Records that the node of a silent session has accepted a connection.
+    pub fn record_open_port(&self, session: SessionId) {
+        if let Some(timer) = self.state().sessions.get_mut(&session) {
+            timer.note_open_port(self.clock.monotonic());
         }
     }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-/// A session without a keep-alive for this long expires.
+/// From this feature level on, all nodes report whose locks they want. So a slow node can keep its session.
+pub(super) const SLOW_NODES_LEVEL: u32 = 8;
+/// A session without a keep-alive for this long expires, unless its node is only slow.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
 /// when the keep-alive arrived, or from when it began to lead. Both are later.
@@ -16,6 +18,10 @@ const BLOCKING_MAX: Duration = Duration::from_millis(5500);
 const SUSPECT_AFTER: Duration = Duration::from_millis(1500);
 /// Extra time for a node whose link is back. It may have to find the leader first.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
+/// A slow node keeps a session that nobody wants for this long. Meanwhile the cluster frees no removed files.
+const SLOW_SILENCE_MAX: Duration = Duration::from_secs(180);
+/// Time for a slow node to return a lease. It needs no device for a lease without uncommitted changes.
+const SLOW_RECALL_MAX: Duration = Duration::from_secs(1);
 
 // This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
 const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INVALID_AFTER.as_millis());
@@ -45,6 +51,11 @@ pub(super) struct SessionTimer {
     renewed_at: Duration,
     /// The last moment at which no other node waited for the session.
     unwanted_at: Duration,
+    /// The node's port has accepted a connection during this silence. So its machine runs, and has a daemon or waits for
+    /// the next one.
+    is_slow: bool,
+    /// Another node has wanted a lock of the session since the last keep-alive.
+    is_lock_wanted: bool,
 }
 
 impl SessionTimer {
@@ -55,6 +66,8 @@ impl SessionTimer {
             heard_at: now,
             renewed_at: now,
             unwanted_at: now,
+            is_slow: false,
+            is_lock_wanted: false,
         }
     }
 
@@ -67,7 +80,7 @@ impl SessionTimer {
     }
 
     pub(super) fn note_keep_alive(&mut self, now: Duration, is_starting: bool) {
-        self.heard_at = now;
+        (self.heard_at, self.is_slow, self.is_lock_wanted) = (now, false, false);
         if is_starting {
             self.phase = SessionPhase::Starting;
         } else {
@@ -84,6 +97,14 @@ impl SessionTimer {
         };
     }
 
+    pub(super) fn note_open_port(&mut self, now: Duration) {
+        self.is_slow = self.is_suspect(now);
+    }
+
+    pub(super) fn note_lock_wanted(&mut self) {
+        self.is_lock_wanted = true;
+    }
+
     pub(super) fn note_unwanted(&mut self, now: Duration) {
         self.unwanted_at = now;
     }
@@ -92,7 +113,7 @@ impl SessionTimer {
         now >= self.heard_at + SUSPECT_AFTER
     }
 
-    /// When the session expires. `is_blocking` says that another node waits for it, and that it has no lease connection.
+    /// When the session expires. `is_blocking` says that another node waits for a lease that it does not return.
     pub(super) fn deadline(&self, is_blocking: bool) -> Duration {
         let silent = self.heard_at + SESSION_TIMEOUT;
         let deadline = match self.phase {
@@ -102,7 +123,14 @@ impl SessionTimer {
             _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
             _ => silent,
         };
-        deadline.max(self.invalid_at())
+        let deadline = deadline.max(self.invalid_at());
+        if !self.is_slow || self.is_lock_wanted {
+            deadline
+        } else if is_blocking {
+            deadline.max(self.unwanted_at + SLOW_RECALL_MAX)
+        } else {
+            self.heard_at + SLOW_SILENCE_MAX
+        }
     }
 
     /// From then on the node uses no lease, unless a leader confirms another keep-alive.
@@ -112,42 +140,4 @@ impl SessionTimer {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MS: fn(u64) -> Duration = Duration::from_millis;
-
-    #[test]
-    fn a_start_may_take_long_unless_another_node_waits() {
-        let mut timer = SessionTimer::inherited(MS(0));
-        timer.note_keep_alive(MS(5_000), true);
-        assert_eq!(timer.deadline(true), MS(5_500), "the election counts as waiting");
-        timer.note_unwanted(MS(100_000));
-        timer.note_keep_alive(MS(104_000), true);
-        timer.note_probe(MS(104_000), true);
-        assert_eq!(timer.deadline(false), MS(110_000));
-        assert_eq!(timer.deadline(true), MS(105_500));
-    }
-
-    #[test]
-    fn no_session_expires_while_its_leases_are_valid() {
-        let mut timer = SessionTimer::new(MS(0));
-        timer.note_keep_alive(MS(9_000), false);
-        timer.note_probe(MS(10_500), false);
-        assert_eq!(timer.deadline(true), MS(14_000));
-    }
-
-    #[test]
-    fn a_node_whose_link_is_back_gets_time_to_find_the_leader() {
-        let mut follower = SessionTimer::new(MS(0));
-        follower.note_keep_alive(MS(0), false);
-        follower.note_probe(MS(2_000), true);
-        assert_eq!(follower.deadline(false), MS(6_000));
-        for mut timer in [follower, SessionTimer::inherited(MS(0))] {
-            for (at, has_answered) in [(4_000, false), (4_800, true), (6_000, false), (7_000, true)] {
-                timer.note_probe(MS(at), has_answered);
-            }
-            assert_eq!(timer.deadline(true), MS(8_000));
-        }
-    }
-}
+mod tests;

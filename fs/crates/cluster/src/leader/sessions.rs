@@ -1,5 +1,4 @@
-//! Ends the sessions of nodes that are dead or do not finish their start, so that other nodes can have their leases and
-//! locks.
+//! Ends the sessions of dead nodes, and those of slow nodes whose leases or locks another node wants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
 use super::leadership::Leadership;
+use super::lease_manager::BlockingSession;
 use super::liveness::SILENT_AFTER;
+use super::session_timer::SLOW_NODES_LEVEL;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
@@ -55,6 +56,7 @@ struct WatchState {
     cut_off_in: Option<u64>,
     /// Whether a session may expire soon.
     is_alert: bool,
+    blocking: Vec<BlockingSession>,
     probes: BTreeMap<SessionId, AbortOnDropHandle<()>>,
 }
 
@@ -156,14 +158,21 @@ impl SessionWatch {
         let sessions = self.meta.reader().sessions()?;
         let ids: Vec<_> = sessions.iter().map(|session| session.id).collect();
         let was_cut_off = state.cut_off_in == Some(term);
-        state.is_alert = was_cut_off || !self.leadership.leases().blocking().is_empty();
+        state.is_alert = was_cut_off
+            || self
+                .leadership
+                .leases()
+                .blocking()
+                .iter()
+                .any(|holder| !holder.has_link);
         state.probes.retain(|_, probe| !probe.is_finished());
         for session in sessions.iter().filter(|session| liveness.is_suspect(session.id)) {
             state.is_alert = true;
+            let may_be_slow = self.meta.reader().feature_level()? >= SLOW_NODES_LEVEL;
             state
                 .probes
                 .entry(session.id)
-                .or_insert_with(|| self.probe(session));
+                .or_insert_with(|| self.probe(session, may_be_slow));
         }
         let is_cut_off = state.is_alert && !self.has_majority().await;
         state.cut_off_in = is_cut_off.then_some(term);
@@ -180,7 +189,7 @@ impl SessionWatch {
             liveness.restart();
             return Ok(());
         }
-        for session in liveness.expired(&ids, &self.leadership.leases().blocking()) {
+        for session in liveness.expired(&ids, &self.stuck_sessions(state)) {
             if liveness.is_suspect(session) {
                 tracing::warn!(session = session.0, "expiring the session of a silent node");
             } else {
@@ -196,6 +205,22 @@ impl SessionWatch {
         Ok(())
     }
 
+    /// The sessions that keep another one waiting for a lease, and do not return it.
+    fn stuck_sessions(&self, state: &mut WatchState) -> Vec<SessionId> {
+        let before = std::mem::replace(&mut state.blocking, self.leadership.leases().blocking());
+        // A node whose device hangs may return one lease after the other. Then another request waits at each check.
+        let is_stuck = |holder: &&BlockingSession| {
+            !holder.has_link
+                || (self.leadership.liveness().is_suspect(holder.session) && before.contains(holder))
+        };
+        state
+            .blocking
+            .iter()
+            .filter(is_stuck)
+            .map(|holder| holder.session)
+            .collect()
+    }
+
     async fn has_majority(&self) -> bool {
         // One late answer of a busy node must not start all timeouts again.
         let confirmed = async {
@@ -206,17 +231,25 @@ impl SessionWatch {
         tokio::time::timeout(MAJORITY_TIMEOUT, confirmed).await.is_ok()
     }
 
-    /// Finds out whether the session's node answers.
-    fn probe(&self, session: &Session) -> AbortOnDropHandle<()> {
-        let channel = self.directory.listen(session.node).and_then(|listen| {
-            // A connection from before an outage may hang for longer than the outage.
-            self.peers.renew(&listen, Lane::Urgent);
-            self.peers.channel(&listen, Lane::Urgent).ok()
-        });
+    /// Finds out whether the session's node answers. With `may_be_slow`, also finds out whether its port is open.
+    fn probe(&self, session: &Session, may_be_slow: bool) -> AbortOnDropHandle<()> {
+        let (listen, peers) = (self.directory.listen(session.node), Arc::clone(&self.peers));
         let (leadership, session) = (Arc::clone(&self.leadership), session.id);
         AbortOnDropHandle::new(task::spawn(async move {
-            let call = async { ClusterClient::new(channel?).members(MembersRequest {}).await.ok() };
-            let has_answered = matches!(tokio::time::timeout(ANSWER_TIMEOUT, call).await, Ok(Some(_)));
+            let Some(listen) = listen else { return };
+            // A connection from before an outage may hang for longer than the outage.
+            peers.renew(&listen, Lane::Urgent);
+            let call = async {
+                let channel = peers.channel(&listen, Lane::Urgent).ok()?;
+                ClusterClient::new(channel).members(MembersRequest {}).await.ok()
+            };
+            let check_port = async {
+                if may_be_slow && peers.is_port_open(&listen).await {
+                    leadership.liveness().record_open_port(session);
+                }
+            };
+            let (answer, ()) = tokio::join!(tokio::time::timeout(ANSWER_TIMEOUT, call), check_port);
+            let has_answered = matches!(answer, Ok(Some(_)));
             leadership.liveness().record_probe(session, has_answered);
             if has_answered {
                 // The next probe would cost another handshake, and learn nothing new.

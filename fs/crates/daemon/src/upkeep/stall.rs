@@ -3,8 +3,7 @@
 //! A card that is about to fail, or that another program keeps busy, may block a call for minutes. The other
 //! nodes can commit without it, because a majority of devices is enough. But a node that cannot apply entries
 //! answers nobody if it leads, and returns no leases. So it first gives leadership away. Then it stops its
-//! heartbeats, and its session ends, which frees its leases. When the device responds again, the node opens a
-//! new session.
+//! heartbeats, and its leases run out. The leader ends its session if another node wants its files.
 //!
 //! A full device has the same effect once the metadata that waits for it has filled its space in memory. A
 //! leader gives leadership away before that, and also if its journal waits for space.
@@ -36,7 +35,7 @@ const LEADER_STALL_MAX: Duration = Duration::from_secs(4);
 /// After this time, a node stops its heartbeats if applying stands still, too.
 const APPLYING_STALL_MAX: Duration = Duration::from_secs(8);
 /// After this time, a follower stops its heartbeats even if only its journal stands still. It waits longer
-/// because perhaps nobody needs its leases, and its uncommitted changes are lost with its session.
+/// because its programs can still read, and its uncommitted changes may be lost with its session.
 const JOURNAL_STALL_MAX: Duration = Duration::from_secs(15);
 
 /// Measures for how long the node's device has not responded.
@@ -79,7 +78,7 @@ impl StallDetector {
         }
     }
 
-    /// Whether this node should stop its heartbeats, so that its session ends.
+    /// Whether this node should stop its heartbeats, so that other nodes can end its session.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)

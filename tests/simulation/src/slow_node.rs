@@ -1,0 +1,131 @@
+//! A node that is only slow keeps its session until another node wants its files.
+//!
+//! The programs of a round share their files, so they cannot show this. Here one database has its files to itself.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use bramble_tests::consistency::mount::OpenFile;
+use bramble_tests::sys::RangeLock;
+use rustix::fs::OFlags;
+
+use crate::faults::{Fault, FaultKind};
+use crate::injector::{Injector, pick};
+use crate::report::Report;
+use crate::round::{RECOVERY_TIME_MAX, join_within};
+use crate::tenant::{create, enter};
+use crate::{os, trace};
+
+/// By then, the node has been silent for longer than a dead node keeps its session.
+const RIVAL_DELAY: Duration = Duration::from_secs(28);
+/// A second for the recall, and a commit.
+const RIVAL_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The work of another node while the node is slow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rival {
+    Absent,
+    /// Changes files of which the slow node has leases without uncommitted changes.
+    Neighbour,
+    WantsLease,
+    WantsLock,
+}
+
+/// Plays `fault` again, for longer, in the directory `top`.
+pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Report) {
+    let fault = Fault {
+        lasts: Duration::from_secs(pick(31..150)),
+        ..fault
+    };
+    let cluster = injector.cluster;
+    // The feature level may still have to rise, and the commands of the round have to end.
+    sleep(Duration::from_secs(10));
+    let leads = cluster.leader() == Some(fault.node);
+    let rival = match (pick(0..4), fault.kind) {
+        // A leader goes on without its own journal, so its programs keep their locks.
+        (_, FaultKind::StalledDevice) if leads => Rival::Absent,
+        (0, FaultKind::StalledDevice) => Rival::Neighbour,
+        (1, _) => Rival::WantsLease,
+        // Here the kernel counts no I/O, so each start seems to make progress.
+        (2, kind) if kind != FaultKind::StalledStart => Rival::WantsLock,
+        _ => Rival::Absent,
+    };
+    let [dir, other_dir] = [fault.node, fault.other].map(|node| {
+        let top = injector.hosts[node].open(top, OFlags::DIRECTORY).unwrap();
+        enter(&*top, "database").unwrap()
+    });
+    let [table, lock] = ["table", "lock"].map(|name| create(&*dir, name).unwrap());
+    lock.lock(RangeLock::Write).unwrap();
+    let pages = Vec::from_iter((0..20).map(|page| format!("page{page}")));
+    pages.iter().for_each(|page| drop(create(&*dir, page).unwrap()));
+    dir.sync().unwrap();
+    let [other_table, other_lock] =
+        ["table", "lock"].map(|name| other_dir.open(name, OFlags::RDWR, 0).unwrap());
+    // This leaves a lease with the other node, so its next attempt recalls nothing.
+    other_lock.lock(RangeLock::Write).unwrap_err();
+
+    let stop = AtomicBool::new(false);
+    let outcome = scope(|scope| {
+        let database = scope.spawn(|| commit_until(&*table, &stop));
+        sleep(Duration::from_millis(pick(3000..5000)));
+        trace::line(None, format_args!("begins: {fault:?} with {rival:?}"));
+        let slowing = scope.spawn(|| injector.play(fault));
+        sleep(RIVAL_DELAY);
+        let begun = os::now();
+        match rival {
+            Rival::Absent => {}
+            Rival::Neighbour => pages
+                .iter()
+                .for_each(|page| drop(create(&*other_dir, page).unwrap())),
+            Rival::WantsLease => drop(other_table.write_at(b"rival", 0).unwrap()),
+            Rival::WantsLock => other_lock
+                .lock(RangeLock::Write)
+                .expect("a slow node keeps a wanted lock"),
+        }
+        let waited = os::now() - begun;
+        // A start that makes progress has 5.5 s.
+        let limit = RIVAL_WAIT_MAX
+            * if fault.kind == FaultKind::StalledStart {
+                3
+            } else {
+                1
+            };
+        assert!(
+            waited <= limit,
+            "{rival:?} has waited {waited:?} during {fault:?}"
+        );
+        assert!(slowing.join().unwrap(), "{fault:?} has met nothing");
+        cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+        stop.store(true, Ordering::Relaxed);
+        let kind = format!("slow node, rival {rival:?}");
+        report.note_wait(kind.clone(), waited);
+        *report.faults.entry(kind).or_default() += 1;
+        join_within(RECOVERY_TIME_MAX, "the database's calls", vec![database]).remove(0)
+    });
+    let outcome = outcome
+        .and_then(|()| table.write_at(b"last", 0))
+        .and_then(|_| table.sync());
+    match rival {
+        Rival::Absent | Rival::Neighbour => {
+            assert!(
+                outcome.is_ok(),
+                "nobody wanted the files, but {fault:?} gave {outcome:?}"
+            );
+            other_lock.lock(RangeLock::Write).unwrap_err();
+        }
+        Rival::WantsLock => assert!(outcome.is_err(), "the database writes without its lock"),
+        // The node may have had no uncommitted change, and has then returned the lease.
+        Rival::WantsLease => {}
+    }
+}
+
+fn commit_until(table: &dyn OpenFile, stop: &AtomicBool) -> io::Result<()> {
+    while !stop.load(Ordering::Relaxed) {
+        table.write_at(b"row", pick(0..4096))?;
+        sleep(Duration::from_millis(pick(0..400)));
+        table.sync()?;
+    }
+    Ok(())
+}
