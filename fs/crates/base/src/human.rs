@@ -2,6 +2,7 @@
 
 pub mod calendar;
 pub mod parse;
+pub mod progress;
 
 use std::fmt::Write as _;
 
