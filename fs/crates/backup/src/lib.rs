@@ -17,6 +17,7 @@ mod tests;
 mod worker_process;
 
 pub use self::calls::{BackupCall, BackupOverview};
+pub use self::outside::OUTSIDE_NAME;
 pub use self::results::{BackupTask, RunClaim};
 pub use self::retention::BackupRetention;
 pub use self::scheduler::{BackupHost, BackupScheduler, HostCondition};

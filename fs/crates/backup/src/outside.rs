@@ -5,6 +5,9 @@ use std::path::Path;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, ROOT_INO, Reader, Volume};
 
+/// Stands for the files outside of volumes, wherever a backup has the name of a volume. No volume can have this name, so
+/// older versions neither list nor delete these backups.
+pub const OUTSIDE_NAME: &str = "/";
 /// Bramble's own directories.
 const OWN: [&str; 2] = [".snapshots", ".bramble"];
 const FOUND_MAX: usize = 8;

@@ -10,7 +10,9 @@ use raftstore::clock::Timestamp;
 use raftstore::meta::is_volume_name;
 use serde::{Deserialize, Serialize};
 
+use super::repository::SNAPSHOT_NAME;
 use crate::calls::VolumeDefinition;
+use crate::outside::OUTSIDE_NAME;
 use crate::retention::{BackupRetention, RetentionCandidate};
 use crate::settings::BackupPolicy;
 
@@ -104,6 +106,17 @@ impl StoredBackup {
         (self.sequence, self.time)
     }
 
+    /// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root of the
+    /// snapshot is the mount point.
+    #[must_use]
+    pub fn top(&self) -> &'static str {
+        if self.volume == OUTSIDE_NAME {
+            ""
+        } else {
+            SNAPSHOT_NAME
+        }
+    }
+
     /// As restic shows it.
     #[must_use]
     pub fn short_id(&self) -> &str {
@@ -135,7 +148,9 @@ impl BackupCatalog {
             .collect();
         let mut catalog = Self::default();
         for snapshot in snapshots {
-            let volume = snapshot.tag("volume").filter(|name| is_volume_name(name));
+            let volume = snapshot
+                .tag("volume")
+                .filter(|name| is_volume_name(name) || *name == OUTSIDE_NAME);
             let (Some(volume), Some(time)) = (volume, parse_rfc3339(&snapshot.time)) else {
                 continue;
             };
