@@ -31,6 +31,7 @@ pub(crate) enum Table {
     Doomed = 0x1a,
     UncountedFile = 0x1b,
     Reservation = 0x1c,
+    UnreadDirectory = 0x1d,
     ChunkRef = 0x20,
     Lock = 0x30,
     SessionLock = 0x31,
@@ -242,6 +243,10 @@ pub(crate) fn doomed(ino: Ino) -> Vec<u8> {
 /// A file of a new project, with extents that the project's use does not contain yet.
 pub(crate) fn uncounted_file(project: ProjectId, ino: Ino) -> Vec<u8> {
     Key(of_project(Table::UncountedFile, project)).u64(ino).0
+}
+
+pub(crate) fn unread_directory(project: ProjectId, ino: Ino) -> Vec<u8> {
+    Key(of_project(Table::UnreadDirectory, project)).u64(ino).0
 }
 
 pub(crate) fn reservation(ino: Ino) -> Vec<u8> {

@@ -259,7 +259,18 @@ impl Reader {
 
     /// Whether [`VolumeOp::Recount`] has work to do.
     pub fn has_recounts(&self) -> Result<bool, KvError> {
-        Ok(!volume_tables::recounts(self.kv.as_ref())?.is_empty())
+        Ok(volume_tables::recounts(self.kv())?
+            .iter()
+            .any(|recount| !recount.is_adoption()))
+    }
+
+    /// The projects between [`VolumeOp::BeginAdoption`] and [`VolumeOp::EndAdoption`].
+    pub fn adoptions(&self) -> Result<Vec<ProjectId>, KvError> {
+        let recounts = volume_tables::recounts(self.kv())?.into_iter();
+        Ok(recounts
+            .filter(|recount| recount.is_adoption())
+            .map(|recount| recount.projects.start)
+            .collect())
     }
 
     /// Whether directory trees are being removed.

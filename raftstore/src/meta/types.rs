@@ -28,8 +28,14 @@ pub const ROOT_INO: Ino = 1;
 /// - 4: the rules of each constant below that has this value.
 /// - 5: shared records.
 /// - 6: snapshots that copy nothing, and copies in steps.
-/// - 7 and 8: the rules of each constant below that has this value.
-pub const FEATURE_LEVEL: u32 = 8;
+/// - 7 to 9: the rules of each constant below that has this value.
+pub const FEATURE_LEVEL: u32 = 9;
+
+/// From this feature level on, a large directory becomes a project in steps.
+pub const ADOPTIONS_LEVEL: u32 = 9;
+
+/// From this feature level on, all nodes report whose locks they want. So a slow node can keep its session.
+pub const SLOW_NODES_LEVEL: u32 = 9;
 
 /// From this feature level on, one operation can move bytes that several files or snapshots share.
 pub const RELOCATIONS_LEVEL: u32 = 8;

@@ -34,6 +34,8 @@ pub const VOLUME_PATH_BYTES_MAX: usize = 1024;
 pub const TREE_ROWS_MAX: usize = 60_000;
 /// Most bytes that the names, symlink targets and attribute values of these rows may take together.
 pub const TREE_BYTES_MAX: usize = 8 << 20;
+/// From [`ADOPTIONS_LEVEL`] on: most names that one operation assigns to a project.
+pub const ADOPTION_ROWS_MAX: usize = 512;
 /// Most names that one [`VolumeOp::Prune`] removes.
 pub const PRUNE_ENTRIES_MAX: u32 = 4096;
 
@@ -353,6 +355,18 @@ pub enum VolumeOp {
         /// Most rows to read. `apply` has a limit of its own.
         rows_max: u32,
     },
+    /// Begins to make a directory a project without limits, unless it is one. Until the adoption has ended,
+    /// [`VolumeOp::Create`] and [`VolumeOp::SetQuota`] answer [`VolumeError::TooLarge`] for it. Answers
+    /// [`super::Reply::Project`]. This operation and the following ones need [`ADOPTIONS_LEVEL`].
+    BeginAdoption { directory: Ino },
+    /// Assigns some inodes. Answers [`super::Reply::Done`] once all are assigned, and [`super::Reply::Partial`] before.
+    ContinueAdoption {
+        project: ProjectId,
+        /// Most names to read, up to [`ADOPTION_ROWS_MAX`].
+        rows_max: u32,
+    },
+    /// Ends an adoption whose inodes are all assigned. No error if it has ended. Answers [`super::Reply::Done`].
+    EndAdoption { project: ProjectId },
 }
 
 /// Why a volume operation was refused. The texts in the variants are stored in answers: see

@@ -93,8 +93,28 @@ pub(crate) struct Recount {
 impl Recount {
     /// Whether the recount reads only the extents of the files in [`Table::UncountedFile`].
     pub(crate) fn has_list(&self) -> bool {
-        self.next_key.first() == Some(&(Table::UncountedFile as u8))
+        self.next_key.first() == Some(&(Table::UncountedFile as u8)) || self.is_adoption()
     }
+
+    /// Whether the project still lacks inodes. Then the key is one of [`Table::UnreadDirectory`], and the recount waits.
+    pub(crate) fn is_adoption(&self) -> bool {
+        self.next_key.first() == Some(&(Table::UnreadDirectory as u8))
+    }
+}
+
+/// Whether the adoption of `project` will still read the entry with this cookie.
+pub(crate) fn awaits_adoption(
+    kv: &dyn Read,
+    project: ProjectId,
+    directory: Ino,
+    cookie: u64,
+) -> Result<bool, KvError> {
+    let read: Option<u64> = get(
+        kv,
+        "an unread directory",
+        &keys::unread_directory(project, directory),
+    )?;
+    Ok(read.is_some_and(|read| cookie > read))
 }
 
 /// Whether one of the `recounts` will still reach a row of `project`.

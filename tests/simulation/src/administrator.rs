@@ -95,6 +95,12 @@ pub fn work(cluster: &Cluster, hosts: &[Arc<dyn ProgramHost>], round: &str, stop
     let mut succeeded = 0;
     for site in (0..SITES_MAX).map(|site| format!("site{site}")) {
         let (commands, stays) = commands_for(&top, &site);
+        if let Some((_, tenant)) = tenants
+            .first()
+            .filter(|_| os::random(|rng| rng.random_ratio(1, 12)))
+        {
+            let _ = tenant.enlarge(&site);
+        }
         for command in commands.into_iter().take_while(|_| !stop.load(Ordering::Relaxed)) {
             let (node, site) = (os::random(|rng| cluster.nodes.choose(rng).unwrap()), &site);
             let dirs: Vec<_> = tenants.iter().map(|(_, tenant)| tenant.enter(site)).collect();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
+use raftstore::meta::ADOPTION_ROWS_MAX;
 use rand::Rng as _;
 use rustix::fs::{AtFlags, OFlags, RenameFlags};
 
@@ -63,6 +64,12 @@ impl Tenant {
     /// Opens its directory in a site. A command needs no lease of that directory.
     pub fn enter(&self, site: &str) -> io::Result<Box<dyn OpenFile>> {
         enter(&*enter(&*self.top, site)?, &self.name)
+    }
+
+    /// Gives the site so many files that it becomes a project in steps.
+    pub fn enlarge(&self, site: &str) -> io::Result<()> {
+        let dir = enter(&*self.top, site)?;
+        (0..ADOPTION_ROWS_MAX).try_for_each(|name| create(&*dir, &name.to_string()).map(drop))
     }
 
     /// Changes `dir`, its directory in `site`. `stays` says that no command will remove or restore the site.

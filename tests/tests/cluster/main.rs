@@ -9,6 +9,7 @@
 )]
 
 mod acknowledged;
+mod adoption;
 mod aging;
 mod alerts;
 mod ansible;

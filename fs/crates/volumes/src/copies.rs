@@ -31,9 +31,13 @@ pub(super) struct PreparedCopy<'a> {
 }
 
 impl Volumes {
-    /// Grows while a clone or a restore of this daemon makes progress.
+    /// Grows while a clone, a restore or an adoption of this daemon makes progress.
     pub fn copy_steps(&self) -> u64 {
         self.copies.steps.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_step(&self) {
+        self.copies.steps.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) async fn prepare_copy(
@@ -65,7 +69,7 @@ impl Volumes {
         loop {
             let rows_max = STEP_ROWS;
             let reply = self.submit(VolumeOp::ContinueCopy { copy, rows_max }).await?;
-            self.copies.steps.fetch_add(1, Ordering::Relaxed);
+            self.count_step();
             match reply {
                 Reply::Partial { .. } => {}
                 Reply::Done => return Ok(TreeSource::Copy(copy)),
@@ -74,12 +78,15 @@ impl Volumes {
         }
     }
 
-    /// Looks for abandoned copies until it is dropped.
+    /// Looks for abandoned copies and adoptions until it is dropped.
     pub async fn watch_copies(self: Arc<Self>) {
         loop {
             task::next_round(SEARCH_INTERVAL).await;
             if let Err(error) = self.drop_abandoned_copies().await {
                 tracing::debug!(%error, "cannot drop an abandoned copy yet");
+            }
+            if let Err(error) = self.step_adoptions().await {
+                tracing::debug!(%error, "cannot continue an adoption yet");
             }
         }
     }

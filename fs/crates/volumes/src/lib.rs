@@ -3,6 +3,7 @@
 //! The replicated state machine makes and checks each change. [`Volumes`] finds the
 //! directories for these operations, and reports the state of the volumes.
 
+mod adoption;
 mod copies;
 mod options;
 mod request;

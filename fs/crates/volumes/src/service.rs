@@ -149,7 +149,7 @@ impl Volumes {
     }
 
     async fn submit_for_volume(&self, op: VolumeOp) -> Result<VolumeStatus, VolumesError> {
-        match self.submit(op).await? {
+        match self.submit_adopting(op).await? {
             Reply::Volume(volume) => self.status(&self.parts.cluster.reader(), &volume),
             other => Err(unexpected(&other)),
         }
@@ -465,7 +465,10 @@ impl Volumes {
         for name in path.split('/').filter(|name| !name.is_empty()) {
             directory = self.parts.vfs.lookup(directory, name.as_bytes()).await?.ino;
         }
-        match self.submit(VolumeOp::SetQuota { directory, limits }).await? {
+        match self
+            .submit_adopting(VolumeOp::SetQuota { directory, limits })
+            .await?
+        {
             Reply::Project(project) => Ok(project),
             other => Err(unexpected(&other)),
         }

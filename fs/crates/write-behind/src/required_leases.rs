@@ -190,7 +190,10 @@ impl LeaseList {
                     self.add_entry(reader, directory.ino, name.as_bytes())?;
                 }
             }
-            VolumeOp::SetQuota { directory, .. } => self.add_project_root(reader, *directory)?,
+            VolumeOp::SetQuota { directory, .. } | VolumeOp::BeginAdoption { directory } => {
+                self.add_project_root(reader, *directory)?
+            }
+            VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
             VolumeOp::Change { .. }
             | VolumeOp::Hold { .. }
             | VolumeOp::Release { .. }
@@ -200,6 +203,7 @@ impl LeaseList {
             | VolumeOp::ContinueCopy { .. }
             | VolumeOp::DropCopy { .. }
             | VolumeOp::Sweep { .. }
+            | VolumeOp::ContinueAdoption { .. }
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)
@@ -212,7 +216,15 @@ impl LeaseList {
             .inode(directory)?
             .is_some_and(|inode| inode.project == NO_PROJECT)
         {
-            self.add_exclusive(project_lease(NO_PROJECT));
+            self.add_plain_files(reader)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the files outside of all projects. Adoptions take inodes from them without a lease, so these count, too.
+    fn add_plain_files(&mut self, reader: &Reader) -> Result<(), KvError> {
+        for project in reader.adoptions()?.into_iter().chain([NO_PROJECT]) {
+            self.add_exclusive(project_lease(project));
         }
         Ok(())
     }

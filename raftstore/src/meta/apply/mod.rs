@@ -1,6 +1,7 @@
 //! Changes the state for each proposal. There is one file for each group of operations.
 
 mod acl;
+mod adoption;
 mod attributes;
 mod batch;
 mod cluster;

@@ -7,7 +7,6 @@ use crate::meta::tables::{self, NamedEntry};
 use crate::meta::types::*;
 use crate::meta::{Event, NewInode, RESERVED_INODES_MAX, Refusal, Reply, value};
 
-use super::projects::check_same_project;
 use super::step::{Fail, Step, add, malformed, signed, unfit};
 use super::xattr;
 
@@ -66,6 +65,7 @@ impl Step<'_, '_> {
 
     fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         self.put_entry_rows(parent, name, entry)?;
+        self.adopt_if_needed(parent, entry.ino)?;
         if let Some(key) = self.foreign_name_key(parent, entry)? {
             self.txn.put(key.into(), value::encode(&())?);
         }
@@ -89,8 +89,7 @@ impl Step<'_, '_> {
         let cookie = directory.next_cookie;
         directory.next_cookie = add("a directory's next cookie", cookie, 1)?;
         directory.size = directory.size.saturating_add(1);
-        let project = directory.project;
-        self.charge_row(project, &keys::entry_by_name(parent, name), 1)?;
+        self.charge_name(parent, name, cookie, 1)?;
         self.put_entry(parent, name, Dirent { ino, kind, cookie })
     }
 
@@ -124,8 +123,7 @@ impl Step<'_, '_> {
             .delete(keys::entry_by_cookie(parent, entry.cookie).into());
         let directory = self.edit(parent)?;
         directory.size = directory.size.saturating_sub(1);
-        let project = directory.project;
-        self.charge_row(project, &keys::entry_by_name(parent, name), -1)?;
+        self.charge_name(parent, name, entry.cookie, -1)?;
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),
@@ -287,7 +285,7 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
     if inode.nlink >= LINKS_MAX {
         return Err(Refusal::TooManyLinks.into());
     }
-    check_same_project(&inode, &directory)?;
+    step.check_link_border(&inode, &directory)?;
     step.add_entry(parent, name, ino, inode.kind)?;
     step.count_link(ino, 1)?;
     step.attributes_changed(ino)?;

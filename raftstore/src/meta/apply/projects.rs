@@ -172,13 +172,28 @@ impl Step<'_, '_> {
         }
         Ok(())
     }
-}
 
-/// EXDEV if the two inodes belong to different projects.
-pub(super) fn check_same_project(one: &Inode, other: &Inode) -> Result<(), Fail> {
-    if one.project == other.project {
+    /// EXDEV if the two directories lie in different projects.
+    pub(super) fn check_rename_border(&mut self, from: &Inode, to: &Inode) -> Result<(), Fail> {
+        if from.ino != to.ino {
+            let project = self.enclosing_project(from)?;
+            if project.is_none() || project != self.enclosing_project(to)? {
+                return Err(Refusal::CrossesProjects.into());
+            }
+        }
         Ok(())
-    } else {
-        Err(Refusal::CrossesProjects.into())
+    }
+
+    /// EXDEV if the file and the directory belong to different projects. A file has no parent, so its side of a new border
+    /// is unknown until the adoption ends.
+    pub(super) fn check_link_border(&mut self, file: &Inode, directory: &Inode) -> Result<(), Fail> {
+        if file.project != directory.project {
+            for project in [file.project, directory.project] {
+                if project != NO_PROJECT && !self.is_adopting(project)? {
+                    return Err(Refusal::CrossesProjects.into());
+                }
+            }
+        }
+        Ok(())
     }
 }

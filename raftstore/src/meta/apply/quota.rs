@@ -2,10 +2,14 @@
 
 use crate::meta::keys::Counter;
 use crate::meta::types::*;
-use crate::meta::{NO_PROJECT, Project, ProjectId, ProjectKind, ProjectLimits, Reply, VolumeError};
+use crate::meta::{NO_PROJECT, Project, ProjectId, ProjectKind, ProjectLimits, Refusal, Reply, VolumeError};
 
 use super::step::{Fail, Step, malformed};
 use super::tree;
+
+pub(super) const CONTAINS_PROJECT: &str = "a directory in it is a volume or has a quota of its own";
+pub(super) const INSIDE_PROJECT: &str =
+    "the directory is inside of a volume, of a snapshot or of a directory with a quota";
 
 /// Refuses a directory for a volume or a quota. The text is part of the stored answer: see [`malformed`].
 pub(super) fn bad_place(what: &str) -> Fail {
@@ -51,9 +55,13 @@ impl Step<'_, '_> {
         kind: ProjectKind,
         limits: ProjectLimits,
     ) -> Result<ProjectId, Fail> {
-        if inode.project != NO_PROJECT {
-            let project = self.project(inode.project)?;
+        let enclosing = self.enclosing_project(inode)?.ok_or(Refusal::NameTooLong)?;
+        if enclosing != NO_PROJECT {
+            let project = self.project(enclosing)?;
             return match project.kind {
+                _ if project.root == inode.ino && self.is_adopting(project.id)? => {
+                    Err(VolumeError::TooLarge.into())
+                }
                 ProjectKind::Directory if project.root == inode.ino => {
                     self.put_project(Project {
                         kind,
@@ -65,9 +73,7 @@ impl Step<'_, '_> {
                 ProjectKind::Volume if project.root == inode.ino => {
                     Err(bad_place("the directory is a volume's: use `bramble volume set`"))
                 }
-                _ => Err(bad_place(
-                    "the directory is inside of a volume, of a snapshot or of a directory with a quota",
-                )),
+                _ => Err(bad_place(INSIDE_PROJECT)),
             };
         }
         let id = self.new_project(kind, limits)?;

@@ -6,12 +6,11 @@ use crate::meta::types::*;
 use crate::meta::{Refusal, RenameMode, Reply, tables};
 
 use super::namespace::check_name;
-use super::projects::check_same_project;
 use super::step::{Fail, Step, malformed, unfit};
 
 /// Most levels of directories. Moving a directory reads all directories above its new place, while everything
 /// else waits.
-const DEPTH_MAX: u64 = 4096;
+pub(super) const DEPTH_MAX: u64 = 4096;
 
 /// The location of an entry: its directory and its name.
 type NameInDirectory<'a> = (Ino, &'a Bytes);
@@ -37,7 +36,7 @@ pub(super) fn rename(
     }
     step.check_writable(&old_directory)?;
     step.check_writable(&new_directory)?;
-    check_same_project(&old_directory, &new_directory)?;
+    step.check_rename_border(&old_directory, &new_directory)?;
     step.check_no_volume(moved, &old_directory)?;
     step.check_above_no_volume(&old_directory, from.1, moved)?;
     if let Some(found) = found {

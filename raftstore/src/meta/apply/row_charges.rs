@@ -31,15 +31,39 @@ fn name_in(key: &[u8]) -> Option<&[u8]> {
 }
 
 impl Step<'_, '_> {
+    /// The unfinished recounts. An operation reads them once.
+    pub(super) fn recounts(&mut self) -> Result<&[Recount], Fail> {
+        if self.recounts.is_none() {
+            self.recounts = Some(volume_tables::recounts(self.txn)?);
+        }
+        Ok(self.recounts.as_deref().unwrap_or_default())
+    }
+
+    /// As [`Step::charge_row`], for an entry of `directory`.
+    pub(super) fn charge_name(
+        &mut self,
+        directory: Ino,
+        name: &[u8],
+        cookie: u64,
+        rows: i64,
+    ) -> Result<(), Fail> {
+        let project = self.edit(directory)?.project;
+        if self.context.speculative
+            || self.is_adopting(project)?
+                && volume_tables::awaits_adoption(self.txn, project, directory, cookie)?
+        {
+            return Ok(());
+        }
+        self.charge_row(project, &keys::entry_by_name(directory, name), rows)
+    }
+
     /// Charges `project` for the row of a name or an extent. `rows` is 1 for a new row, and -1 for a deleted one.
     pub(super) fn charge_row(&mut self, project: ProjectId, key: &[u8], rows: i64) -> Result<(), Fail> {
         if project == NO_PROJECT || self.context.speculative || self.context.level < CHARGED_ROWS_LEVEL {
             return Ok(());
         }
-        let recounts = match &self.recounts {
-            Some(recounts) => recounts,
-            None => self.recounts.insert(volume_tables::recounts(self.txn)?),
-        };
+        self.recounts()?;
+        let recounts = self.recounts.as_deref().unwrap_or_default();
         if !volume_tables::awaits_recount(self.txn, recounts, project, key)? {
             let names = name_in(key).map_or(0, |_| rows);
             self.projects.charge_rows(project, names, rows * row_bytes(key));
@@ -71,7 +95,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    fn put_recounts(&mut self, recounts: Vec<Recount>) -> Result<(), Fail> {
+    pub(super) fn put_recounts(&mut self, recounts: Vec<Recount>) -> Result<(), Fail> {
         let key = keys::counter(Counter::Recounts).into();
         if recounts.is_empty() {
             self.txn.delete(key);
@@ -94,7 +118,11 @@ pub(super) fn recount_all(step: &mut Step<'_, '_>) -> Result<(), Fail> {
 /// Continues the oldest recount.
 pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let mut recounts = volume_tables::recounts(step.txn)?;
-    let Some(recount) = recounts.first_mut() else {
+    let Some((at, recount)) = recounts
+        .iter_mut()
+        .enumerate()
+        .find(|(_, recount)| !recount.is_adoption())
+    else {
         return Ok(Reply::Done);
     };
     // The rows exist already, even if they exceed a limit.
@@ -107,7 +135,7 @@ pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, F
     };
     match next_key {
         Some(key) => recount.next_key = key,
-        None => drop(recounts.remove(0)),
+        None => drop(recounts.remove(at)),
     }
     step.put_recounts(recounts)?;
     Ok(Reply::Done)

@@ -6,9 +6,12 @@ use crate::kv::{Pair, Scan, prefix_range};
 use crate::meta::keys::{self, Counter};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::types::*;
-use crate::meta::{NO_PROJECT, ProjectId, TREE_BYTES_MAX, TREE_ROWS_MAX, VolumeError, history, value};
+use crate::meta::{
+    ADOPTION_ROWS_MAX, NO_PROJECT, ProjectId, TREE_BYTES_MAX, TREE_ROWS_MAX, VolumeError, history, value,
+};
 
 use super::namespace::FIRST_INO;
+use super::quota::{CONTAINS_PROJECT, bad_place};
 use super::step::{Context, Fail, Step, add, malformed, signed, unfit};
 use super::tree_page::TreePage;
 
@@ -257,7 +260,19 @@ impl Step<'_, '_> {
             return Ok(());
         }
         let bytes = tables::xattr_bytes(self.txn, inode.ino)?;
+        self.spend_for_value(bytes);
         self.charge_metadata(inode, signed(bytes))
+    }
+
+    /// Charges the project of an inode that had none.
+    pub(super) fn charge_assigned(&mut self, inode: &Inode) -> Result<(), Fail> {
+        let bytes = i64::try_from(inode.allocated_bytes).unwrap_or(i64::MAX);
+        self.projects.charge(inode.project, 1, bytes);
+        self.charge_metadata(inode, signed(inode.target.len()))?;
+        if self.context.level >= BOUNDED_WALKS_LEVEL && bytes > 0 {
+            self.put_uncounted(inode.project, inode.ino, 0)?;
+        }
+        self.charge_xattrs(inode)
     }
 }
 
@@ -265,6 +280,9 @@ impl Step<'_, '_> {
 /// stay there: they have names in that one, too.
 pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: ProjectId) -> Result<(), Fail> {
     let mut budget = Budget::new(&step.context);
+    if step.context.level >= ADOPTIONS_LEVEL {
+        budget.rows = ADOPTION_ROWS_MAX;
+    }
     budget.take(0)?;
     step.edit(root)?.project = project;
     step.projects.charge(project, 1, 0);
@@ -287,20 +305,13 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                 }
                 if inode.kind == FileKind::Directory {
                     if inode.project != NO_PROJECT {
-                        let what = "a directory in it is a volume or has a quota of its own";
-                        return Err(VolumeError::BadPlace(what.into()).into());
+                        return Err(bad_place(CONTAINS_PROJECT));
                     }
                     directories.push(ino);
                 }
                 if inode.project == NO_PROJECT {
-                    let bytes = i64::try_from(inode.allocated_bytes).unwrap_or(i64::MAX);
-                    step.projects.charge(project, 1, bytes);
                     let given = Inode { project, ..inode };
-                    step.charge_metadata(&given, signed(given.target.len()))?;
-                    step.charge_xattrs(&given)?;
-                    if lists_files && bytes > 0 {
-                        step.put_uncounted(project, ino, 0)?;
-                    }
+                    step.charge_assigned(&given)?;
                     step.txn
                         .put(keys::inode(ino).into(), value::encode_inode(&given)?);
                 } else if inode.project != project {

@@ -12,7 +12,7 @@ use crate::meta::*;
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
 use super::step::{Fail, Step, malformed};
-use super::{copies, prune, row_charges, snapshots, sweeps, tree};
+use super::{adoption, copies, prune, row_charges, snapshots, sweeps, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
@@ -68,6 +68,12 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
             restore(step, volume, &TreeSource::Copy(*copy), *force)
         }
         VolumeOp::Sweep { rows_max } => sweeps::sweep(step, *rows_max),
+        _ if step.context.level < ADOPTIONS_LEVEL => {
+            Err(malformed("the operation needs a higher feature level"))
+        }
+        VolumeOp::BeginAdoption { directory } => adoption::begin(step, *directory),
+        VolumeOp::ContinueAdoption { project, rows_max } => adoption::proceed(step, *project, *rows_max),
+        VolumeOp::EndAdoption { project } => adoption::end(step, *project),
     }
 }
 
@@ -266,7 +272,7 @@ fn create(
         return Err(VolumeError::TooMany("volumes".into()).into());
     }
     let directory = step.directory(parent)?;
-    if directory.project != NO_PROJECT {
+    if step.enclosing_project(&directory)? != Some(NO_PROJECT) {
         return Err(bad_place(
             "the place is inside of a volume, of a snapshot or of a directory with a quota",
         ));

@@ -11,8 +11,8 @@ use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
-    CHARGED_ROWS_LEVEL, ChunkId, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode, Lock,
-    NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source, Usage,
+    CHARGED_ROWS_LEVEL, ChunkId, Dirent, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode,
+    Lock, NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source, Usage,
     VolumeHold, name_charge_bytes, value,
 };
 
@@ -59,8 +59,14 @@ pub(crate) fn row_charges(kv: &dyn Read) -> Result<BTreeMap<ProjectId, u64>, KvE
     let recounts = volume_tables::recounts(kv)?;
     for table in [Table::EntryByName, Table::Extent] {
         for pair in kv.scan(prefix_range(&keys::table(table)), false) {
-            let (key, _) = pair?;
+            let (key, coded) = pair?;
             let project = tables::inode(kv, part(&key, 1))?.map_or(NO_PROJECT, |owner| owner.project);
+            if table == Table::EntryByName {
+                let entry: Dirent = value::decode("an entry", &coded)?;
+                if volume_tables::awaits_adoption(kv, project, part(&key, 1), entry.cookie)? {
+                    continue;
+                }
+            }
             if project != NO_PROJECT && !volume_tables::awaits_recount(kv, &recounts, project, &key)? {
                 let bytes = match table {
                     Table::Extent => EXTENT_CHARGE_BYTES,
@@ -125,7 +131,12 @@ impl Check<'_> {
             let project = project_of(part(&key, 1));
             if project != NO_PROJECT && entry.kind != FileKind::Directory && project_of(entry.ino) != project
             {
-                expected.insert(keys::foreign_name(project, part(&key, 1), part(&key, 9)));
+                let listed = keys::foreign_name(project, part(&key, 1), part(&key, 9));
+                let is_unread =
+                    volume_tables::awaits_adoption(self.kv, project, part(&key, 1), part(&key, 9))?;
+                if !is_unread || self.kv.get(&listed)?.is_some() {
+                    expected.insert(listed);
+                }
             }
         }
         let listed = rows::<()>(self.kv, Table::ForeignFiles)?;
@@ -349,8 +360,11 @@ impl Check<'_> {
         }
         let recounts = volume_tables::recounts(self.kv)?;
         for (key, _) in rows::<u64>(self.kv, Table::UncountedFile)? {
-            let mut positions = recounts.iter().map(|recount| &recount.next_key);
-            let holds = positions.any(|next| next.get(..5) == key.get(..5) && key >= *next);
+            let holds = recounts.iter().any(|recount| {
+                recount.has_list()
+                    && recount.next_key.get(1..5) == key.get(1..5)
+                    && (recount.is_adoption() || key >= recount.next_key)
+            });
             self.rule(holds, || format!("no recount will reach inode {}", part(&key, 5)));
         }
         Ok(())
@@ -459,10 +473,24 @@ impl Check<'_> {
             });
         }
         self.rule(used.is_empty(), || format!("projects are missing: {used:?}"));
+        let recounts = volume_tables::recounts(self.kv)?.into_iter();
+        let adoptions = Vec::from_iter(
+            recounts
+                .filter(|recount| recount.is_adoption())
+                .map(|recount| recount.projects.start),
+        );
         for (ino, inode) in self.inodes.clone() {
             let above = self.inodes.get(&inode.parent).map(|parent| parent.project);
             let is_root = roots.get(&inode.project) == Some(&ino) || self.unnamed.contains(&ino);
-            let alike = above == Some(inode.project);
+            let is_unread = inode.project == NO_PROJECT
+                && volume_tables::awaits_adoption(
+                    self.kv,
+                    above.unwrap_or(NO_PROJECT),
+                    inode.parent,
+                    u64::MAX,
+                )?;
+            let is_adopted = above == Some(NO_PROJECT) && adoptions.contains(&inode.project);
+            let alike = above == Some(inode.project) || is_unread || is_adopted;
             let checked = inode.kind == FileKind::Directory && inode.nlink > 0;
             self.rule(!checked || alike || is_root, || {
                 format!(

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-/// From this feature level on, all nodes report whose locks they want. So a slow node can keep its session.
-pub(super) const SLOW_NODES_LEVEL: u32 = 8;
 /// A session without a keep-alive for this long expires, unless its node is only slow.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from

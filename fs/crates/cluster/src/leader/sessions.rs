@@ -13,14 +13,13 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{MetaStore, NodeId, Op, Session, SessionId};
+use raftstore::meta::{MetaStore, NodeId, Op, SLOW_NODES_LEVEL, Session, SessionId};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
 use super::leadership::Leadership;
 use super::lease_manager::BlockingSession;
 use super::liveness::SILENT_AFTER;
-use super::session_timer::SLOW_NODES_LEVEL;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};

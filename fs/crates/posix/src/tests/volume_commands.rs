@@ -156,3 +156,33 @@ async fn a_command_that_waits_delays_no_other_volume() {
     cluster.set_chunks_flow(true);
     command.await.unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn an_adoption_refuses_no_acknowledged_change() {
+    for rows_max in 0..6 {
+        let (cluster, _, one, other) = leased_pair();
+        let site = directory_in(&one, ROOT_INO, "site").await;
+        let directory = directory_in(&one, site, "directory").await;
+        file_in(&one, directory, "old").await;
+        let table = file_in(&one, directory, "table").await;
+        submit(&other, VolumeOp::BeginAdoption { directory: site })
+            .await
+            .unwrap();
+        let project = cluster.reader().adoptions().unwrap()[0];
+        let proceed = |rows_max| submit(&other, VolumeOp::ContinueAdoption { project, rows_max });
+        proceed(rows_max).await.unwrap();
+        change_everything(&one, directory).await;
+        write(&one, table, 0, b"row").await;
+        one.link(table, ROOT_INO, b"outside").await.unwrap();
+        proceed(100).await.unwrap();
+        // The overlay can still show these inodes without their project.
+        one.rename(directory, b"table", site, b"table", RenameMode::Replace)
+            .await
+            .unwrap();
+        submit(&other, VolumeOp::EndAdoption { project }).await.unwrap();
+        submit(&other, quota(site, 4096)).await.unwrap();
+        refused(try_write(&one, table, 0, 8192).await, libc::EDQUOT);
+        one.sync(table, None).await.unwrap();
+        assert_eq!(cluster.reader().inode(table).unwrap().unwrap().nlink, 2);
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests of `apply`: one file for each group of operations, and random operations compared with a model.
 
 mod actions;
+mod adoption;
 mod attributes;
 mod batch;
 mod border_links;

@@ -182,6 +182,18 @@ impl Random {
     fn step(&mut self) {
         if self.rng.random_ratio(1, 4) {
             let rows_max = self.rng.random_range(0..3);
+            if self.rng.random_ratio(1, 8) {
+                let directory = self.ino();
+                let _ = self.bench.volume(VolumeOp::BeginAdoption { directory });
+            }
+            for project in self.bench.reader().adoptions().unwrap() {
+                self.bench
+                    .volume(VolumeOp::ContinueAdoption { project, rows_max })
+                    .unwrap();
+                if self.rng.random_ratio(1, 4) {
+                    let _ = self.bench.volume(VolumeOp::EndAdoption { project });
+                }
+            }
             self.bench.volume(VolumeOp::Recount { rows_max }).unwrap();
             if self.bench.reader().has_sweeps().unwrap() {
                 self.bench

@@ -1,0 +1,71 @@
+//! Makes a large directory a volume, or gives it a quota, in steps.
+
+use raftstore::meta::{ADOPTIONS_LEVEL, Ino, ProjectId, Reply, VolumeError, VolumeOp};
+use tokio::time::Instant;
+
+use super::service::{Volumes, VolumesError, unexpected};
+
+impl Volumes {
+    /// Submits an operation. If its directory is too large for one log entry, adopts that and submits it again. So a
+    /// command with a wrong option changes nothing.
+    pub(super) async fn submit_adopting(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
+        let answer = self.submit(op.clone()).await;
+        let reader = self.parts.cluster.reader();
+        if !matches!(answer, Err(VolumesError::Refused(VolumeError::TooLarge)))
+            || reader.feature_level()? < ADOPTIONS_LEVEL
+        {
+            return answer;
+        }
+        let directory = match &op {
+            VolumeOp::SetQuota { directory, .. } => Some(*directory),
+            VolumeOp::Create {
+                parent,
+                entry,
+                source: None,
+                ..
+            } => reader.lookup(*parent, entry)?.map(|entry| entry.ino),
+            _ => None,
+        };
+        let Some(directory) = directory else { return answer };
+        self.adopt(directory).await?;
+        self.submit(op).await
+    }
+
+    async fn adopt(&self, directory: Ino) -> Result<(), VolumesError> {
+        let project = match self.submit(VolumeOp::BeginAdoption { directory }).await? {
+            Reply::Project(project) => project.id,
+            other => return Err(unexpected(&other)),
+        };
+        loop {
+            let begun = Instant::now();
+            if self.step_adoption(project).await? {
+                return Ok(());
+            }
+            self.count_step();
+            // Programs get half of the time, however slow the devices are.
+            tokio::time::sleep(begun.elapsed()).await;
+        }
+    }
+
+    /// Returns whether the adoption has ended.
+    async fn step_adoption(&self, project: ProjectId) -> Result<bool, VolumesError> {
+        let rows_max = u32::MAX;
+        let is_complete = self
+            .submit(VolumeOp::ContinueAdoption { project, rows_max })
+            .await?
+            == Reply::Done;
+        if is_complete {
+            self.submit_without_result(VolumeOp::EndAdoption { project })
+                .await?;
+        }
+        Ok(is_complete)
+    }
+
+    /// Makes one step of each adoption, because its command may have been interrupted.
+    pub(super) async fn step_adoptions(&self) -> Result<(), VolumesError> {
+        for project in self.parts.cluster.reader().adoptions()? {
+            self.step_adoption(project).await?;
+        }
+        Ok(())
+    }
+}

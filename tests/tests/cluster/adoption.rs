@@ -1,0 +1,75 @@
+//! A directory of any size becomes a volume while its site runs.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh};
+
+const DIRECTORIES: usize = 100;
+
+/// Uploads a file as a mail server does, and moves a directory. Returns the time of the longest call.
+fn upload(site: &Path, number: usize) -> Duration {
+    let [from, to] = [number, DIRECTORIES - 1 - number % DIRECTORIES]
+        .map(|at| site.join(format!("d{}/upload", at % DIRECTORIES)));
+    let calls: [&dyn Fn() -> std::io::Result<()>; 8] = [
+        &|| fs::write(&from, "upload"),
+        &|| File::open(&from)?.sync_all(),
+        &|| fs::hard_link(&from, &to),
+        &|| fs::remove_file(&from),
+        &|| fs::remove_file(&to),
+        &|| fs::create_dir(&from),
+        &|| fs::rename(&from, &to),
+        &|| fs::remove_dir(&to),
+    ];
+    let time = |call: &dyn Fn() -> std::io::Result<()>| {
+        let begun = Instant::now();
+        call().unwrap();
+        begun.elapsed()
+    };
+    calls.into_iter().map(time).max().unwrap()
+}
+
+#[test]
+fn a_large_directory_becomes_a_volume_while_its_site_runs() {
+    let files: usize = brief_or_full(5000, 200_000);
+    let cluster = Cluster::own("adoption", Options::default());
+    let (node, site) = (cluster.node(0), cluster.node(0).path("site"));
+    for directory in 0..DIRECTORIES {
+        fs::create_dir_all(site.join(format!("d{directory}"))).unwrap();
+    }
+    for file in 0..files {
+        // One directory has half of the files.
+        let directory = (2 * file * DIRECTORIES / files).saturating_sub(DIRECTORIES);
+        fs::write(site.join(format!("d{directory}/{file}")), "x").unwrap();
+    }
+    sh(&node.mount, "sync .");
+    // The second node takes the leases first, so that only the command can delay the site.
+    let served = cluster.node(1).path("site");
+    (0..DIRECTORIES).for_each(|number| _ = upload(&served, number));
+    let (begun, mut times) = (Instant::now(), Vec::new());
+    std::thread::scope(|scope| {
+        let command =
+            scope.spawn(|| node.cli_ok(&["volume", "create", "site", "--path", site.to_str().unwrap()]));
+        while !command.is_finished() {
+            times.push(upload(&served, times.len()));
+        }
+    });
+    let (took, longest) = (begun.elapsed(), *times.iter().max().unwrap());
+    eprintln!(
+        "{files} files took {took:.1?}, beside {} uploads; the longest call took {longest:.1?}",
+        times.len()
+    );
+    node.cli_ok(&["volume", "snapshot", "site", "first"]);
+    sh(&site, "echo changed >d0/0; rm -r d99");
+    let snapshot = cluster.node(2).path(".snapshots/site/first");
+    sh(
+        &snapshot,
+        &format!("test $(cat d0/0) = x; test $(find . -type f | wc -l) = {files}"),
+    );
+    // Other tests share the machine with the brief version.
+    assert_in_time!(
+        longest < Duration::from_millis(brief_or_full(3000, 500)),
+        "a call took {longest:?}"
+    );
+}
