@@ -67,7 +67,7 @@ pub struct Authority {
 impl Authority {
     pub fn create(cluster_id: &str) -> Result<Self, TlsError> {
         let key = KeyPair::generate()?;
-        let mut params = CertificateParams::new(Vec::new())?;
+        let mut params = valid_at_any_date(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params
@@ -83,7 +83,7 @@ impl Authority {
     /// Signs a request. Uses only its public key, since the signer decides the node's name and id.
     pub fn sign(&self, request_pem: &str, name: &str, node: NodeId) -> Result<String, TlsError> {
         let mut request = CertificateSigningRequestParams::from_pem(request_pem)?;
-        let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned(), node_name(node)])?;
+        let mut params = valid_at_any_date(vec![SERVER_NAME.to_owned(), node_name(node)])?;
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages = vec![
@@ -100,6 +100,13 @@ impl Authority {
     pub fn fingerprint(&self) -> Result<[u8; 32], TlsError> {
         Ok(fingerprint(&der_of(&self.certificate_pem)?))
     }
+}
+
+fn valid_at_any_date(names: Vec<String>) -> Result<CertificateParams, TlsError> {
+    let mut params = CertificateParams::new(names)?;
+    // A machine without a clock battery starts at this date.
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    Ok(params)
 }
 
 /// A key pair and the request to sign it.
@@ -445,6 +452,18 @@ mod tests {
         assert_eq!(name_of(&der_of(&authority.certificate_pem).unwrap()), None);
         assert_eq!(node_of(&der_of(&authority.certificate_pem).unwrap()), None);
         assert_eq!(node_of(b"garbage"), None);
+    }
+
+    #[test]
+    fn a_clock_in_1970_accepts_a_certificate() {
+        let node = Credentials::issue(&Authority::create("test").unwrap(), "pi", 1).unwrap();
+        let (roots, provider) = (node.roots().unwrap(), cipher::provider(true));
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.into())
+            .build()
+            .unwrap();
+        let (chain, _) = node.chain_and_key().unwrap();
+        let boot = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
+        verifier.verify_client_cert(&chain[0], &chain[1..], boot).unwrap();
     }
 
     /// The cipher on which a client and a server agree.
