@@ -149,3 +149,16 @@ fn a_refused_release_changes_nothing() {
         repository.run("diff -r before repository");
     }
 }
+
+#[test]
+fn a_system_of_32_bits_is_told_to_take_the_other_image() {
+    let repository = AptRepository::new();
+    let plan = repository.run("apt-get update; apt-get --simulate install bramble");
+    assert!(plan.contains(&format!("Inst bramble ({OLD} ")), "{plan}");
+    repository.run(
+        r#"sed -i 's/Architecture "arm64"/Architecture "armhf"/' apt.conf; sed -i s/arm64/armhf/ apt/status
+        apt-get update; apt-get --simulate install bramble
+        apt-get download bramble; dpkg-deb --control bramble_*_armhf.deb control"#,
+    );
+    repository.assert_refused("control/preinst install", "Raspberry Pi OS Lite (64-bit)");
+}
