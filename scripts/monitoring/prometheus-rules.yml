@@ -45,6 +45,19 @@ groups:
         annotations:
           summary: "The store of {{ $labels.subject }} lies in memory"
           description: "A power cut loses its synced data. Run `bramble status`."
+      - alert: BrambleLowVoltage
+        expr: max by (job, subject) (bramble_finding{name="low_voltage"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The voltage of {{ $labels.subject }} was too low"
+          description: "Use the official power supply, or give the disk a powered hub."
+      - alert: BrambleClockDiffers
+        expr: max by (job, subject) (bramble_finding{name="clock_differs"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.subject }} differs from the others"
+          description: "Check the time with `timedatectl`."
       - alert: BrambleNodeAway
         expr: max by (job, subject) (bramble_finding{name="node_away"})
         for: 10m

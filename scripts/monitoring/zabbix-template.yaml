@@ -428,6 +428,43 @@ zabbix_export:
                   priority: AVERAGE
                   description: Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`.
                   manual_close: 'YES'
+            - uuid: '4b0b0b88d647409d8e0a40d776bbb5e2'
+              name: 'Node {#NODE}: Finding low_voltage'
+              type: DEPENDENT
+              key: 'bramble.finding.low_voltage[{#NODE}]'
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="low_voltage",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: 'ff97eeef3f92431d8808d8332bd46c12'
+                  name: 'Bramble: The voltage of {#NODE} was too low'
+                  expression: 'last(/Bramble by HTTP/bramble.finding.low_voltage[{#NODE}])>0'
+                  priority: WARNING
+                  description: Use the official power supply, or give the disk a powered hub.
+                  manual_close: 'YES'
+            - uuid: 'e59204a04eaf4e4486eac228c0e972a3'
+              name: 'Node {#NODE}: Finding clock_differs'
+              type: DEPENDENT
+              key: 'bramble.finding.clock_differs[{#NODE}]'
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="clock_differs",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '0cd8648dabb94c2c8e896a302bda4ccd'
+                  name: 'Bramble: The clock of {#NODE} differs from the others'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  priority: WARNING
+                  description: Check the time with `timedatectl`.
+                  manual_close: 'YES'
             - uuid: '34863ceaa6d240f7ae91760bdecd47b3'
               name: 'Node {#NODE}: Finding store_in_memory'
               type: DEPENDENT

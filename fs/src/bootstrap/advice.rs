@@ -4,29 +4,31 @@
 use std::path::Path;
 
 use bramble_base::mount::mount_point::MOUNT_TYPE;
+use bramble_status::MachineReader;
+use raftstore::clock::SystemClock;
 
-/// Returns the advice for the machine whose root directory is `root`.
-pub(super) fn for_machine(root: &Path, mount: &Path) -> Vec<String> {
-    let read = |file: &str| std::fs::read_to_string(root.join(file)).ok();
-    let mut advice = Vec::new();
-    let limits_memory = match read("sys/fs/cgroup/cgroup.controllers") {
-        Some(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
-        None => root.join("sys/fs/cgroup/memory").exists(),
-    };
-    if root.join("run/systemd/system").exists() && !limits_memory {
-        advice.push(
-            "this kernel cannot limit the memory of the daemon or of containers. On a Raspberry Pi, add \
-             `cgroup_enable=memory` to the line in /boot/firmware/cmdline.txt, and reboot"
-                .to_owned(),
-        );
+use super::say;
+use crate::command::admin;
+
+pub(super) fn print_for_machine() {
+    for note in MachineReader::of_this_machine().facts(&SystemClock).notes() {
+        say(&format!("note: {note}"));
     }
-    if read("etc/updatedb.conf").is_some_and(|settings| !is_pruned(&settings, mount)) {
-        advice.push(format!(
-            "updatedb (plocate or mlocate) reads all directories of the cluster every day. Add `{MOUNT_TYPE}` to PRUNEFS \
-             in /etc/updatedb.conf"
+}
+
+/// Needs the daemon, which watches the voltage and knows the clocks of the other nodes.
+pub(super) fn print_for_node(store: &Path, mount: &Path) {
+    if let Ok(status) = admin::parsed_status(store) {
+        for finding in status.machine_findings() {
+            say(&format!("WARNING: {} {}", finding.text, finding.advice));
+        }
+    }
+    if std::fs::read_to_string("/etc/updatedb.conf").is_ok_and(|settings| !is_pruned(&settings, mount)) {
+        say(&format!(
+            "note: updatedb (plocate or mlocate) reads all directories of the cluster every day. Add `{MOUNT_TYPE}` to \
+             PRUNEFS in /etc/updatedb.conf"
         ));
     }
-    advice
 }
 
 /// Whether updatedb skips the filesystem with these settings.
@@ -49,29 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "files of a test")]
-    fn only_missing_settings_are_named() {
-        let (controllers, updatedb) = ("sys/fs/cgroup/cgroup.controllers", "etc/updatedb.conf");
-        let root = tempfile::tempdir().unwrap();
-        for dir in ["run/systemd/system", "sys/fs/cgroup", "etc"] {
-            std::fs::create_dir_all(root.path().join(dir)).unwrap();
-        }
-        for (file, text, words) in [
-            (controllers, "cpu io pids\n", "cgroup_enable=memory"),
-            (controllers, "cpu memory\n", ""),
+    fn updatedb_skips_the_mount_by_its_type_or_path() {
+        for (settings, skips) in [
             (
-                updatedb,
                 "# PRUNEFS=\"fuse.bramble\"\nPRUNEFS=\"NFS\"\nPRUNEPATHS=\"/mn\"",
-                "PRUNEFS",
+                false,
             ),
-            (updatedb, "PRUNEFS = \"NFS fuse.bramble\"", ""),
-            (updatedb, "PRUNEPATHS=\"/tmp /mnt\"", ""),
+            ("PRUNEFS = \"NFS fuse.bramble\"", true),
+            ("PRUNEPATHS=\"/tmp /mnt\"", true),
         ] {
-            std::fs::write(root.path().join(file), text).unwrap();
-            let advice = for_machine(root.path(), Path::new("/mnt/cluster")).concat();
-            assert!(
-                advice.contains(words) && advice.is_empty() == words.is_empty(),
-                "{text}: {advice}"
+            assert_eq!(
+                is_pruned(settings, Path::new("/mnt/cluster")),
+                skips,
+                "{settings}"
             );
         }
     }

@@ -13,7 +13,7 @@ pub(crate) mod settle;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +41,7 @@ use self::service::StartMode;
 use super::vip::{self, VipArgs, VirtualAddress};
 use crate::command::new_node::MakeArgs;
 use crate::command::new_node::{config_of, host_name};
+use crate::command::own_address::{own_address, source_address};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::token::TokenSource;
@@ -134,6 +135,8 @@ impl Bootstrap<'_> {
         // Arguments are checked before anything is changed.
         let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
         self.check_name()?;
+        // These come first, because they can explain why a later step fails or waits.
+        advice::print_for_machine();
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
         earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
         let store = std::path::absolute(&*args.store).map_err(text)?;
@@ -184,9 +187,7 @@ impl Bootstrap<'_> {
             join_swarm(&store, &config, &args.docker_plugin)?;
         }
         let silent = settle::wait(&store, &say)?;
-        for advice in advice::for_machine(Path::new("/"), &config.mount) {
-            say(&format!("note: {advice}"));
-        }
+        advice::print_for_node(&store, &config.mount);
         if silent.is_empty() {
             say("done: the cluster is complete and clean");
         } else {
@@ -361,7 +362,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandRe
             name: config.name.clone(),
             say: &say,
         },
-        advertise: config.listen.resolve(&SystemResolver).map_err(text)?.ip(),
+        advertise: own_address(&Layout::new(Arc::new(RealDisk), store), config)?,
         say: &say,
     };
     let enrolled = runtime
@@ -421,21 +422,4 @@ fn join(store: &Path, config: &Config, peer: &NodeAddress, token: &JoinToken) ->
             Err(error) => return Err(error.to_string()),
         }
     }
-}
-
-/// The address from which this machine reaches `peer`. The kernel chooses it when a UDP socket connects, and
-/// sends nothing.
-fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
-    let any: SocketAddr = if peer.is_ipv4() {
-        ([0, 0, 0, 0], 0).into()
-    } else {
-        ([0; 16], 0).into()
-    };
-    let asked = std::net::UdpSocket::bind(any).and_then(|socket| {
-        socket.connect(peer)?;
-        socket.local_addr()
-    });
-    asked
-        .map(|local| local.ip())
-        .map_err(|error| format!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
 }

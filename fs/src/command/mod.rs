@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod daemon_error;
 pub(crate) mod new_node;
+pub(crate) mod own_address;
 pub(crate) mod runtime;
 pub(crate) mod store_arg;
 pub(crate) mod token;

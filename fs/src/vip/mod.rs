@@ -22,6 +22,7 @@ use sha2::{Digest, Sha256};
 
 use self::check::DockerArgs;
 use self::paths::keepalived_path;
+use crate::command::own_address::own_address;
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, text};
 
@@ -161,7 +162,7 @@ pub(crate) fn vip(args: VipArgs) -> CommandResult {
     let layout = Layout::new(Arc::clone(&disk), &args.store);
     let identity = Identity::load(&layout).map_err(text)?;
     let config = Config::load(&layout).map_err(text)?;
-    let own = config.listen.resolve(&SystemResolver).map_err(text)?.ip();
+    let own = own_address(&layout, &config)?;
     let settings = choose_settings(&args, &layout)?;
     let store = std::path::absolute(&*args.store).map_err(text)?;
     let input = ConfigurationInput {

@@ -30,6 +30,7 @@ mod docker;
 mod files;
 mod free_space;
 mod growth;
+mod hardware;
 mod import;
 mod kernel_cache;
 mod limits;

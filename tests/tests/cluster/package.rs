@@ -62,6 +62,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
         "./usr/share/fish/vendor_completions.d/bramble.fish",
         "./etc/bramble/environment",
         "./usr/share/bramble/monitoring/grafana-dashboard.json",
+        "./usr/lib/bramble/measure",
         "./usr/share/bramble/monitoring/prometheus-rules.yml",
         "./usr/share/bramble/monitoring/zabbix-template.yaml",
         "./usr/share/doc/bramble/copyright",

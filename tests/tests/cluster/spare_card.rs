@@ -189,6 +189,7 @@ fn a_card_installs_bramble_and_says_what_it_waits_for() {
         let said = node.run(&format!("! bramble card {wrong} 2>&1"));
         assert!(said.contains("give the whole card"), "{said}");
     }
+    node.run("mkdir -p /boot/firmware; echo rootwait cgroup_enable=memory quiet >/boot/firmware/cmdline.txt");
     // The second call replaces the token of the first.
     node.run(&format!("bramble card {card}"));
     let said = node.run(&format!("bramble card {card} --separate-disk no"));
@@ -197,6 +198,11 @@ fn a_card_installs_bramble_and_says_what_it_waits_for() {
 
     let hardware = site.with_card("spare", &card);
     let spare = hardware.boot();
+    assert_eq!(
+        spare.run("cat /boot/firmware/cmdline.txt"),
+        "cgroup_enable=memory rootwait"
+    );
+    assert!(said.contains("only on this node: quiet"), "{said}");
     wait_log(&spare, "10.77.0.1:7400: it cannot be reached");
     site.connect(&spare, 9);
     wait_log(&spare, "no node is dead");

@@ -233,6 +233,23 @@ pub struct MemberStatus {
     /// `null` if the node cannot be reached, or runs an older program.
     #[serde(default)]
     pub vitals: Option<NodeVitals>,
+    /// Unlike the vitals, also known while the node lacks its device: low voltage may be the reason.
+    #[serde(default)]
+    pub machine: Option<MachineFacts>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineFacts {
+    /// The wall clock: seconds since 1970.
+    pub clock_s: i64,
+    pub program_built_s: Option<i64>,
+    /// `null` if no daemon has seen a drop since the boot.
+    pub low_voltage_s_ago: Option<u64>,
+    pub lacks_memory_controller: bool,
+    /// Whether the kernel is too old to hand the mount to the next daemon.
+    pub cannot_continue_mount: bool,
+    pub has_default_host_name: bool,
 }
 
 /// What a node reports about itself on request.
@@ -254,6 +271,9 @@ pub struct NodeVitals {
     pub copies: Option<CopiesReport>,
     pub times: NodeTimes,
     pub wear: WearStatus,
+    /// Only between nodes. The status has it in [`MemberStatus::machine`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<MachineFacts>,
 }
 
 /// Histograms since the machine has booted. They continue when the daemon restarts.
@@ -287,6 +307,8 @@ pub struct WearStatus {
     pub filesystem_errors: Option<u64>,
     /// The device's own estimate. Only eMMC reports one.
     pub life_used_percent: Option<u64>,
+    /// Whether the device reports a write cache. If not, the kernel sends it no flush.
+    pub has_write_cache: Option<bool>,
     /// `null` unless the used space grows on most days.
     pub full_in_days: Option<u64>,
     /// The last day in half hours, the oldest first. The last sample is not complete.

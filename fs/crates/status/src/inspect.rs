@@ -40,6 +40,7 @@ use super::document::{
     MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals,
     PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
 };
+use super::machine::MachineReader;
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
 use super::wear::{DaemonCounters, WearRecorder};
@@ -80,6 +81,7 @@ pub struct InspectorParts {
     pub daemon: Box<dyn DaemonState>,
     /// Measured at the first start.
     pub device: Option<DeviceSpeed>,
+    pub machine: MachineReader,
     pub wear: Arc<WearRecorder>,
     pub alerts: Arc<AlertState>,
     pub backups: Arc<BackupService>,
@@ -209,6 +211,7 @@ impl Inspector {
             copies: Some(parts.maintenance.copies_report()),
             times,
             wear,
+            machine: Some(parts.machine.facts(&*parts.clock)),
         }
     }
 
@@ -281,12 +284,14 @@ impl Inspector {
             let status = member_status(*id, member, report, newest, age_ms);
             let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
             let has_device = temporary(&member.name).is_none();
+            let mut vitals = probed.remove(id).flatten();
             MemberStatus {
                 role: role.to_owned(),
                 // Its temporary node answers at its address.
                 reachable: reachable.contains(id) && has_device,
                 lacks_device: !has_device,
-                vitals: probed.remove(id).flatten().filter(|_| has_device),
+                machine: vitals.as_mut().and_then(|vitals| vitals.machine.take()),
+                vitals: vitals.filter(|_| has_device),
                 leaving: records.iter().any(|node| node.id == *id && node.leaving),
                 chunks_complete: status.chunks_complete
                     && knows_placement

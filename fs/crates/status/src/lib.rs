@@ -10,6 +10,7 @@ mod document;
 mod findings;
 mod inspect;
 mod json;
+mod machine;
 mod outlook;
 mod probe;
 pub mod process;
@@ -22,4 +23,5 @@ pub mod web;
 
 pub use self::document::*;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
+pub use self::machine::MachineReader;
 pub use commit::set_commit;

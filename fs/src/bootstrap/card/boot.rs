@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bramble_base::mount::mount_point;
 use bramble_data_dir::address::NodeAddress;
-use bramble_data_dir::config::Config;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::tls::Credentials;
@@ -53,7 +52,7 @@ pub(crate) fn boot() -> CommandResult {
     service::wait_healthy(store, StartMode::Systemd, &say)?;
     discard_token(store, root)?;
     // The Swarm knows the dead machine by its host name.
-    save_host_name(root, &config)?;
+    save_host_name(root, &config.name, &config.listen)?;
     rustix::system::sethostname(config.name.as_bytes()).map_err(text)?;
 
     // The filesystem comes first, because only the following steps need the internet.
@@ -70,9 +69,8 @@ pub(crate) fn boot() -> CommandResult {
         vip.configure(store, Path::new(KEEPALIVED_CONFIG))?;
         start_keepalived(machine)?;
     }
-    for advice in advice::for_machine(root, &config.mount) {
-        say(&format!("note: {advice}"));
-    }
+    advice::print_for_machine();
+    advice::print_for_node(store, &config.mount);
     say(&format!(
         "done: this machine is {} at {}. Reserve this address in your router, and prepare a new spare card",
         config.name, config.listen
@@ -171,8 +169,7 @@ fn adopt_store(machine: &dyn Machine, root: &Path, layout: &Layout, token: &Join
     Ok(())
 }
 
-fn save_host_name(root: &Path, config: &Config) -> CommandResult {
-    let name = &config.name;
+pub(super) fn save_host_name(root: &Path, name: &str, listen: &NodeAddress) -> CommandResult {
     // cloud-init would restore the name from Raspberry Pi Imager at each boot.
     let cloud_init = root.join("etc/cloud/cloud.cfg.d");
     if cloud_init.is_dir() {
@@ -182,9 +179,12 @@ fn save_host_name(root: &Path, config: &Config) -> CommandResult {
             0o644,
         )?;
     }
-    // sudo looks the host name up. But a node that listens on its name must not find a loopback address.
-    if matches!(config.listen, NodeAddress::Ip(_)) {
-        let hosts = root.join("etc/hosts");
+    // Imager has cloud-init write /etc/hosts from the template at each boot, and no setting in /etc overrides that.
+    for hosts in ["etc/hosts", "etc/cloud/templates/hosts.debian.tmpl"].map(|file| root.join(file)) {
+        // sudo looks the host name up. But a node that listens on its name must not find a loopback address.
+        if !hosts.exists() || matches!(listen, NodeAddress::Name { .. }) {
+            continue;
+        }
         let old = String::from_utf8_lossy(&read(&hosts)?).into_owned();
         let others: Vec<&str> = old
             .lines()

@@ -3,6 +3,7 @@
 //! A card can upgrade Bramble before it joins. So later programs must read the files that this one writes.
 
 pub(crate) mod boot;
+mod boot_partition;
 mod dead_node;
 mod packages;
 pub(crate) mod prepare;

@@ -15,7 +15,8 @@ use raftstore::disk::RealDisk;
 
 use super::settings::{CardSettings, wait_time};
 use super::{
-    BOOT_DIR, CARD_DIR, NodeSetup, SETTINGS_FILE, SETUP_FILE, TOKEN_FILE, discard_token, packages, write,
+    BOOT_DIR, CARD_DIR, NodeSetup, SETTINGS_FILE, SETUP_FILE, TOKEN_FILE, boot_partition, discard_token,
+    packages, write,
 };
 use crate::bootstrap::disk::{self, Device};
 use crate::bootstrap::machine::{Machine, ThisMachine};
@@ -60,9 +61,8 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
         &serde_json::to_string(&setup).map_err(text)?,
         0o600,
     )?;
-    #[expect(clippy::disallowed_methods, reason = "FAT refuses the mode that `write` sets")]
-    std::fs::write(boot.at.join(SETTINGS_FILE), settings.to_string())
-        .map_err(|error| format!("cannot write {SETTINGS_FILE}: {error}"))?;
+    boot_partition::write(&boot.at, SETTINGS_FILE, &settings.to_string())?;
+    let differences = boot_partition::carry_over(&Path::new("/").join(BOOT_DIR), &boot.at)?;
     machine.run(
         "sync",
         &[
@@ -85,6 +85,10 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
     } else {
         "It keeps its store on the card."
     });
+    if !differences.is_empty() {
+        say("These settings differ. Edit the card's boot partition if the new Pi needs them:");
+        say(&format!("    {}", differences.join("\n    ")));
+    }
     say(&format!(
         "Keep the card like a key. If you lose it, run: bramble token rm {id}"
     ));

@@ -151,3 +151,69 @@ fn only_a_fresh_system_of_the_same_architecture_is_prepared() {
             .contains("freshly flashed")
     );
 }
+
+fn directory_with(contents: &[(&str, &str)]) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    for (file, text) in contents {
+        let path = dir.path().join(file);
+        std::fs::create_dir_all(files::parent(&path)).unwrap();
+        write(&path, text, 0o644).unwrap();
+    }
+    dir
+}
+
+#[test]
+fn a_card_gets_the_safe_kernel_settings_and_the_others_are_named() {
+    let node = directory_with(&[
+        (
+            "cmdline.txt",
+            "root=A rootwait cgroup_enable=memory usb_storage.quirks=1:2:u overlayroot=tmpfs\r\n",
+        ),
+        (
+            "config.txt",
+            "#dtparam=audio=on\r\narm_64bit=1\r\n[pi5]\r\nusb_max_current_enable=1",
+        ),
+    ]);
+    let card = directory_with(&[
+        (
+            "cmdline.txt",
+            "root=B usb-storage.quirks=3:4:u rootwait systemd.run=/first",
+        ),
+        ("config.txt", "dtparam=audio=on\n\n[all]\narm_64bit=1\n"),
+    ]);
+    assert_eq!(
+        boot_partition::carry_over(&node.path().join("no-pi"), card.path()),
+        Ok(Vec::new())
+    );
+    for _ in 0..2 {
+        assert_eq!(
+            boot_partition::carry_over(node.path(), card.path()).unwrap(),
+            [
+                "cmdline.txt, only on this node: overlayroot=tmpfs",
+                "config.txt, only on this node: [pi5] usb_max_current_enable=1",
+                "config.txt, only on the card: [all] dtparam=audio=on",
+            ]
+        );
+        assert_eq!(
+            std::fs::read_to_string(card.path().join("cmdline.txt")).unwrap(),
+            "usb-storage.quirks=3:4:u,1:2:u cgroup_enable=memory root=B rootwait systemd.run=/first\n"
+        );
+    }
+}
+
+#[test]
+fn the_host_name_is_also_in_the_template_of_cloud_init() {
+    let hosts = [
+        ("etc/hosts", "127.0.1.1 spare\n::1 localhost\n"),
+        (
+            "etc/cloud/templates/hosts.debian.tmpl",
+            "127.0.1.1 {{hostname}}\n::1 localhost\n",
+        ),
+    ];
+    let root = directory_with(&hosts);
+    boot::save_host_name(root.path(), "pi-2", &"192.0.2.2".parse().unwrap()).unwrap();
+    for (file, _) in hosts {
+        let saved = std::fs::read_to_string(root.path().join(file)).unwrap();
+        assert_eq!(saved, "::1 localhost\n127.0.1.1\tpi-2\n", "{file}");
+    }
+}

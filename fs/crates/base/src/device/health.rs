@@ -72,6 +72,11 @@ impl BlockDevice {
         read(&self.ext4, "errors_count")?.parse().ok()
     }
 
+    #[must_use]
+    pub fn has_write_cache(&self) -> Option<bool> {
+        read(&self.disk, "queue/write_cache").map(|mode| mode == "write back")
+    }
+
     /// The lower end of an eMMC's estimate, for its cells or for its spare blocks.
     #[must_use]
     pub fn life_used_percent(&self) -> Option<u64> {
@@ -117,6 +122,14 @@ mod tests {
         let device = BlockDevice::find(dir.path(), "179:2").unwrap();
         assert_eq!(device.written_bytes(), Some(7000 * 512));
         assert_eq!(device.filesystem_written_bytes(), Some(9 << 10));
+        for (mode, has_cache) in [
+            ("", None),
+            ("write back", Some(true)),
+            ("write through", Some(false)),
+        ] {
+            write("mmcblk0/queue/write_cache", mode);
+            assert_eq!(device.has_write_cache(), has_cache);
+        }
         for (life, spares, percent) in [
             ("0x00 0x00", "0x00", None),
             ("0x01 0x0a", "0x01", Some(90)),

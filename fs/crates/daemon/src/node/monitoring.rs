@@ -11,7 +11,7 @@ use bramble_data_dir::layout::Store;
 use bramble_data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
 use bramble_status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
 use bramble_status::wear::WearRecorder;
-use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover};
+use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover, MachineReader};
 use raftstore::blocking;
 use raftstore::clock::Clock;
 use tokio::task::JoinSet;
@@ -125,6 +125,7 @@ impl Monitoring {
             installed: Arc::clone(&shared.installed),
             clock: Arc::clone(&shared.clock),
             checksums: Arc::clone(&shared.checksums),
+            machine: MachineReader::of_this_machine(),
             wear: Arc::clone(&wear),
             alerts: Arc::clone(&alerts),
             backups: Arc::clone(&backups),
@@ -153,6 +154,11 @@ impl Monitoring {
 
     /// Starts the periodic check. It sends the alerts, and its readings make up the history of the device.
     pub(crate) fn start(&self, tasks: &mut JoinSet<()>, clock: Arc<dyn Clock>) {
+        let machine = MachineReader::of_this_machine();
+        for note in machine.facts(&*clock).notes() {
+            tracing::info!("{note}");
+        }
+        tasks.spawn_boxed(machine.watch_voltage());
         let inspector = Arc::clone(&self.inspector);
         let mut watch = AlertWatch::new(
             Arc::clone(&self.alerts.state),

@@ -17,7 +17,7 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 19] = [
+pub(super) const RULES: [AlertRule; 21] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
@@ -25,6 +25,8 @@ pub(super) const RULES: [AlertRule; 19] = [
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
     rule(FindingKind::DeviceFailed,   60,    "{} has a working device again."),
     rule(FindingKind::StoreInMemory,  60,    "The store of {} is on a device now."),
+    rule(FindingKind::LowVoltage,     0,     "The voltage of {} has not dropped again."),
+    rule(FindingKind::ClockDiffers,   600,   "The clock of {} agrees with the others."),
     rule(FindingKind::DeviceFull,     600,   "The device of {} has enough space again."),
     rule(FindingKind::VolumeFull,     600,   "The volume {} needs no more space."),
     rule(FindingKind::DamageRepeated, 0,     "The device of {} has had no new damage."),

@@ -4,6 +4,7 @@ mod backups;
 mod cluster;
 mod devices;
 mod finding;
+mod machines;
 mod nodes;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ impl Status {
             findings.extend(devices::full(node, &self.largest_snapshots));
             findings.extend(devices::aging(node));
         }
+        findings.extend(self.machine_findings());
         if has_quorum {
             findings.extend(cluster::too_small(self));
         }

@@ -151,3 +151,46 @@ fn backups_are_reported_when_they_fail_or_are_overdue() {
     assert_eq!(found(&|all| all.error = error()), "backup_failing");
     assert_eq!(found(&|all| all.outside.extend(error())), "files_not_saved");
 }
+
+#[test]
+fn low_voltage_is_reported_for_two_days() {
+    for (ago_s, found) in [
+        (0, "low_voltage"),
+        (2 * DAY_S - 1, "low_voltage"),
+        (2 * DAY_S, ""),
+    ] {
+        let mut status = three();
+        status.cluster.nodes[1]
+            .machine
+            .get_or_insert_default()
+            .low_voltage_s_ago = Some(ago_s);
+        assert_eq!(names(&status).concat(), found);
+    }
+}
+
+#[test]
+fn a_clock_is_named_unless_most_clocks_agree_with_it() {
+    for (clocks_s, subjects, words) in [
+        (&[0, 120, 60][..], "", "OK"),
+        (&[5000], "", "OK"),
+        (
+            &[0, 17_280_000, 17_280_001],
+            "pi-1",
+            "200 days behind that of pi-2",
+        ),
+        (&[0, 0, 121], "pi-3", "2 minutes ahead of that of pi-1"),
+        (&[i64::MIN, i64::MAX], "pi-1 pi-2", "LOOK"),
+    ] {
+        let mut status = three();
+        for (node, clock_s) in status.cluster.nodes.iter_mut().zip(clocks_s) {
+            node.machine.get_or_insert_default().clock_s = *clock_s;
+        }
+        let named: Vec<_> = status
+            .findings()
+            .into_iter()
+            .map(|finding| finding.subject)
+            .collect();
+        assert_eq!(named.join(" "), subjects);
+        assert!(status.headline().contains(words), "{}", status.headline());
+    }
+}

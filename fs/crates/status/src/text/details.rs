@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use bramble_base::human::{human_bytes, human_millis, human_time};
 
 use crate::commit::version_text;
-use crate::document::{DeviceStatus, MeasuredStatus, Status, WearStatus, WebStatus};
+use crate::document::{DeviceStatus, MachineFacts, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::findings::FindingKind;
 use crate::outlook::FaultTolerance;
 
@@ -127,6 +127,7 @@ impl Status {
                 let _ = writeln!(text, "wear      {}: {}", node.name, vitals.wear.line());
             }
         }
+        text.push_str(&self.machine_lines());
         let targets: Vec<_> = self
             .alerts
             .targets
@@ -154,6 +155,25 @@ impl Status {
             .chain(&self.problems())
         {
             let _ = writeln!(text, "WARNING   {warning}");
+        }
+        text
+    }
+
+    fn machine_lines(&self) -> String {
+        let mut text = String::new();
+        for node in &self.cluster.nodes {
+            let has_cache = node
+                .vitals
+                .as_ref()
+                .and_then(|vitals| vitals.wear.has_write_cache);
+            let cache = has_cache.map(|has_cache| match has_cache {
+                true => "the device reports a write cache, which fsync flushes",
+                false => "the device reports no write cache. If it hides one, a power cut can lose synced data: see HARDWARE.md",
+            });
+            let notes = node.machine.iter().flat_map(MachineFacts::notes);
+            for note in notes.chain(cache.map(str::to_owned)) {
+                let _ = writeln!(text, "machine   {}: {note}", node.name);
+            }
         }
         text
     }

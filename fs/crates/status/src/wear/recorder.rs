@@ -95,6 +95,7 @@ impl WearRecorder {
         let wear = WearStatus {
             filesystem_errors: device.and_then(BlockDevice::filesystem_errors),
             life_used_percent: device.and_then(BlockDevice::life_used_percent),
+            has_write_cache: device.and_then(BlockDevice::has_write_cache),
             ..history.status(last.space.available_bytes)
         };
         (history.times.clone(), wear)

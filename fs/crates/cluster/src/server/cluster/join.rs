@@ -208,7 +208,8 @@ impl ClusterService {
         }
         if is_here || liveness.is_live(old.id) {
             return Err(WireError::Refused(format!(
-                "the name {} is in use by a node that is running at {}: choose another with --name",
+                "the name {} is in use by a node that is running at {}: choose another with --name. For \
+                 Docker Swarm, change the host name instead",
                 old.name, old.listen
             )));
         }

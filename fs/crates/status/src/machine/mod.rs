@@ -1,0 +1,115 @@
+//! Reads the facts about a machine that can hurt a node. `findings/machines.rs` judges them, for `status` and `bootstrap`.
+
+#[cfg(test)]
+mod tests;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_data_dir::files;
+use raftstore::clock::Clock;
+use raftstore::disk::RealDisk;
+
+use crate::document::MachineFacts;
+
+/// Names a directory that stands in for `/`, so that a test can imitate a machine.
+const ROOT_VARIABLE: &str = "BRAMBLE_MACHINE_ROOT";
+/// The kernel shows even the shortest drop for two seconds, and then forgets it.
+const VOLTAGE_INTERVAL: Duration = Duration::from_secs(1);
+/// A sensor's driver can be loaded after the daemon has started.
+const SENSOR_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// The uptime at the last drop. It lies in memory, because a drop can take the disk away and end the daemon.
+const LOW_VOLTAGE_FILE: &str = "run/bramble-low-voltage";
+
+#[derive(Debug, Clone)]
+pub struct MachineReader {
+    root: PathBuf,
+}
+
+impl MachineReader {
+    #[must_use]
+    pub fn of_this_machine() -> Self {
+        let root = std::env::var_os(ROOT_VARIABLE).unwrap_or_else(|| "/".into());
+        Self { root: root.into() }
+    }
+
+    #[must_use]
+    pub fn facts(&self, clock: &dyn Clock) -> MachineFacts {
+        let clock_s = clock.wall().sec;
+        let host_name = self.read("proc/sys/kernel/hostname").unwrap_or_default();
+        // dpkg gives the program the time of its build. The running program's inode is in memory, so this never waits.
+        let built_s = self
+            .root
+            .join("proc/self/exe")
+            .metadata()
+            .map(|program| program.mtime());
+        MachineFacts {
+            clock_s,
+            program_built_s: built_s.ok(),
+            low_voltage_s_ago: self.low_voltage_s_ago(),
+            lacks_memory_controller: self.lacks_memory_controller(),
+            cannot_continue_mount: !bramble_fuse::can_be_continued(),
+            has_default_host_name: host_name.split('.').next() == Some("raspberrypi"),
+        }
+    }
+
+    /// Records drops of the voltage, until the node stops.
+    pub async fn watch_voltage(self) {
+        let sensor = loop {
+            match self.voltage_sensor() {
+                Some(sensor) => break sensor,
+                None => task::next_round(SENSOR_SEARCH_INTERVAL).await,
+            }
+        };
+        loop {
+            if self.has_alarm(&sensor)
+                && let Some(uptime_s) = self.uptime_s()
+                && let Err(error) =
+                    files::replace_json(&RealDisk, &self.root.join(LOW_VOLTAGE_FILE), &uptime_s)
+            {
+                tracing::debug!(%error, "cannot record the low voltage");
+            }
+            task::next_round(VOLTAGE_INTERVAL).await;
+        }
+    }
+
+    fn low_voltage_s_ago(&self) -> Option<u64> {
+        if self.has_alarm(&self.voltage_sensor()?) {
+            return Some(0);
+        }
+        let dropped_s = self.read(LOW_VOLTAGE_FILE)?.parse().ok()?;
+        self.uptime_s()?.checked_sub(dropped_s)
+    }
+
+    fn voltage_sensor(&self) -> Option<PathBuf> {
+        let class = Path::new("sys/class/hwmon");
+        let sensors = self.root.join(class).read_dir().ok()?.flatten();
+        sensors
+            .map(|sensor| class.join(sensor.file_name()))
+            .find(|sensor| self.read(sensor.join("name")).as_deref() == Some("rpi_volt"))
+    }
+
+    fn has_alarm(&self, sensor: &Path) -> bool {
+        self.read(sensor.join("in0_lcrit_alarm")).as_deref() == Some("1")
+    }
+
+    fn uptime_s(&self) -> Option<u64> {
+        self.read("proc/uptime")?.split('.').next()?.parse().ok()
+    }
+
+    fn lacks_memory_controller(&self) -> bool {
+        let has_controller = match self.read("sys/fs/cgroup/cgroup.controllers") {
+            Some(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
+            None => self.root.join("sys/fs/cgroup/memory").exists(),
+        };
+        // Without systemd, the control groups may not be mounted.
+        !has_controller && self.root.join("run/systemd/system").exists()
+    }
+
+    fn read(&self, file: impl AsRef<Path>) -> Option<String> {
+        let text = std::fs::read_to_string(self.root.join(file)).ok()?;
+        Some(text.trim().to_owned())
+    }
+}

@@ -1,0 +1,49 @@
+//! Finds the IP address at which other machines reach this one.
+
+use std::net::{IpAddr, SocketAddr};
+
+use bramble_data_dir::address::{NodeAddress, SystemResolver};
+use bramble_data_dir::config::Config;
+use bramble_data_dir::layout::{self, Layout};
+
+use super::text;
+
+/// Reserved for documentation, so only a default route leads there.
+const DISTANT_ADDRESSES: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
+
+/// The node's address for Swarm and keepalived.
+pub(crate) fn own_address(layout: &Layout, config: &Config) -> Result<IpAddr, String> {
+    let resolved = config.listen.resolve(&SystemResolver).map_err(text)?.ip();
+    if !matches!(&config.listen, NodeAddress::Name { host, .. } if host.to_lowercase().ends_with(".local")) {
+        return Ok(resolved);
+    }
+    // avahi answers the machine's own name with the address of any interface, also of Docker's bridges.
+    let members = layout::load_members(layout);
+    let others = members
+        .iter()
+        .filter(|(_, member)| member.listen != config.listen.to_string());
+    let routed = others
+        .map(|(_, member)| member.listen.as_str())
+        .chain(DISTANT_ADDRESSES)
+        .filter_map(|address| address.parse::<NodeAddress>().ok()?.resolve(&SystemResolver).ok())
+        .filter(|address| address.is_ipv4() == resolved.is_ipv4())
+        .find_map(|address| source_address(address).ok());
+    Ok(routed.unwrap_or(resolved))
+}
+
+/// The address from which this machine reaches `peer`. The kernel chooses it when a UDP socket connects, and
+/// sends nothing.
+pub(crate) fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
+    let any: SocketAddr = if peer.is_ipv4() {
+        ([0, 0, 0, 0], 0).into()
+    } else {
+        ([0; 16], 0).into()
+    };
+    let asked = std::net::UdpSocket::bind(any).and_then(|socket| {
+        socket.connect(peer)?;
+        socket.local_addr()
+    });
+    asked
+        .map(|local| local.ip())
+        .map_err(|error| format!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
+}
