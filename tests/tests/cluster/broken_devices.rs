@@ -277,12 +277,17 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
         machine.wait_state("bramble.service", "active");
     };
 
-    let before = daemon();
-    machine.run("fsfreeze -f /var/lib/bramble");
-    let copy = break_device(&disk);
-    let _ = machine.try_run("fsfreeze -u /var/lib/bramble");
-    machine.run(&format!("udevadm trigger --action=remove {disk}"));
-    goes_on(&before, false);
+    let pull = |disk: &str| {
+        let before = daemon();
+        machine.run("fsfreeze -f /var/lib/bramble");
+        let copy = break_device(disk);
+        let _ = machine.try_run("fsfreeze -u /var/lib/bramble");
+        machine.run(&format!("udevadm trigger --action=remove {disk}"));
+        goes_on(&before, false);
+        copy
+    };
+
+    let copy = pull(&disk);
     // The kernel still has the loop device, so the daemon does not unmount its filesystem.
     let _ = machine.try_run("umount -l /var/lib/bramble");
     assert!(!machine.try_run("mountpoint -q /var/lib/bramble"));
@@ -301,6 +306,18 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
     machine.run(&format!("udevadm trigger --action=add {disk}"));
     goes_on(&before, true);
     machine.wait_state("var-lib-bramble.mount", "active");
+
+    // After a reset, the old filesystem is still in use, so udev's request for the mount is lost. A loop device causes
+    // further events, which must not repeat that request.
+    machine.run("rm /usr/lib/udev/rules.d/90-bramble.rules; udevadm control --reload");
+    machine.run("systemd-run --quiet sh -c 'exec sleep infinity </var/lib/bramble'");
+    let disk = machine.plug(&pull(&disk));
+    let before = daemon();
+    machine.run(&format!("udevadm trigger --action=add {disk}"));
+    machine.run("udevadm settle");
+    machine.run("umount -l /var/lib/bramble");
+    goes_on(&before, true);
+
     machine.run("systemctl stop tenant.service");
     let written = lines();
     assert_eq!(

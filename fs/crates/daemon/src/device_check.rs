@@ -2,15 +2,12 @@
 
 use std::fmt::Display;
 use std::io;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bramble_base::mount::mount_table;
 use bramble_data_dir::config::ConfigError;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Identity, Layout, StoreError};
-use rustix::mount::UnmountFlags;
 
 use super::node::start_error::StartError;
 use super::run_error::RunError;
@@ -93,59 +90,4 @@ fn is_unreadable(error: &StoreError) -> bool {
 
 fn first_line(error: &dyn Display) -> String {
     error.to_string().lines().next().unwrap_or_default().to_owned()
-}
-
-/// Unmounts the filesystem that contains `path` if its device is gone, for example because somebody has unplugged it.
-/// No other device can be mounted there before.
-pub(super) fn unmount_if_gone(path: &Path) {
-    let mounts = mount_table::read_own().unwrap_or_default();
-    let exists = |device: &str| Path::new("/sys/dev/block").join(device).exists();
-    let Some(mount) = gone_mount(&mounts, path, exists) else {
-        return;
-    };
-    match rustix::mount::unmount(&mount, UnmountFlags::DETACH) {
-        Ok(()) => tracing::warn!(mount, "unmounted the filesystem of a device that is gone"),
-        Err(error) => tracing::warn!(mount, %error, "cannot unmount the filesystem of a device that is gone"),
-    }
-}
-
-/// Returns the mount point that contains `path` if its device does not exist any more. `mounts` has the format of
-/// `/proc/self/mountinfo`.
-fn gone_mount(mounts: &str, path: &Path, exists: impl Fn(&str) -> bool) -> Option<String> {
-    let mount = mount_table::containing(mounts, path)?;
-    let (device, at) = (mount.device, mount.point());
-    // Filesystems without a device have the major number 0.
-    (at != "/" && !device.starts_with("0:") && !exists(device)).then_some(at)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_filesystem_of_a_device_that_is_gone_is_unmounted() {
-        const MOUNTS: &str = "\
-22 1 179:2 / / rw,noatime - ext4 /dev/mmcblk0p2 rw
-23 22 0:20 / /run rw - tmpfs tmpfs rw
-24 22 8:1 / /var/lib/bramble rw - ext4 /dev/sda1 rw
-25 22 8:17 / /var/lib/other rw - ext4 /dev/sdb1 rw
-";
-        let store = Path::new("/var/lib/bramble/store");
-        let gone = |path: &str, device: &str| gone_mount(MOUNTS, Path::new(path), |found| found != device);
-        assert_eq!(
-            gone("/var/lib/bramble/store", "8:1"),
-            Some("/var/lib/bramble".into())
-        );
-        assert_eq!(gone("/var/lib/bramble/store", "8:17"), None);
-        assert_eq!(gone("/srv/store", "179:2"), None);
-        assert_eq!(gone("/run/store", "0:20"), None);
-        assert_eq!(gone_mount("", store, |_| false), None);
-    }
-
-    #[test]
-    fn an_unplugged_device_with_a_space_in_its_mount_point_is_unmounted() {
-        let mounts = r"24 22 8:1 / /media/USB\040DISK rw - ext4 /dev/sda1 rw";
-        let gone = gone_mount(mounts, Path::new("/media/USB DISK/store"), |_| false);
-        assert_eq!(gone.as_deref(), Some("/media/USB DISK"));
-    }
 }

@@ -11,6 +11,7 @@ pub mod offline;
 mod predecessor;
 pub mod process;
 mod readiness;
+mod remount;
 pub mod run;
 mod run_error;
 mod shutdown;

@@ -32,6 +32,7 @@ use super::process::signals::Signals;
 use super::process::systemd::Watchdog;
 use super::process::{failed_starts, fd_store, malloc};
 use super::readiness::{report_ready, report_waiting};
+use super::remount;
 use super::run_error::RunError;
 use super::shutdown::shut_down;
 use super::temporary::{OwnDevice, TemporaryEnd};
@@ -176,6 +177,9 @@ async fn serve(
             let what = cause
                 .unwrap_or_else(|_| DaemonFailure::Fatal("its changes can no longer be committed".into()));
             diagnose(what, node, mounted.stage(), device).await
+        }
+        () = remount::unplugged(node.store().layout.root()) => {
+            diagnose(DaemonFailure::Fatal("its device is gone".into()), node, mounted.stage(), device).await
         }
         () = program.replaced() => EndCause::ProgramReplaced,
         end = device.ready(node) => match end {

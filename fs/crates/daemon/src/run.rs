@@ -26,6 +26,7 @@ use super::lifecycle::ProcessParts;
 use super::predecessor::{self, Predecessor};
 use super::process::pid_file::PidFile;
 use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, memory_lock, panics};
+use super::remount;
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
 
@@ -65,6 +66,7 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
                 predecessor::forget_mount();
             }
             logging::print_error(&format!("bramble: {error}"));
+            remount::before_exit(store);
         }
     }
     // Tasks may still use the store, so the locks must last as long as the process.

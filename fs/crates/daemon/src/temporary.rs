@@ -19,15 +19,17 @@ use bramble_data_dir::memory_dir::{DeviceFailure, MemoryDir};
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::AddTemporaryNodeRequest;
 use bramble_proto::cluster_client::ClusterClient;
+use parking_lot::Mutex;
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::device_check::{check_device, device_failure, unmount_if_gone};
+use super::device_check::{check_device, device_failure};
 use super::node::RunningNode;
 use super::predecessor;
 use super::process::{failed_starts, fd_store};
+use super::remount::Remounter;
 use super::run_error::{RunError, TemporaryError};
 
 /// The store may take this part of the machine's memory: 1/4.
@@ -65,6 +67,7 @@ pub(super) struct OwnDevice {
     memory: MemoryDir,
     /// Why this daemon must continue the mount without the device.
     failure: Option<DeviceFailure>,
+    remounter: Arc<Mutex<Remounter>>,
 }
 
 impl OwnDevice {
@@ -77,7 +80,11 @@ impl OwnDevice {
         if failure.is_none() && discard_store(&memory) {
             memory.clear_failure();
         }
-        Self { memory, failure }
+        Self {
+            memory,
+            failure,
+            remounter: Arc::default(),
+        }
     }
 
     /// The node's configuration, if the device has failed.
@@ -305,14 +312,12 @@ impl OwnDevice {
     /// Whether the device can be used, and has a store of this cluster. If so, returns whether that store is a new
     /// one.
     async fn check(&self) -> Option<bool> {
-        let memory = self.memory.clone();
+        let (memory, remounter) = (self.memory.clone(), Arc::clone(&self.remounter));
         let check = move || {
             let store = memory.device_store();
             let owner = Identity::load(memory.copies()).ok()?;
             let found = check_device(&store);
-            if found.is_err() {
-                unmount_if_gone(store.root());
-            }
+            remounter.lock().attempt(store.root());
             let found = found.ok().filter(|found| found.cluster_id == owner.cluster_id);
             found.map(|found| found.node_id != owner.node_id)
         };

@@ -1,0 +1,148 @@
+//! Notices that the store's disk was unplugged, and mounts it again.
+//!
+//! A USB disk that resets is back within a second, as another device. Its old filesystem is still in use then, so
+//! systemd ignores the only request for a mount that udev sends.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use bramble_base::mount::mount_table;
+use bramble_base::task;
+use rustix::fs::{major, minor};
+use rustix::mount::UnmountFlags;
+
+/// For each time that a disk is plugged in. A damaged filesystem must become free for a repair by hand.
+const REQUESTS_MAX: u32 = 5;
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns once the device of `store` is gone. An idle node writes nothing, so no error would tell it.
+pub(super) async fn unplugged(store: &Path) {
+    let device = std::fs::metadata(store).map(|store| device_number(store.dev()));
+    // A filesystem may have no device, and a container may not show it.
+    let Some(device) = device.ok().filter(|device| is_present(device)) else {
+        return std::future::pending().await;
+    };
+    while is_present(&device) {
+        task::next_round(PRESENCE_INTERVAL).await;
+    }
+}
+
+fn device_number(device: u64) -> String {
+    format!("{}:{}", major(device), minor(device))
+}
+
+fn is_present(device: &str) -> bool {
+    Path::new("/sys/dev/block").join(device).exists()
+}
+
+/// Brings the disk back for a temporary node.
+#[derive(Debug, Default)]
+pub(super) struct Remounter {
+    /// The kernel makes a new device file each time that the disk is plugged in.
+    device_inode: u64,
+    requests_left: u32,
+}
+
+impl Remounter {
+    /// Blocks, but does not wait for the mount.
+    pub(super) fn attempt(&mut self, store: &Path) {
+        unmount_if_gone(store);
+        self.mount_if_plugged(store);
+    }
+
+    fn mount_if_plugged(&mut self, store: &Path) {
+        let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        let Some((device, point)) = fstab_entry(&fstab, store) else {
+            return;
+        };
+        // A request for an absent disk would wait, and collide with `bramble bootstrap --disk` for a new one.
+        let Ok(device) = std::fs::metadata(device) else {
+            return;
+        };
+        let mounts = mount_table::read_own().unwrap_or_default();
+        let number = device_number(device.rdev());
+        match mount_table::mounted_on(&mounts, Path::new(point)).last() {
+            Some(mount) if mount.device == number => self.note_mounted(device.ino()),
+            None if self.take_request(device.ino()) => request_mount(point),
+            _ => {}
+        }
+    }
+
+    /// If this device is unmounted later, the administrator has done that.
+    fn note_mounted(&mut self, device_inode: u64) {
+        (self.device_inode, self.requests_left) = (device_inode, 0);
+    }
+
+    fn take_request(&mut self, device_inode: u64) -> bool {
+        if self.device_inode != device_inode {
+            (self.device_inode, self.requests_left) = (device_inode, REQUESTS_MAX);
+        }
+        let left = self.requests_left;
+        self.requests_left = left.saturating_sub(1);
+        left > 0
+    }
+}
+
+/// Brings the disk back for the next daemon, if no temporary node follows. The process must end next: its open files
+/// belong to the old filesystem, and its paths would lead to the new one.
+pub(super) fn before_exit(store: &Path) {
+    if unmount_if_gone(store) {
+        Remounter::default().mount_if_plugged(store);
+    }
+}
+
+/// systemd also checks the filesystem. The daemon's sandbox has no access to disks.
+fn request_mount(point: &str) {
+    if !sd_notify::booted().unwrap_or(false) {
+        return;
+    }
+    match Command::new("systemctl")
+        .args(["--no-block", "start", point])
+        .output()
+    {
+        Ok(output) if output.status.success() => tracing::info!(point, "asked systemd to mount the device"),
+        answer => tracing::warn!(point, ?answer, "cannot ask systemd to mount the device"),
+    }
+}
+
+/// Returns the device file and the mount point of the filesystem that contains `path`.
+fn fstab_entry<'t>(fstab: &'t str, path: &Path) -> Option<(PathBuf, &'t str)> {
+    let lines = fstab.lines().map(str::split_whitespace);
+    let (source, point) = lines
+        .filter_map(|mut fields| fields.next().zip(fields.next()))
+        .filter(|(source, point)| !source.starts_with('#') && path.starts_with(point))
+        .max_by_key(|(_, point)| point.len())?;
+    let device = match source.split_once('=') {
+        Some((tag, value)) => format!("/dev/disk/by-{}/{}", tag.to_lowercase(), value.trim_matches('"')),
+        None => source.to_owned(),
+    };
+    Some((device.into(), point))
+}
+
+/// Unmounts the filesystem that contains `path` if its device is gone, for example because somebody has unplugged it.
+/// No other device can be mounted there before. Returns whether the device is gone.
+fn unmount_if_gone(path: &Path) -> bool {
+    let mounts = mount_table::read_own().unwrap_or_default();
+    let Some(mount) = gone_mount(&mounts, path, is_present) else {
+        return false;
+    };
+    match rustix::mount::unmount(&mount, UnmountFlags::DETACH) {
+        Ok(()) => tracing::warn!(mount, "unmounted the filesystem of a device that is gone"),
+        Err(error) => tracing::warn!(mount, %error, "cannot unmount the filesystem of a device that is gone"),
+    }
+    true
+}
+
+/// Returns the mount point that contains `path` if its device does not exist any more. `mounts` has the format of
+/// `/proc/self/mountinfo`.
+fn gone_mount(mounts: &str, path: &Path, exists: impl Fn(&str) -> bool) -> Option<String> {
+    let mount = mount_table::containing(mounts, path)?;
+    let (device, at) = (mount.device, mount.point());
+    // Filesystems without a device have the major number 0.
+    (at != "/" && !device.starts_with("0:") && !exists(device)).then_some(at)
+}
+
+#[cfg(test)]
+mod tests;
