@@ -42,6 +42,9 @@ need_packages_unstarted() {
     trap - EXIT
 }
 
+# shellcheck disable=SC2016 # apt expands the field
+debian_mirror() { apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1; }
+
 rust_version() { cargo --version 2>/dev/null | cut -d' ' -f2; }
 
 # recent_rust VERSION: whether this version can build Bramble.

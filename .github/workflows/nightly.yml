@@ -31,6 +31,7 @@ jobs:
           - full spare-card
           - full upgrade
           - full arm64
+          - full guests
           - full install
           - hunt
     steps:

@@ -41,9 +41,30 @@ jobs:
           name: packages
           path: target/packages/*.deb
 
+  # Runs the package that will be published on arm64 kernels.
+  arm64:
+    needs: build
+    runs-on: ubuntu-latest
+    container:
+      image: debian:12
+      options: --privileged
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages
+          path: target/packages
+      - run: BRAMBLE_TEST_ARM64_PACKAGE=$(ls target/packages/*_arm64.deb) scripts/test full guests arm64
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: arm64 guests ${{ github.run_attempt }}
+          path: target/test-logs
+
   # A separate job, so that the build scripts of dependencies cannot read the key.
   sign:
-    needs: [test, dependencies, build]
+    needs: [test, dependencies, build, arm64]
     runs-on: ubuntu-latest
     permissions:
       contents: write

@@ -1,6 +1,7 @@
 # The cluster tests: real daemons, mounts and faults. Part of scripts/test.
 # shellcheck shell=sh
 
+FSX=fsx@0.3.2
 MOUNT_NEEDS="root, /dev/fuse and the right to mount"
 
 # A container can deny mounts to root.
@@ -13,7 +14,7 @@ install_cluster_tools() {
     install_quick_packages
     want_packages ansible-core apt-utils busybox-static curl docker.io git gnupg iputils-ping keepalived libacl1-dev \
         mariadb-client-core mariadb-server-core openssh-sftp-server postgresql prometheus restic rsync strace stress-ng systemd udev
-    for tool in pjdfstest@0.2.2 fsx@0.3.2; do
+    for tool in pjdfstest@0.2.2 "$FSX"; do
         # Fast if this version is already installed. An unoptimised build is enough, because the filesystem
         # takes most of the time.
         cargo install --debug --locked --quiet --target-dir "$CARGO_TARGET_DIR/tools-build" --root "$CARGO_TARGET_DIR/tools" "$tool"

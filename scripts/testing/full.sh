@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites spare-card upgrade arm64 install"
+FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites spare-card upgrade arm64 guests install"
 
 # Goes on after a failed part, because a run takes hours.
 full() {
@@ -51,6 +51,7 @@ full_cluster() {
     if [ "$part" = cluster ]; then select_cluster 'quick|all' "$filter"; else select_cluster "full $part" "$filter"; fi
     case $part in
         cluster) check_readme ;;
+        guests) install_guests ;;
         measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
         sites) install_sites ;;

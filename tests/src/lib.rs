@@ -20,6 +20,7 @@ pub mod database;
 pub mod docker;
 pub mod failure;
 pub mod gluster;
+pub mod guest;
 pub mod half_joins;
 pub mod images;
 pub mod inbox;

@@ -102,7 +102,15 @@ impl Network {
         format!("--net=/run/netns/{netns}")
     }
 
-    fn ip(&self, node: usize) -> String {
+    /// The namespace with the bridge.
+    pub(crate) fn switch(&self) -> &str {
+        let Self::Namespaces { switch } = self else {
+            panic!("a loopback network has no switch")
+        };
+        switch
+    }
+
+    pub(crate) fn ip(&self, node: usize) -> String {
         match self {
             Self::Loopback { first } => {
                 let node = u32::try_from(node).expect("few nodes");
@@ -121,9 +129,7 @@ impl Network {
     /// Opens a port that the nodes reach through their cables.
     #[must_use]
     pub fn listen_at_switch(&self) -> TcpListener {
-        let Self::Namespaces { switch } = self else {
-            panic!("a loopback network has no switch")
-        };
+        let switch = self.switch();
         let ip = self.ip(249);
         run(
             "ip",
@@ -137,13 +143,7 @@ impl Network {
                 "bridge",
             ],
         );
-        let netns = std::fs::File::open(format!("/run/netns/{switch}")).unwrap();
-        // The socket stays in the namespace when this thread ends.
-        let bind = move || {
-            rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
-            TcpListener::bind((ip, 0)).unwrap()
-        };
-        std::thread::spawn(bind).join().unwrap()
+        in_netns(switch, || TcpListener::bind((ip, 0)).unwrap())
     }
 
     /// Cuts a node's cable at the switch. Everything that is sent from or to the node is lost silently.
@@ -261,6 +261,16 @@ impl Network {
             .status
             .success()
     }
+}
+
+/// Opens a socket in a network namespace. The socket stays there when the thread ends.
+pub(crate) fn in_netns<T: Send>(name: &str, open: impl FnOnce() -> T + Send) -> T {
+    let netns = std::fs::File::open(format!("/run/netns/{name}")).unwrap();
+    let enter = || {
+        rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
+        open()
+    };
+    std::thread::scope(|scope| scope.spawn(enter).join().unwrap())
 }
 
 fn add_netns(janitor: &Janitor, name: &str) {

@@ -30,6 +30,7 @@ mod docker;
 mod files;
 mod free_space;
 mod growth;
+mod guests;
 mod hardware;
 mod import;
 mod kernel_cache;
