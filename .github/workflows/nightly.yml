@@ -28,6 +28,7 @@ jobs:
           - full aged
           - full monitoring
           - full sites
+          - full backups
           - full spare-card
           - full upgrade
           - full arm64
@@ -46,6 +47,12 @@ jobs:
       - name: Choose the small WordPress, because the large one needs 35 GB
         if: matrix.command == 'full sites'
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
+      - name: Install micromamba, which fetches the S3 server
+        if: matrix.command == 'full backups'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: scripts/test ${{ matrix.command }}
       - if: always()
         uses: actions/upload-artifact@v4

@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites spare-card upgrade arm64 guests install"
+FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites backups spare-card upgrade arm64 guests install"
 
 # Goes on after a failed part, because a run takes hours.
 full() {
@@ -55,6 +55,10 @@ full_cluster() {
         measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
         sites) install_sites ;;
+        backups)
+            [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
+            [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
+            ;;
         upgrade) [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release ;;
     esac
     # The long tests measure, so each has the machine to itself.
@@ -71,6 +75,28 @@ install_sites() {
     rm -rf "$BRAMBLE_TEST_WORDPRESS"
     mkdir "$BRAMBLE_TEST_WORDPRESS"
     (cd "$BRAMBLE_TEST_WORDPRESS" && apt-get -qq download wordpress wordpress-theme-twentytwentythree)
+}
+
+# Only unpacks the packages: two versions of restic cannot be installed, and an installed sshd would start at each boot.
+unpack_backup_tools() {
+    command -v micromamba >/dev/null || die "the S3 server comes from conda-forge: install micromamba"
+    want_packages debian-archive-keyring libwrap0 openssh-client
+    tools=$CARGO_TARGET_DIR/backup-tools
+    export BRAMBLE_TEST_BACKUP_TOOLS="$tools"
+    rm -rf "$tools"
+    mkdir -p "$tools/sshd"
+    (cd "$tools/sshd" && apt-get -qq download openssh-server && dpkg -x ./*.deb .)
+    for suite in bookworm trixie; do (
+        mkdir -p "$tools/$suite/lists/partial"
+        cd "$tools/$suite" || exit
+        echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $suite main" >sources.list
+        set -- -qq -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" \
+            -o "Dir::Cache=$PWD" -o Dir::State::Status=/dev/null
+        apt-get "$@" update
+        apt-get "$@" download restic
+        dpkg -x ./*.deb .
+    ); done
+    micromamba create --yes --quiet --prefix "$tools/conda" --channel conda-forge rclone
 }
 
 # Builds the newest release in CHANGELOG.md that has another version. Its heading names its commit, or it has a tag.

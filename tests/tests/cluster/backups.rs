@@ -1,8 +1,12 @@
 //! Real daemons save volumes with the real restic, and bring them back. The tests print what the administrator sees.
 
+mod damage;
 mod expiry;
 mod faults;
+mod matrix;
+mod setup;
 mod site;
+mod whole_tree;
 mod wordpress;
 
 use std::fs;
@@ -11,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use bramble_tests::cluster::second;
+use bramble_tests::cluster::{OwnCluster, second};
 use bramble_tests::janitor::Janitor;
 use bramble_tests::{Cluster, Node, Options, brief_or_full, run, sh, wait_for};
 use serde_json::Value;
@@ -70,6 +74,14 @@ fn empty_repository(dir: &Path) -> PathBuf {
     dir.join("repository")
 }
 
+/// A directory on another filesystem than the stores.
+fn other_disk(cluster: &Cluster) -> PathBuf {
+    let dir = cluster.local_dir("disk");
+    cluster.janitor().add_mount(&dir);
+    sh(&dir, "mount -t tmpfs none $PWD");
+    dir
+}
+
 /// A value for `--at`, this far from now.
 fn time_in(delay: &str) -> String {
     run("date", ["+%T", "-d", delay]).trim().to_owned()
@@ -77,7 +89,7 @@ fn time_in(delay: &str) -> String {
 
 /// Switches backups on. No nightly run begins during the test.
 pub(super) fn switch_on(cluster: &Cluster, node: &Node) -> PathBuf {
-    let dir = cluster.local_dir("disk");
+    let dir = other_disk(cluster);
     let (repository, at) = (empty_repository(&dir), time_in("12 hours"));
     let command = format!(
         "backup to {} --key-file {}/key --at {at}",
@@ -119,6 +131,86 @@ fn definitions(node: &Node) -> Vec<String> {
     list["volumes"].as_array().unwrap().iter().map(describe).collect()
 }
 
+/// One node with the volume `web`. The shell script `hook` runs before each command of restic.
+struct SavedVolume {
+    cluster: OwnCluster,
+    dir: PathBuf,
+    repository: PathBuf,
+}
+
+impl SavedVolume {
+    fn new(test: &str, options: &str) -> Self {
+        let cluster = Cluster::own(
+            test,
+            Options {
+                limit: Duration::from_secs(brief_or_full(400, 3600)),
+                ..Options::one_node()
+            },
+        );
+        let dir = other_disk(&cluster);
+        let repository = empty_repository(&dir);
+        sh(
+            &dir,
+            r#"mkdir bin; : >hook; echo "PATH=$PWD/bin:$PATH" >env
+            printf '#!/bin/sh\nreal=%s\n. %s/hook\nexec $real "$@"' $(which restic) $PWD >bin/restic
+            chmod +x bin/restic"#,
+        );
+        let (path, at) = (dir.display(), time_in("12 hours"));
+        let access = format!("--key-file {path}/key --env-file {path}/env");
+        admin(cluster.node(0), "volume create web", true);
+        admin(
+            cluster.node(0),
+            &format!("backup to {path}/repository {access} --at {at} {options}"),
+            true,
+        );
+        Self {
+            cluster,
+            dir,
+            repository,
+        }
+    }
+
+    fn node(&self) -> &Node {
+        self.cluster.node(0)
+    }
+
+    fn set_hook(&self, script: &str) {
+        self.set_hook_of("backup", script);
+    }
+
+    fn set_hook_of(&self, command: &str, script: &str) {
+        let dir = self.dir.display();
+        fs::write(
+            self.dir.join("hook"),
+            format!("[ $1 = {command} ] || return 0; disk={dir}\n{script}"),
+        )
+        .unwrap();
+    }
+
+    fn save(&self, contents: &str) -> String {
+        fs::write(self.node().path("volumes/web/file"), contents).unwrap();
+        admin(self.node(), "backup now", true)
+    }
+
+    fn restored(&self) -> String {
+        admin(self.node(), "backup restore web --as copy", true);
+        let contents = fs::read_to_string(self.node().path("volumes/copy/file")).unwrap();
+        admin(self.node(), "volume rm copy", true);
+        contents
+    }
+}
+
+/// Runs a command on a terminal, on which somebody types `input`.
+fn on_terminal(node: &Node, command: &str, input: &str) -> String {
+    let (program, store) = (node.program.display(), node.store.display());
+    let text = sh(
+        Path::new("/"),
+        &format!("echo {input} | script -qc '{program} {command} --store {store}' /dev/null"),
+    );
+    eprintln!("{}", text.escape_debug());
+    text
+}
+
 #[test]
 fn a_volume_comes_back_and_no_files_are_lost_silently() {
     let cluster = Cluster::own("backup", Options::one_node());
@@ -141,11 +233,9 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
         &node.mount,
         "mkdir -p data/photos cache; echo 1 >data/photos/a; echo 1 >cache/a; sync .",
     );
-    expect(node, "backup now", true, "NOT SAVED");
-    assert_eq!(findings(node), ["files_not_saved"]);
-    expect_status(node, "/data");
     admin(node, "volume create photos --path data/photos", true);
     admin(node, "backup to --ignore cache", true);
+    admin(node, "backup now", true);
     assert_eq!(findings(node), [""; 0]);
     let (first, volumes) = (listing(&web), definitions(node));
 
@@ -225,9 +315,19 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     });
     admin(node, "backup now", true);
     assert_eq!(admin(node, "backup ls web", true).matches("\nweb ").count(), 3);
+    expect(
+        node,
+        "backup test photos",
+        true,
+        "check of the repository did not run",
+    );
+    assert_eq!(findings(node), [""; 0]);
+    admin(node, "backup test photos", true);
+    expect_status(node, &format!("locked by PID {}", other.id()));
     other.stdin.take().unwrap().write_all(b"foreign").unwrap();
     assert!(other.wait().unwrap().success());
     admin(node, "backup now", true);
+    assert_eq!(findings(node), [""; 0]);
     let kept: Value = serde_json::from_str(&restic(&repository, KEY, "snapshots --json")).unwrap();
     assert_eq!(
         kept.as_array().unwrap().len(),

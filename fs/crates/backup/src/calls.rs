@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::results::{BackupResults, BackupTask, RunClaim, RunEvent};
 use super::settings::BackupSettings;
 
+/// From this feature level on, each node saves the files outside of volumes, and knows the rule `yearly`.
+pub const WHOLE_TREE_LEVEL: u32 = 8;
 /// Marks a volume that a restore is filling. No run saves it.
 pub(super) const RESTORING_LABEL: &str = "bramble.restoring";
 
@@ -40,10 +42,12 @@ pub struct BackupOverview {
     /// 0 from an older daemon.
     #[serde(default)]
     pub feature_level: u32,
+    #[serde(default)]
+    pub cluster_id: String,
 }
 
 /// What `bramble volume create` needs to make a volume again. Repositories keep this form, so it never changes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct VolumeDefinition {
     pub name: String,
     /// Written as on the command line.

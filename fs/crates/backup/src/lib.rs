@@ -1,4 +1,4 @@
-//! Saves all volumes to a restic repository, proves that they come back, and restores them.
+//! Saves all files to a restic repository, proves that they come back, and restores them.
 //!
 //! The daemon must never wait for its own mount. So it only keeps the records (`service`) and decides which node works
 //! (`scheduler`). The code in [`client`] reads the files and runs restic, in processes of the command line.
@@ -16,9 +16,9 @@ mod status;
 mod tests;
 mod worker_process;
 
-pub use self::calls::{BackupCall, BackupOverview};
-pub use self::outside::OUTSIDE_NAME;
-pub use self::results::{BackupTask, RunClaim};
+pub use self::calls::{BackupCall, BackupOverview, WHOLE_TREE_LEVEL};
+pub use self::outside::{OUTSIDE_NAME, shown_backup_name};
+pub use self::results::{BackupTask, ByteProgress, RunClaim};
 pub use self::retention::BackupRetention;
 pub use self::scheduler::{BackupHost, BackupScheduler, HostCondition};
 pub use self::service::BackupService;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bramble_base::human::DAY_S;
 use serde::{Deserialize, Serialize};
 
+use super::outside::OUTSIDE_NAME;
 use super::settings::BackupSettings;
 
 const RETRY_PAUSE_S: i64 = 3600;
@@ -17,6 +18,8 @@ const STARTS_MAX: u32 = 8;
 const ERROR_CHARS_MAX: usize = 500;
 const DETAILED_ERRORS_MAX: usize = 32;
 const FAILED_SNAPSHOTS_MAX: usize = 256;
+/// The lock of a dead node, or of an administrator at work, hinders fewer runs in a row.
+const LOCKED_RUNS_REPORTED: u32 = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,6 +60,30 @@ pub struct BackupRun {
     pub step: String,
     /// The nodes that could not do the run, each with its error.
     pub failures: Vec<(String, String)>,
+    /// How far the step has come. Only a run for which the administrator waits reports it.
+    pub progress: Option<ByteProgress>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ByteProgress {
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+}
+
+/// The lock of another restic, which hinders checks and deletions.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ForeignLock {
+    /// restic's words. They name the process and its machine.
+    pub holder: String,
+    runs: u32,
+}
+
+impl ForeignLock {
+    pub(super) fn warning(&self) -> Option<String> {
+        (self.runs >= LOCKED_RUNS_REPORTED).then(|| format!(
+"The last {} runs could not check the repository or delete backups: {}. End that restic. If it has ended, \
+                 run `restic unlock --remove-all`.", self.runs, self.holder))
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -78,6 +105,9 @@ pub struct VolumeResult {
 #[serde(rename_all = "snake_case")]
 pub enum RunEvent {
     Step(String),
+    Progress(ByteProgress),
+    /// Has the holder of the lock that has hindered this run.
+    Locked(String),
     Volume {
         name: String,
         /// The time of the snapshot.
@@ -112,6 +142,7 @@ pub struct BackupResults {
     pub error: Option<String>,
     pub check_error: Option<String>,
     pub warnings: Vec<String>,
+    pub lock: Option<ForeignLock>,
     /// The ids of the last snapshots that failed saves have left. An older node drops this list, and the snapshots stay.
     pub failed_snapshots: Vec<String>,
     pub volumes: BTreeMap<String, VolumeResult>,
@@ -132,7 +163,7 @@ impl BackupResults {
         }
     }
 
-    /// Begins a run that no node has claimed yet. `volumes` are the names of all volumes.
+    /// Begins a run that no node has claimed yet. `volumes` are the names of all volumes, and may include [`OUTSIDE_NAME`].
     pub(super) fn open(&mut self, task: BackupTask, volumes: &[String], now_s: i64) {
         let mut known = std::mem::take(&mut self.volumes);
         for name in volumes {
@@ -157,6 +188,7 @@ impl BackupResults {
             node: None,
             step: String::new(),
             failures: Vec::new(),
+            progress: None,
         });
     }
 
@@ -190,7 +222,9 @@ impl BackupResults {
 
     /// Whether the run that is under way has yet to save this volume.
     pub(super) fn awaits(&self, volume: &str) -> bool {
-        let (Some(run), Some(result)) = (&self.run, self.volumes.get(volume)) else {
+        // An older node opens a run only for the volumes.
+        let outside = (volume == OUTSIDE_NAME).then(VolumeResult::default);
+        let (Some(run), Some(result)) = (&self.run, self.volumes.get(volume).or(outside.as_ref())) else {
             return false;
         };
         result.run != run.claim.run
@@ -253,7 +287,15 @@ impl BackupResults {
         };
         let error_of = |outcome: Result<(), String>| outcome.err().as_deref().map(shortened);
         match event {
-            RunEvent::Step(step) => run.step = step,
+            RunEvent::Step(step) => (run.step, run.progress) = (step, None),
+            RunEvent::Progress(progress) => run.progress = Some(progress),
+            RunEvent::Locked(holder) => {
+                let runs = self.lock.as_ref().map_or(0, |lock| lock.runs).saturating_add(1);
+                self.lock = Some(ForeignLock {
+                    holder: shortened(&holder),
+                    runs,
+                });
+            }
             RunEvent::Listed(warnings) => self.warnings = warnings,
             RunEvent::Volume {
                 name,
@@ -276,7 +318,7 @@ impl BackupResults {
                 }
             }
             RunEvent::Checked(outcome) => {
-                self.check_error = error_of(outcome);
+                (self.check_error, self.lock) = (error_of(outcome), None);
                 if run.is_weekly {
                     self.weekly_at_s = self.nightly_at_s;
                 }

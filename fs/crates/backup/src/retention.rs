@@ -24,6 +24,8 @@ pub struct BackupRetention {
     daily: usize,
     weekly: usize,
     monthly: usize,
+    #[serde(default)]
+    pub(super) yearly: usize,
 }
 
 impl Default for BackupRetention {
@@ -33,6 +35,7 @@ impl Default for BackupRetention {
             daily: 7,
             weekly: 4,
             monthly: 6,
+            yearly: 0,
         }
     }
 }
@@ -44,6 +47,7 @@ impl BackupRetention {
         daily: 0,
         weekly: 0,
         monthly: 0,
+        yearly: 0,
     };
 
     /// Takes the backups of a volume, the last one saved first. Returns for each backup whether it stays.
@@ -84,6 +88,9 @@ impl BackupRetention {
             (self.daily, calendar::day_number as fn(i64) -> i64),
             (self.weekly, calendar::week_number),
             (self.monthly, calendar::month_number),
+            (self.yearly, |time_s| {
+                calendar::month_number(time_s).div_euclid(12)
+            }),
         ] {
             let mut last_of_period = indexes.clone();
             last_of_period.dedup_by_key(|index| period_of(backups[*index].time_s));
@@ -115,20 +122,30 @@ impl FromStr for BackupRetention {
         if parse::trim(text).eq_ignore_ascii_case("all") {
             return Ok(retention);
         }
-        let usage = || format!("give numbers above 0 as in {}, or all", Self::default());
-        for rule in text.split(',') {
-            let (name, count) = rule.split_once(':').ok_or_else(usage)?;
-            let field = match parse::trim(name) {
-                "last" => &mut retention.last,
-                "daily" => &mut retention.daily,
-                "weekly" => &mut retention.weekly,
-                "monthly" => &mut retention.monthly,
-                _ => return Err(usage()),
+        let usage = || format!("give numbers as in {},yearly:2, or all", Self::default());
+        for part in text.to_lowercase().split([',', ';']) {
+            let words = parse::rule_words(parse::trim(part));
+            // A script's empty variable must not drop a rule.
+            let (rules @ [_, ..], []) = words.as_chunks() else {
+                return Err(usage());
             };
-            *field = parse::count(count)
-                .ok()
-                .filter(|count| *count > 0)
-                .ok_or_else(usage)?;
+            for &[first, second] in rules {
+                let (name, count) = match (parse::count(first), parse::count(second)) {
+                    (Ok(count), _) => (second, count),
+                    (_, count) => (first, count.map_err(|_| usage())?),
+                };
+                match name {
+                    "last" => retention.last = count,
+                    "daily" | "nightly" | "day" | "days" | "d" => retention.daily = count,
+                    "weekly" | "week" | "weeks" | "w" => retention.weekly = count,
+                    "monthly" | "month" | "months" => retention.monthly = count,
+                    "yearly" | "year" | "years" | "y" => retention.yearly = count,
+                    _ => return Err(usage()),
+                }
+            }
+        }
+        if retention == Self::ALL {
+            return Err("these rules keep nothing: give a number above 0, or all".into());
         }
         Ok(retention)
     }
@@ -144,6 +161,7 @@ impl fmt::Display for BackupRetention {
             ("daily", self.daily),
             ("weekly", self.weekly),
             ("monthly", self.monthly),
+            ("yearly", self.yearly),
         ];
         let given = rules.iter().filter(|(_, count)| *count > 0);
         let given: Vec<_> = given.map(|(name, count)| format!("{name}:{count}")).collect();

@@ -77,7 +77,7 @@ impl BackupScheduler {
         let Some(run) = &results.run else {
             // Only one clock decides. Two that disagree would begin runs in turn without end.
             if host.leads && results.due(&settings, service.clock.wall().sec).is_some() {
-                let volumes = service.volume_names()?;
+                let volumes = service.names_to_save()?;
                 let opened = service.update(|results, now_s| {
                     if let Some(task) = results.due(&settings, now_s) {
                         results.open(task, &volumes, now_s);

@@ -8,8 +8,8 @@ use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
 use raftstore::clock::Clock;
 use raftstore::meta::{MetaStore, SharedRecord, Volume};
 
-use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
-use super::outside;
+use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition, WHOLE_TREE_LEVEL};
+use super::outside::{self, OUTSIDE_NAME};
 use super::results::{BackupResults, BackupTask};
 use super::settings::BackupSettings;
 use super::status::{BackupsStatus, VolumeBackupStatus};
@@ -25,6 +25,7 @@ pub struct BackupService {
     /// This node's name.
     pub node: String,
     pub mount: PathBuf,
+    pub cluster_id: String,
 }
 
 impl BackupService {
@@ -43,8 +44,10 @@ impl BackupService {
         Ok(volumes)
     }
 
-    pub(super) fn volume_names(&self) -> Result<Vec<String>, WireError> {
-        Ok(self.volumes()?.into_iter().map(|volume| volume.name).collect())
+    pub(super) fn names_to_save(&self) -> Result<Vec<String>, WireError> {
+        let has_outside = !self.outside(&self.settings()?.value)?.is_empty();
+        let names = self.volumes()?.into_iter().map(|volume| volume.name);
+        Ok(names.chain(has_outside.then(|| OUTSIDE_NAME.into())).collect())
     }
 
     /// Commits a change of the newest results. `change` also gets the time.
@@ -98,7 +101,8 @@ impl BackupService {
 
     async fn configure(&self, new: BackupSettings) -> Result<(), WireError> {
         let mut settings = self.settings()?;
-        let (was_on, is_other) = (settings.value.is_on, !settings.value.has_repository_of(&new));
+        let (old, was_on) = (&settings.value, settings.value.is_on);
+        let is_other = !old.has_repository_of(&new) || new.repositories_created > old.repositories_created;
         if is_other || was_on != new.is_on {
             // This write comes first: the results of the old repository must never count for the new one.
             let reset = self.update(|results, now_s| {
@@ -124,7 +128,7 @@ impl BackupService {
         if !self.settings()?.value.is_on {
             return refuse("backups are off: `bramble backup to REPOSITORY` switches them on");
         }
-        let volumes = self.volume_names()?;
+        let volumes = self.names_to_save()?;
         match &task {
             BackupTask::Trial(Some(name)) if !volumes.contains(name) => {
                 return refuse(&format!(
@@ -132,10 +136,7 @@ impl BackupService {
                 ));
             }
             _ if volumes.is_empty() => {
-                return refuse(
-                    "there are no volumes, and a backup has only volumes: `bramble volume create NAME --path DIR` \
-                     makes one of a directory",
-                );
+                return refuse("there are no volumes and no other files to save");
             }
             _ => {}
         }
@@ -171,6 +172,7 @@ impl BackupService {
             schedules: self.records.read(SCHEDULES_RECORD)?.value.into(),
             node: self.node.clone(),
             mount: self.mount.clone(),
+            cluster_id: self.cluster_id.clone(),
             now_s: self.clock.wall().sec,
             feature_level: self.meta.reader().feature_level()?,
         })
@@ -191,18 +193,34 @@ impl BackupService {
             return Ok(BackupsStatus::default());
         }
         let mut results = self.results()?.value;
-        let volumes = self.volumes()?.into_iter().map(|volume| {
-            let result = results.volumes.remove(&volume.name).unwrap_or_default();
+        let outside = self.outside(&settings)?;
+        let is_left_out = results.run.is_none()
+            && match results.volumes.get(OUTSIDE_NAME) {
+                Some(result) => result.run == 0,
+                None => self.meta.reader().feature_level()? < WHOLE_TREE_LEVEL,
+            };
+        let mut status_of = |name: String, created_at_s| {
+            let result = results.volumes.remove(&name).unwrap_or_default();
             VolumeBackupStatus {
-                name: volume.name,
-                created_at_s: volume.created.sec,
+                name,
+                created_at_s,
                 saved_at_s: result.saved_at_s,
                 proven_at_s: result.proven_at_s,
                 save_error: result.save_error,
                 trial_error: result.trial_error,
             }
-        });
-        let volumes = volumes.collect();
+        };
+        let volumes = self
+            .volumes()?
+            .into_iter()
+            .map(|volume| status_of(volume.name, volume.created.sec))
+            .collect();
+        // Files that the last night has not seen are newer than that night.
+        let outside_backup =
+            (!outside.is_empty()).then(|| status_of(OUTSIDE_NAME.into(), results.nightly_at_s));
+        results
+            .warnings
+            .extend(results.lock.and_then(|lock| lock.warning()));
         let (running_on, step) = results.run.and_then(|run| Some((run.node?, run.step))).unzip();
         Ok(BackupsStatus {
             repository: Some(settings.shown_repository()),
@@ -213,7 +231,8 @@ impl BackupService {
             check_error: results.check_error,
             warnings: results.warnings,
             volumes,
-            outside: self.outside(&settings)?,
+            outside: if is_left_out { outside } else { Vec::new() },
+            outside_backup,
         })
     }
 }

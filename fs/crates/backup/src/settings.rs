@@ -26,6 +26,8 @@ pub struct BackupSettings {
     pub timeout_s: u64,
     /// Paths outside of volumes that need no backup, relative to the mount point.
     pub ignored: Vec<String>,
+    /// Tells a new repository from an earlier one at the same address.
+    pub repositories_created: u64,
 }
 
 impl Default for BackupSettings {
@@ -40,6 +42,7 @@ impl Default for BackupSettings {
             memory_bytes_max: 350 << 20,
             timeout_s: 1800,
             ignored: Vec::new(),
+            repositories_created: 0,
         }
     }
 }
@@ -117,16 +120,26 @@ impl BackupSettings {
     }
 }
 
-/// Parses `HH:MM` or `HH:MM:SS`. Returns the seconds after midnight.
+/// Parses `3`, `3am`, `11:30 pm` or `HH:MM:SS`. Returns the seconds after midnight.
 pub fn parse_time_of_day(text: &str) -> Result<u64, String> {
-    let parts: Option<Vec<u64>> = parse::trim(text)
+    let usage = "give a time of day such as 03:00, 23:30 or 3am";
+    let text = parse::trim(text).to_ascii_lowercase();
+    let (digits, half) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let parts: Option<Vec<u64>> = parse::trim(digits)
         .split(':')
         .map(|part| part.parse().ok())
         .collect();
-    match parts.as_deref() {
-        Some(&[hour @ 0..24, minute @ 0..60]) => Ok(hour * 3600 + minute * 60),
-        Some(&[hour @ 0..24, minute @ 0..60, second @ 0..60]) => Ok(hour * 3600 + minute * 60 + second),
-        _ => Err("give a time of day such as 03:00 or 23:30".into()),
+    let (hour, rest_s) = match parts.as_deref() {
+        Some(&[hour]) => (hour, 0),
+        Some(&[hour, minute @ 0..60]) => (hour, minute * 60),
+        Some(&[hour, minute @ 0..60, second @ 0..60]) => (hour, minute * 60 + second),
+        _ => return Err(usage.into()),
+    };
+    match (hour, half) {
+        (0..24, "") => Ok(hour * 3600 + rest_s),
+        (1..=12, "am") => Ok(hour % 12 * 3600 + rest_s),
+        (1..=12, "pm") => Ok((hour % 12 + 12) * 3600 + rest_s),
+        _ => Err(usage.into()),
     }
 }
 

@@ -18,11 +18,20 @@ pub struct BackupsStatus {
     pub error: Option<String>,
     /// Why the last check of the repository has failed.
     pub check_error: Option<String>,
-    /// Unreadable snapshots and wrong dates that the last run has found.
+    /// Unreadable snapshots, wrong dates, a lasting lock, or a repository on a node's own disk.
     pub warnings: Vec<String>,
     pub volumes: Vec<VolumeBackupStatus>,
-    /// The first few paths with files that belong to no volume. No backup has these files.
+    /// The first few paths with files that belong to no volume, if the runs have left them out.
     pub outside: Vec<String>,
+    /// The backup of the files outside of volumes. `null` if there are no such files.
+    pub outside_backup: Option<VolumeBackupStatus>,
+}
+
+impl BackupsStatus {
+    /// The volumes, and then the files outside of them.
+    pub fn parts(&self) -> impl Iterator<Item = &VolumeBackupStatus> {
+        self.volumes.iter().chain(&self.outside_backup)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

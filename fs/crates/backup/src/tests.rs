@@ -242,7 +242,29 @@ fn retention_keeps_the_last_backup_of_each_period() {
     assert_eq!(ages("weekly:3"), [0, 2, 9]);
     assert_eq!(ages("daily:2, monthly:6"), [0, 1, 31, 59]);
     assert_eq!(ages("all").len(), 90);
-    for wrong in ["", "daily", "daily:0", "hourly:3", "daily:-1"] {
+    for typed in [
+        "Daily:2",
+        "daily=2",
+        "2 daily",
+        "days 2 weekly:0",
+        "daily2; yearly:5",
+    ] {
+        assert_eq!(ages(typed), [0, 1], "{typed}");
+    }
+    let years = [400, 364, 100, -1].map(night);
+    assert_eq!(
+        "yearly:2".parse::<BackupRetention>().unwrap().select(&years)[..3],
+        [true, true, false]
+    );
+    for wrong in [
+        "",
+        "daily",
+        "daily:2,",
+        "daily: weekly:4",
+        "daily:0",
+        "hourly:3",
+        "daily:-1",
+    ] {
         assert!(wrong.parse::<BackupRetention>().is_err(), "{wrong}");
     }
     let usual = BackupRetention::default();
@@ -251,9 +273,18 @@ fn retention_keeps_the_last_backup_of_each_period() {
 
 #[test]
 fn settings_are_parsed_and_secrets_stay_hidden() {
-    assert_eq!(parse_time_of_day("3:30"), Ok(12_600));
+    for (text, minutes) in [
+        ("3:30", 210),
+        ("3", 180),
+        ("3am", 180),
+        ("12 AM", 0),
+        ("12pm", 720),
+        ("11:30 pm", 1410),
+    ] {
+        assert_eq!(parse_time_of_day(text), Ok(minutes * 60), "{text}");
+    }
     assert!(
-        ["24:00", "3", "3:60", "night"]
+        ["24:00", "13pm", "0am", "3h", "", "3:60", "night"]
             .iter()
             .all(|text| parse_time_of_day(text).is_err())
     );
@@ -271,4 +302,15 @@ fn settings_are_parsed_and_secrets_stay_hidden() {
     };
     assert_eq!(settings.shown_repository(), "rest:https://me:***@nas/r");
     assert_eq!(settings.local_path(), None);
+}
+
+#[test]
+fn a_run_of_an_older_leader_includes_the_files_outside_of_volumes() {
+    let mut results = switched_on();
+    results.open(BackupTask::Nightly, &volumes(), START);
+    assert!(results.awaits(super::OUTSIDE_NAME) && !results.awaits("newer"));
+    assert!(
+        !raftstore::meta::is_volume_name(super::OUTSIDE_NAME),
+        "older nodes would take it for a volume"
+    );
 }

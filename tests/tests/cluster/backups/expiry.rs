@@ -2,69 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use bramble_tests::cluster::{OwnCluster, second};
-use bramble_tests::{Cluster, Node, Options, sh, wait_for};
+use bramble_tests::cluster::second;
+use bramble_tests::{Cluster, Options, sh, wait_for};
 
 use super::{
-    KEY, PATIENCE, admin, definitions, empty_repository, expect, expect_status, findings, listing, restic,
-    time_in,
+    KEY, PATIENCE, SavedVolume, admin, definitions, empty_repository, expect, expect_status, findings,
+    listing, restic, time_in,
 };
-
-/// One node with the volume `web`. Before each `restic backup`, the shell script `hook` runs.
-struct SavedVolume {
-    cluster: OwnCluster,
-    dir: PathBuf,
-    repository: PathBuf,
-}
-
-impl SavedVolume {
-    fn new(test: &str, options: &str) -> Self {
-        let cluster = Cluster::own(test, Options::one_node());
-        let dir = cluster.local_dir("disk");
-        let repository = empty_repository(&dir);
-        sh(
-            &dir,
-            r#"mkdir bin; : >hook; echo "PATH=$PWD/bin:$PATH" >env
-            printf '#!/bin/sh\nreal=%s\n[ $1 != backup ] || . %s/hook\nexec $real "$@"' $(which restic) $PWD >bin/restic
-            chmod +x bin/restic"#,
-        );
-        let (path, at) = (dir.display(), time_in("12 hours"));
-        let access = format!("--key-file {path}/key --env-file {path}/env");
-        admin(cluster.node(0), "volume create web", true);
-        admin(
-            cluster.node(0),
-            &format!("backup to {path}/repository {access} --at {at} {options}"),
-            true,
-        );
-        Self {
-            cluster,
-            dir,
-            repository,
-        }
-    }
-
-    fn node(&self) -> &Node {
-        self.cluster.node(0)
-    }
-
-    fn set_hook(&self, script: &str) {
-        fs::write(self.dir.join("hook"), script).unwrap();
-    }
-
-    fn save(&self, contents: &str) -> String {
-        fs::write(self.node().path("volumes/web/file"), contents).unwrap();
-        admin(self.node(), "backup now", true)
-    }
-
-    fn restored(&self) -> String {
-        admin(self.node(), "backup restore web --as copy", true);
-        let contents = fs::read_to_string(self.node().path("volumes/copy/file")).unwrap();
-        admin(self.node(), "volume rm copy", true);
-        contents
-    }
-}
 
 fn snapshots(repository: &Path) -> BTreeSet<String> {
     sh(repository, "ls snapshots").lines().map(String::from).collect()

@@ -1,7 +1,9 @@
 //! The repository is away, full, slow or damaged, or the node that works dies.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use bramble_tests::inbox::Inbox;
 use bramble_tests::{Cluster, Node, Options, run, sh, wait_for};
@@ -12,6 +14,7 @@ use super::{
 };
 
 /// A repository on a small disk behind SFTP. The files `away`, `mute` and `slow` in its directory cause these faults.
+/// With `cut`, the server goes away after a restore has got 21 MiB.
 struct SftpServer(PathBuf);
 
 impl SftpServer {
@@ -23,12 +26,19 @@ impl SftpServer {
 #!/bin/sh
 [ ! -e $PWD/away ] || { echo "ssh: connect to host nas port 22: No route to host" >&2; exit 255; }
 [ ! -e $PWD/mute ] || exec cat 3>&1 >/dev/null
+echo Welcome to the NAS >&2
+if [ -e $PWD/cut ]; then
+    /usr/lib/openssh/sftp-server | { stdbuf -o0 head -c 21M; [ \$(grep -c restore /proc/\$PPID/cmdline) = 0 ] ||
+        { mv $PWD/cut $PWD/away; kill \$\$; }; }
+    exit
+fi
 exec /usr/lib/openssh/sftp-server
 END
             cat >bin/restic <<END
 #!/bin/sh
 [ ! -e $PWD/slow ] || [ \$1 != backup ] || { echo \$\$ >$PWD/pid; set -- "\$@" --limit-upload 40; }
-exec /usr/bin/restic "\$@"
+[ \$1 != restore ] || echo "\$@" >>$PWD/restores
+exec $(which restic) "\$@" -o sftp.connections=2
 END
             chmod +x bin/*"#;
         sh(&dir, script);
@@ -57,7 +67,7 @@ END
     }
 }
 
-fn wait_for_end(process: &Path) {
+pub(super) fn wait_for_end(process: &Path) {
     wait_for("the end of restic", PATIENCE, || {
         fs::read_link(process.join("exe")).err()
     });
@@ -114,6 +124,7 @@ fn the_administrator_learns_of_each_fault_of_the_repository() {
     fails("backup test", "verification failed", "backup_unproven");
     let (files, volumes) = (listing(&web), definitions(node));
     expect(node, "backup restore web --replace", false, "verification failed");
+    admin(node, "volume rm restoring-web", true);
     assert_eq!((listing(&web), definitions(node)), (files, volumes));
 
     // Only older backups need these packs now, so the trial cannot notice their loss.
@@ -206,4 +217,33 @@ fn another_node_goes_on_when_one_dies() {
         wait_for_end(&process);
     });
     assert!(definitions(leader)[0].ends_with(" 0"), "a snapshot is left");
+}
+
+#[test]
+fn a_restore_goes_on_after_a_broken_connection() {
+    let cluster = Cluster::own("connection", Options::one_node());
+    let node = cluster.node(0);
+    let web = node.path("volumes/web");
+    admin(node, "volume create web", true);
+    sh(&web, super::FILL);
+    sh(
+        &web,
+        "for n in $(seq 25); do head -c 1M /dev/urandom >\"d/[$n]: x\"; ln \"d/[$n]: x\" link$n; done",
+    );
+    let nas = SftpServer::start(&cluster, node);
+    nas.run("mount -o remount,size=40M disk");
+    admin(node, "backup now", true);
+    nas.run("touch cut");
+    let mut restore = node.command(&["backup", "restore", "web", "--as", "copy", "--store"]);
+    let mut restore = restore.arg(&node.store).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(restore.stdout.take().unwrap()).lines();
+    let has_waited = lines.any(|line| line.unwrap().contains("waiting for the repository"));
+    nas.run("rm away");
+    assert!(restore.wait().unwrap().success() && has_waited);
+    assert_eq!(listing(&node.path("volumes/copy")), listing(&web));
+    let repeated = nas.run("cat restores").matches(": x").count();
+    assert!(
+        (1..25).contains(&repeated),
+        "{repeated} of 25 files were fetched again"
+    );
 }

@@ -8,18 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
 use raftstore::clock::Timestamp;
 use raftstore::meta::is_volume_name;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
+use super::description::described_name;
 use super::repository::SNAPSHOT_NAME;
-use crate::calls::VolumeDefinition;
 use crate::outside::OUTSIDE_NAME;
 use crate::retention::{BackupRetention, RetentionCandidate};
-use crate::settings::BackupPolicy;
 
 /// The names of the tags that Bramble writes as `NAME:VALUE`.
-const OWN_TAGS: [&str; 6] = ["volume", "describes", "files", "bytes", "sequence", "run"];
+const OWN_TAGS: [&str; 7] = [
+    "volume",
+    "describes",
+    "files",
+    "bytes",
+    "sequence",
+    "run",
+    "cluster",
+];
 /// The clocks of two healthy nodes differ by less.
-const CLOCK_SKEW_S_MAX: i64 = 60;
+pub(super) const CLOCK_SKEW_S_MAX: i64 = 60;
 
 /// One entry of `restic snapshots --json`.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -30,6 +37,7 @@ pub(super) struct ResticSnapshot {
     #[serde(default)]
     pub(super) hostname: String,
     pub(super) time: String,
+    pub(super) paths: Option<Vec<String>>,
     #[serde(default)]
     pub(super) tags: Option<Vec<String>>,
 }
@@ -49,25 +57,16 @@ impl ResticSnapshot {
     }
 }
 
-/// What a new cluster needs besides the files. Fields may be added but never changed.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct BackupDescription {
-    pub(super) volume: VolumeDefinition,
-    /// The names of all volumes that the cluster had.
-    pub(super) cluster_volumes: Vec<String>,
-    /// The shared record of the snapshot schedules.
-    pub(super) schedules_base64: String,
-    /// `None` if an older version has made the backup.
-    pub(super) policy: Option<BackupPolicy>,
-}
-
-/// A complete backup of one volume.
+/// A backup of one volume, or of the files outside of volumes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredBackup {
     pub volume: String,
     /// restic's snapshot of the files.
     pub id: String,
+    /// Empty if the backup may be incomplete.
     pub(super) description_id: String,
+    /// The cluster that has saved it. Older versions do not record it.
+    pub(super) cluster: Option<String>,
     pub time: Timestamp,
     pub files: u64,
     pub bytes: u64,
@@ -92,6 +91,7 @@ impl StoredBackup {
             volume: volume.to_owned(),
             id: files.id.clone(),
             description_id: description.id.clone(),
+            cluster: description.tag("cluster").map(String::from),
             time,
             files: number("files"),
             bytes: number("bytes"),
@@ -102,7 +102,7 @@ impl StoredBackup {
     }
 
     /// A backup that was saved later has a greater value.
-    fn position(&self) -> (u64, Timestamp) {
+    pub(super) fn position(&self) -> (u64, Timestamp) {
         (self.sequence, self.time)
     }
 
@@ -132,8 +132,10 @@ fn short(id: &str) -> &str {
 pub struct BackupCatalog {
     /// By volume, the last one saved first. No list is empty.
     pub volumes: BTreeMap<String, Vec<StoredBackup>>,
-    /// Snapshots of files without a description: volume, id and time.
-    incomplete: Vec<(String, String, Timestamp)>,
+    /// Snapshots of files without a description.
+    pub(super) incomplete: Vec<StoredBackup>,
+    /// Descriptions whose files are gone, and which no backup of their volume follows.
+    lost: Vec<StoredBackup>,
     /// The ids of the snapshots that restic cannot read.
     pub(super) unreadable: Vec<String>,
     /// Whether restic has given a snapshot a new id.
@@ -160,15 +162,55 @@ impl BackupCatalog {
                 let backups = catalog.volumes.entry(volume.to_owned()).or_default();
                 backups.push(StoredBackup::of(volume, time, snapshot, description));
             } else {
-                catalog
-                    .incomplete
-                    .push((volume.to_owned(), snapshot.id.clone(), time));
+                catalog.incomplete.push(StoredBackup::of(
+                    volume,
+                    time,
+                    snapshot,
+                    &ResticSnapshot::default(),
+                ));
             }
         }
         for backups in catalog.volumes.values_mut() {
             backups.sort_by_key(|backup| std::cmp::Reverse(backup.position()));
         }
+        let described = descriptions.values().filter_map(|own| {
+            let volume = described_name(own.paths.as_ref()?.first()?)?;
+            Some(StoredBackup::of(volume, parse_rfc3339(&own.time)?, own, own))
+        });
+        let mut last: Vec<_> = described.collect();
+        last.sort_by_key(|own| (own.volume.clone(), std::cmp::Reverse(own.position())));
+        last.dedup_by(|earlier, later| earlier.volume == later.volume);
+        last.retain(|own| {
+            catalog
+                .volumes
+                .get(&own.volume)
+                .into_iter()
+                .flatten()
+                .all(|backup| backup.description_id != own.id)
+        });
+        catalog.lost = last;
         catalog
+    }
+
+    /// As [`BackupCatalog::newest`]. Without a complete backup, takes one that lacks its description.
+    #[must_use]
+    pub fn best(&self, volume: &str, until_s: Option<i64>) -> Option<&StoredBackup> {
+        let fits = |backup: &&StoredBackup| {
+            backup.volume == volume && backup.time.sec <= until_s.unwrap_or(i64::MAX)
+        };
+        self.newest(volume, until_s).or_else(|| {
+            self.incomplete
+                .iter()
+                .filter(fits)
+                .max_by_key(|backup| backup.time)
+        })
+    }
+
+    /// Also finds a backup that lacks its description.
+    #[must_use]
+    pub fn with_id(&self, volume: &str, id: &str) -> Option<&StoredBackup> {
+        let mut all = self.volumes.values().flatten().chain(&self.incomplete);
+        all.find(|backup| backup.volume == volume && [backup.short_id(), &backup.id].contains(&id))
     }
 
     /// The backup of a volume that was saved last, or the one with the last date that is not after `until_s`.
@@ -235,8 +277,8 @@ impl BackupCatalog {
         let left = self
             .incomplete
             .iter()
-            .filter(|(of, id, _)| of == volume && has_failed(id));
-        left.map(|(_, id, _)| id.as_str()).collect()
+            .filter(|backup| backup.volume == volume && has_failed(&backup.id));
+        left.map(|backup| backup.id.as_str()).collect()
     }
 
     /// Why the list of backups or their dates may be wrong, in whole sentences.
@@ -261,22 +303,29 @@ impl BackupCatalog {
         unreadable.into_iter().chain(misdated).collect()
     }
 
-    /// One sentence for each volume with snapshots that lack a description.
+    /// One sentence for each volume with snapshots that lack a description, or whose last backup is gone.
     #[must_use]
     pub fn incomplete_notes(&self) -> BTreeMap<&str, String> {
         let mut incomplete: Vec<_> = self.incomplete.iter().collect();
-        incomplete.sort_by_key(|(volume, _, time)| (volume, *time));
-        let notes = incomplete.chunk_by(|one, next| one.0 == next.0).filter_map(|all| {
-            let (volume, id, time) = all.last()?;
+        incomplete.sort_by_key(|backup| (&backup.volume, backup.time));
+        let notes = incomplete.chunk_by(|one, next| one.volume == next.volume).filter_map(|all| {
+            let StoredBackup { volume, id, time, .. } = all.last()?;
             let note = format!(
-                "{} snapshot(s) of {volume} have no description, and may lack files. The newest is {} of {}. Only restic \
-                 itself restores them.",
+                "{} snapshot(s) of {volume} have no description, and may lack files. The newest is {} of {}. To restore \
+                 it, give its id with --id.",
                 all.len(),
                 short(id),
                 shown_time(time.sec)
             );
             Some((volume.as_str(), note))
         });
-        notes.collect()
+        let lost = self.lost.iter().map(|StoredBackup { volume, time, .. }| {
+            let time = shown_time(time.sec);
+            (
+                volume.as_str(),
+                format!("The last backup of {volume}, of {time}, is missing."),
+            )
+        });
+        notes.chain(lost).collect()
     }
 }

@@ -14,6 +14,14 @@ pub enum BackupError {
     /// restic's own words.
     #[error("restic: {0}")]
     Restic(String),
+    #[error("restic: {0}")]
+    NoRepository(String),
+    /// Another restic uses the repository, or has died within the last half hour.
+    #[error("restic: {0}")]
+    Locked(String),
+    /// restic has written a snapshot, but could not read all files.
+    #[error("restic: {0}")]
+    Unread(String),
     #[error("restic has moved no data for {}{words}", human_time(*timeout_s))]
     Stalled { timeout_s: u64, words: String },
     #[error("restic needs more than {} of memory: raise the limit with `bramble backup to --memory`", human_bytes(*.0))]
@@ -43,10 +51,6 @@ impl BackupError {
 
     pub(super) fn output(error: impl std::fmt::Display) -> Self {
         Self::Output(error.to_string())
-    }
-
-    pub(super) fn restic_says(&self, words: &str) -> bool {
-        matches!(self, Self::Restic(text) if text.contains(words))
     }
 }
 

@@ -1,12 +1,21 @@
 //! The work that touches files or the repository. It blocks, and never runs in the daemon.
 
+mod attributes;
 mod catalog;
 mod daemon;
+mod description;
+mod download;
 mod error;
+mod error_lines;
+mod missing;
 mod repository;
 mod restic;
 mod restore;
+mod restore_outside;
+mod save;
+mod selection;
 mod setup;
+mod survey;
 mod tar;
 #[cfg(test)]
 mod tests;
@@ -15,8 +24,12 @@ mod worker;
 
 pub use self::catalog::{BackupCatalog, StoredBackup};
 pub use self::daemon::BackupDaemon;
+pub use self::download::DownloadEvent;
 pub use self::error::BackupError;
 pub use self::repository::{ResticRepository, SNAPSHOT_NAME};
-pub use self::restore::{RestoreOutcome, VolumeRestorer};
-pub use self::setup::{FoundBackups, RepositoryOrigin, prepare_repository};
+pub use self::restore::{RestoreOptions, RestoreOutcome, VolumeRestorer};
+pub use self::selection::RestoreSelection;
+pub use self::setup::{
+    FoundBackups, RepositoryOrigin, check_retention, own_disk_warning, prepare_repository,
+};
 pub use self::worker::{remove_snapshots, work};

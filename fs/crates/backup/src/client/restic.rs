@@ -1,18 +1,22 @@
 //! Runs restic, with limits on its memory and on the time without progress.
 
+use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftstore::clock::{Clock as _, SystemClock};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 use super::error::BackupError;
+use super::error_lines::ErrorLines;
 use crate::settings::BackupSettings;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -20,58 +24,34 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(3);
 /// restic reads and writes a few bytes even while it waits.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
-const LINE_BYTES_MAX: u64 = 400;
-/// OpenSSH has no error code for a full disk, and answers "Failure".
-const FULL_ERRORS: [&str; 2] = ["no space left on device", "Write: sftp: \"Failure\""];
+/// An error can have three paths.
+const LINE_BYTES_MAX: u64 = 16 << 10;
 /// The other variables of the daemon would let a program speak for it to systemd.
 const PASSED_VARIABLES: [&str; 5] = ["PATH", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE"];
 /// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the device.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 
+#[derive(Clone)]
 pub(super) struct ResticProgram {
     pub(super) settings: BackupSettings,
     pub(super) cache: PathBuf,
+    pub(super) uses_cache: bool,
     /// Ends restic when it becomes true.
     pub(super) stop: Arc<AtomicBool>,
 }
 
-/// The lines of restic's error output that explain a failure.
+/// Follows one command while it runs.
 #[derive(Default)]
-struct ErrorLines {
-    first: String,
-    fatal: String,
-    /// restic would repeat such a write for minutes.
-    is_full: bool,
+pub(super) struct ResticObserver<'a> {
+    /// Gets each line of the error output.
+    pub(super) on_error: Option<ErrorHandler<'a>>,
+    /// Gets the number of bytes that restic has written so far.
+    pub(super) on_written: Option<&'a (dyn Fn(u64) + Sync)>,
+    /// The size of restic's lines about its progress. It also writes them while it is stuck.
+    pub(super) status_bytes: AtomicU64,
 }
 
-impl ErrorLines {
-    fn add(&mut self, line: &str) {
-        let line = line.replace(char::is_control, " ").trim().to_owned();
-        if line.contains("signal interrupt received") {
-            // This is restic's answer to `end`, and no cause.
-            return;
-        }
-        if FULL_ERRORS.iter().any(|words| line.contains(words)) && !self.is_full {
-            (self.is_full, self.first) = (true, line);
-        } else if let Some(fatal) = line.strip_prefix("Fatal: ").filter(|_| self.fatal.is_empty()) {
-            self.fatal = fatal.to_owned();
-        } else if self.first.is_empty() && self.fatal.is_empty() {
-            self.first = line;
-        }
-    }
-
-    fn text(&self) -> String {
-        match (self.first.as_str(), self.fatal.as_str()) {
-            (first, _) if self.is_full => format!("the repository is probably full ({first})"),
-            // restic often loses the words of ssh.
-            ("", fatal) if fatal.contains("unable to start the sftp session") => {
-                format!("{fatal}. Can root on that node log in with ssh, without any question?")
-            }
-            ("", line) | (line, "") => line.to_owned(),
-            (first, fatal) => format!("{fatal} ({first})"),
-        }
-    }
-}
+type ErrorHandler<'a> = &'a (dyn Fn(&[u8]) + Sync);
 
 impl ResticProgram {
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
@@ -81,6 +61,7 @@ impl ResticProgram {
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut command = Command::new("restic");
         command.args(arguments).current_dir("/").stdin(Stdio::null());
+        command.args((!self.uses_cache).then_some("--no-cache"));
         command.env_clear().envs(passed).env("HOME", "/root");
         // At night, nobody answers a question of ssh. So it must fail in the same way by day.
         command.envs([("SSH_ASKPASS", "/bin/false"), ("SSH_ASKPASS_REQUIRE", "force")]);
@@ -97,13 +78,28 @@ impl ResticProgram {
         command.envs(&settings.environment);
         command.env("RESTIC_REPOSITORY", &settings.repository);
         command.env("RESTIC_PASSWORD", &settings.key);
+        // restic ignores the hang-up of a terminal, and would go on without Bramble.
+        #[expect(unsafe_code, reason = "only the child can ask for this signal")]
+        // SAFETY: the closure makes one system call, and neither allocates nor locks.
+        unsafe {
+            command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::INT))?));
+        }
         command
     }
 
     /// Runs the command, and gives its output to `read`. If `read` fails, restic is ended.
     pub(super) fn run<T>(
         &self,
+        command: Command,
+        read: impl FnOnce(&mut BufReader<ChildStdout>) -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
+        self.run_observed(command, &ResticObserver::default(), read)
+    }
+
+    pub(super) fn run_observed<T>(
+        &self,
         mut command: Command,
+        observer: &ResticObserver<'_>,
         read: impl FnOnce(&mut BufReader<ChildStdout>) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -118,8 +114,8 @@ impl ResticProgram {
         };
         let (lines, is_unwanted) = (Mutex::new(ErrorLines::default()), AtomicBool::new(false));
         let (answer, was_cut, ended) = std::thread::scope(|scope| {
-            scope.spawn(|| collect(errors, &lines));
-            let watch = scope.spawn(|| self.watch(&mut child, &lines, &is_unwanted));
+            scope.spawn(|| collect(errors, &lines, observer));
+            let watch = scope.spawn(|| self.watch(&mut child, &lines, &is_unwanted, observer));
             let mut output = BufReader::with_capacity(64 << 10, output);
             let answer = read(&mut output);
             // If the output has ended too early, restic knows the reason.
@@ -134,8 +130,7 @@ impl ResticProgram {
         let words = self.settings.redact(&lines.lock().text());
         match ended {
             Ok(status) if status.success() => answer,
-            Ok(status) if words.is_empty() => Err(BackupError::Restic(format!("it ended with {status}"))),
-            Ok(_) => Err(BackupError::Restic(words)),
+            Ok(status) => Err(ErrorLines::failure(status, words)),
             Err(BackupError::Stalled { timeout_s, .. }) if !words.is_empty() => Err(BackupError::Stalled {
                 timeout_s,
                 words: format!(" ({words})"),
@@ -150,6 +145,7 @@ impl ResticProgram {
         child: &mut Child,
         lines: &Mutex<ErrorLines>,
         is_unwanted: &AtomicBool,
+        observer: &ResticObserver<'_>,
     ) -> Result<ExitStatus, BackupError> {
         let BackupSettings {
             memory_bytes_max,
@@ -162,7 +158,15 @@ impl ResticProgram {
                 return Ok(status);
             }
             let now = SystemClock.monotonic();
-            match process_counters(child, "io", &["rchar:", "wchar:"]) {
+            if let Some(on_written) = observer.on_written
+                && let Some(bytes) = process_counters(child, "io", &["wchar:"])
+            {
+                on_written(bytes);
+            }
+            let status_bytes = observer.status_bytes.load(Ordering::Relaxed);
+            match process_counters(child, "io", &["rchar:", "wchar:"])
+                .map(|bytes| bytes.saturating_sub(status_bytes))
+            {
                 Some(bytes) if bytes < moved_bytes + PROGRESS_BYTES_MIN => {}
                 // A kernel without these counters gives no reason to end restic.
                 bytes => (moved_bytes, moved_at) = (bytes.unwrap_or(0), now),
@@ -207,11 +211,15 @@ fn process_counters(child: &Child, file: &str, names: &[&str]) -> Option<u64> {
     Some(text.lines().filter_map(value).sum())
 }
 
-fn collect(errors: impl Read, lines: &Mutex<ErrorLines>) {
+fn collect(errors: impl Read, lines: &Mutex<ErrorLines>, observer: &ResticObserver<'_>) {
     let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
     while let Ok(1..) = errors.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
         if line.last() != Some(&b'\n') {
             let _ = errors.skip_until(b'\n');
+            line.push(b'\n');
+        }
+        if let Some(on_error) = observer.on_error {
+            on_error(&line);
         }
         lines.lock().add(&String::from_utf8_lossy(&line));
         line.clear();
@@ -224,4 +232,16 @@ pub(super) fn input(bytes: &[u8]) -> io::Result<Stdio> {
     file.write_all(bytes)?;
     file.rewind()?;
     Ok(file.into())
+}
+
+/// The pattern that matches only this absolute path, and all below it.
+pub(super) fn literal_pattern(path: &[u8]) -> OsString {
+    let escaped = |byte: &u8| {
+        br"\[]*?"
+            .contains(byte)
+            .then_some(b'\\')
+            .into_iter()
+            .chain([*byte])
+    };
+    OsString::from_vec(path.iter().flat_map(escaped).collect())
 }

@@ -3,9 +3,8 @@
 //! restic fills a volume of its own, and a clone of that gets the real name. So no program sees half a volume, and a restore
 //! that fails changes nothing.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -16,19 +15,34 @@ use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCheckUnused, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{VolumeStatus, is_scheduled_name};
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
-use super::catalog::StoredBackup;
+use super::attributes::FileAttributes;
+use super::catalog::{BackupCatalog, StoredBackup};
 use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
+use super::description::BackupDescription;
+use super::download::{BackupDownload, DownloadEvent, DownloadFailure, make_directory, remove_tree};
 use super::error::BackupError;
-use super::repository::{ResticRepository, SNAPSHOT_NAME};
+use super::missing::PathSet;
+use super::repository::ResticRepository;
+use super::selection::RestoreSelection;
+use super::survey::{has_files, leads_down, names_in};
 use crate::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
+use crate::outside::OUTSIDE_NAME;
 
 const SCRATCH_PREFIX: &str = "restoring-";
 /// The daemon gives this advice for a volume in use. A restore has no such option.
 const FORCE_ADVICE: &str = "add --force";
-/// Linux allows no longer value of an extended attribute, and no longer list of names.
-const XATTR_BYTES_MAX: usize = 64 << 10;
+const MISSING_SHOWN_MAX: usize = 50;
+/// Each unreadable description can take a minute.
+const OTHER_DESCRIPTIONS_MAX: usize = 3;
+
+#[derive(Debug, Clone, Copy)]
+pub struct RestoreOptions {
+    pub may_replace: bool,
+    /// Whether the restore goes on without the files that cannot be read.
+    pub accepts_partial: bool,
+    pub checks_space: bool,
+}
 
 #[derive(Debug)]
 pub enum RestoreOutcome {
@@ -52,18 +66,20 @@ pub struct VolumeRestorer<'a> {
     pub daemon: &'a dyn BackupDaemon,
     pub repository: &'a ResticRepository,
     pub mount: &'a Path,
+    pub catalog: &'a BackupCatalog,
+    pub options: RestoreOptions,
+    pub on_event: &'a (dyn Fn(DownloadEvent<'_>) + Sync),
 }
 
 impl VolumeRestorer<'_> {
-    /// The names of all volumes that the cluster had at the time of this backup.
-    pub fn cluster_volumes(&self, backup: &StoredBackup) -> Result<Vec<String>, BackupError> {
-        Ok(self.repository.description(backup)?.cluster_volumes)
-    }
-
     /// Restores the snapshot schedules, unless this cluster has its own. Returns a sentence if the backup has any.
-    pub fn restore_schedules(&self, backup: &StoredBackup) -> Result<Option<&'static str>, BackupError> {
-        let saved = self.repository.description(backup)?.schedules_base64;
-        let saved = BASE64_STANDARD.decode(saved).map_err(BackupError::output)?;
+    pub fn restore_schedules(
+        &self,
+        selection: &RestoreSelection<'_>,
+    ) -> Result<Option<&'static str>, BackupError> {
+        let saved = BASE64_STANDARD
+            .decode(&selection.schedules_base64)
+            .map_err(BackupError::output)?;
         let own = self.daemon.call(&BackupCall::Read)?.schedules;
         if saved.is_empty() || saved == own {
             return Ok(None);
@@ -76,12 +92,10 @@ impl VolumeRestorer<'_> {
     }
 
     /// Makes the volume `name` from a backup.
-    pub fn restore(
-        &self,
-        backup: &StoredBackup,
-        name: &str,
-        may_replace: bool,
-    ) -> Result<RestoreOutcome, BackupError> {
+    pub fn restore(&self, backup: &StoredBackup, name: &str) -> Result<RestoreOutcome, BackupError> {
+        if name == OUTSIDE_NAME && backup.volume == name {
+            return self.restore_outside(backup);
+        }
         if !is_volume_name(name) {
             return Err(BackupError::Refused(
                 VolumeError::BadName(name.into()).to_string(),
@@ -89,7 +103,7 @@ impl VolumeRestorer<'_> {
         }
         let existing = self.find(name)?;
         if let Some(existing) = &existing {
-            if !may_replace && !self.is_empty(existing) {
+            if !self.options.may_replace && !self.is_empty(existing) {
                 return Ok(RestoreOutcome::Exists);
             }
             if let Some(user) = existing.users.first() {
@@ -100,7 +114,9 @@ impl VolumeRestorer<'_> {
             }
             self.check_unused(name)?;
         }
-        let mut volume = self.repository.description(backup)?.volume;
+        let mut notes = Vec::new();
+        let description = self.describe(backup, &mut notes)?;
+        let mut volume = description.volume.clone();
         if volume.name != name {
             // The directory belongs to the original.
             volume
@@ -129,13 +145,32 @@ impl VolumeRestorer<'_> {
             .chars()
             .take(VOLUME_NAME_BYTES_MAX)
             .collect();
-        let source = self.create_scratch(&scratch)?;
+        let source = self.mount.join(VOLUMES_DIRECTORY).join(&scratch);
+        let download = BackupDownload {
+            restorer: self,
+            backup,
+            sparse_files: &description.sparse_files,
+            unwanted: PathSet::default(),
+            // No file of the backup has a name that contains the backup's own id.
+            directory: source.join(&backup.id),
+        };
+        if !download.list().exists() {
+            self.create_scratch(&scratch, &source)?;
+            self.check_space(download.data_bytes())
+                .inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
+        }
         let had_directory = directory.exists();
-        let place = self
-            .fill(backup, &source)
-            .and_then(|()| self.clear_place(name, &directory, may_replace));
-        let earlier = place.inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
-        let mut notes = Vec::from_iter(
+        self.fetch(&download, &mut notes)?;
+        self.move_up(&download, &source)?;
+        if existing.is_none()
+            && let Some(path) = volume.options.get("path")
+        {
+            self.restore_parents(Path::new(path), &description)?;
+        }
+        let earlier = self
+            .clear_place(name, &directory)
+            .inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
+        notes.extend(
             earlier
                 .as_ref()
                 .filter(|earlier| earlier.has_files)
@@ -152,7 +187,7 @@ impl VolumeRestorer<'_> {
             .map_err(|error| {
                 let text = format!(
                     "{error}. The volume {scratch} has the restored files. {}",
-                    notes.concat()
+                    notes.join(" ")
                 );
                 BackupError::Daemon(text.trim_end().to_owned())
             })?;
@@ -222,8 +257,7 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
-    fn create_scratch(&self, scratch: &str) -> Result<PathBuf, BackupError> {
-        let directory = self.mount.join(VOLUMES_DIRECTORY).join(scratch);
+    fn create_scratch(&self, scratch: &str, directory: &Path) -> Result<(), BackupError> {
         match self.find(scratch)? {
             // An interrupted restore has left it. The administrator may have given its files to a container since.
             Some(found) if found.labels.contains_key(RESTORING_LABEL) => {
@@ -242,35 +276,114 @@ impl VolumeRestorer<'_> {
             labels: HashMap::from([(RESTORING_LABEL.into(), "true".into())]),
             ..VolumeCreate::default()
         }))?;
-        Ok(directory)
+        Ok(())
     }
 
-    fn fill(&self, backup: &StoredBackup, directory: &Path) -> Result<(), BackupError> {
+    /// A damaged description must not cost the files.
+    pub(super) fn describe(
+        &self,
+        backup: &StoredBackup,
+        notes: &mut Vec<String>,
+    ) -> Result<BackupDescription, BackupError> {
+        let mut own = self.repository.description(backup);
+        if own.is_err() && self.await_repository()? {
+            own = self.repository.description(backup);
+        }
+        let Err(error) = own else {
+            return own;
+        };
+        let others = self
+            .catalog
+            .volumes
+            .get(&backup.volume)
+            .into_iter()
+            .flatten()
+            .filter(|other| *other != backup);
+        let other = others
+            .take(OTHER_DESCRIPTIONS_MAX)
+            .find_map(|other| self.repository.description(other).ok());
+        let origin = if other.is_some() {
+            "those of another backup"
+        } else {
+            "the defaults"
+        };
+        notes.push(format!("WARNING: cannot read the description ({error}). The path, the limits and the labels are {origin}."));
+        Ok(BackupDescription {
+            sparse_files: Vec::new(),
+            ..other.unwrap_or_default()
+        })
+    }
+
+    /// A full cluster would also stop the sites that still work.
+    pub(super) fn check_space(&self, needed_bytes: u64) -> Result<(), BackupError> {
         let space = rustix::fs::statvfs(self.mount).map_err(BackupError::at(self.mount))?;
         let available_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-        // A full cluster would also stop the sites that still work.
-        if backup.bytes > available_bytes {
+        if self.options.checks_space && needed_bytes > available_bytes {
             return Err(BackupError::Refused(format!(
-                "the backup has {}, and the cluster has room for {}: delete files or snapshots first",
-                human_bytes(backup.bytes),
+                "the backup has {}, and the cluster has room for {}: delete files or snapshots first. If the backup has \
+                 sparse files or hard links, add --no-space-check",
+                human_bytes(needed_bytes),
                 human_bytes(available_bytes)
             )));
         }
-        // No file of the backup has a name that contains the backup's own id.
-        let target = directory.join(&backup.id);
-        self.repository.restore(backup, &target)?;
-        let top = target.join(SNAPSHOT_NAME);
-        let attributes = top.metadata().map_err(BackupError::at(&top))?;
-        for entry in fs::read_dir(&top).map_err(BackupError::at(&top))? {
-            let name = entry.map_err(BackupError::at(&top))?.file_name();
+        Ok(())
+    }
+
+    /// After a success, the caller takes the files out of the download.
+    pub(super) fn fetch(
+        &self,
+        download: &BackupDownload<'_>,
+        notes: &mut Vec<String>,
+    ) -> Result<(), BackupError> {
+        let (top, list) = (Path::new(download.backup.top()), download.list());
+        if let Some(DownloadFailure { missing, cause }) = download.run()? {
+            if missing.covers(top) {
+                return Err(BackupError::Refused(format!(
+                    "no file came back: {cause}.\nRepeat the command to go on, or take another backup with --id. If \
+                     `restic check` reports a damaged index, run `restic rebuild-index` first"
+                )));
+            }
+            let lines = missing
+                .0
+                .iter()
+                .map(|path| format!("\n    {:?}", path.strip_prefix(top).unwrap_or(path)));
+            let heading = format!("{} path(s) did not come back ({cause}):", missing.0.len());
+            if !self.options.accepts_partial {
+                return Err(BackupError::Refused(format!(
+                    "{heading}{}\nThe whole list is in {}.\nAll other files are in {}.\nRepeat the command to try the missing \
+                     files again. Add --partial to finish the restore without them",
+                    lines.take(MISSING_SHOWN_MAX).collect::<String>(),
+                    list.display(),
+                    download.top().display()
+                )));
+            }
+            notes.push(format!("WARNING: {heading}{}", lines.collect::<String>()));
+        }
+        fs::remove_file(&list).map_err(BackupError::at(&list))
+    }
+
+    /// Makes the files of the download the only contents of `directory`.
+    fn move_up(&self, download: &BackupDownload<'_>, directory: &Path) -> Result<(), BackupError> {
+        let top = download.top();
+        let attributes = FileAttributes::of(&top)?;
+        for name in names_in(&top)? {
             fs::rename(top.join(&name), directory.join(&name)).map_err(BackupError::at(&top))?;
         }
-        copy_xattrs(&top, directory).map_err(BackupError::at(directory))?;
-        for emptied in [&top, &target] {
-            fs::remove_dir(emptied).map_err(BackupError::at(emptied))?;
-        }
-        set_attributes(directory, &attributes).map_err(BackupError::at(directory))?;
+        remove_tree(&download.directory)?;
+        attributes.apply(directory)?;
         self.daemon.flush()
+    }
+
+    /// Gives the directories above `path` their owners and modes, unless they have files already.
+    fn restore_parents(&self, path: &Path, description: &BackupDescription) -> Result<(), BackupError> {
+        for (parent, attributes) in &description.parents {
+            let directory = self.mount.join(parent);
+            if leads_down(parent) && path.starts_with(parent) && !has_files(&directory, &BTreeSet::new())? {
+                make_directory(&directory)?;
+                attributes.apply(&directory)?;
+            }
+        }
+        Ok(())
     }
 
     /// Clones the volume `scratch`, whose directory is `source`. Returns warnings.
@@ -281,7 +394,7 @@ impl VolumeRestorer<'_> {
         mut volume: VolumeDefinition,
         directory: &Path,
     ) -> Result<Vec<String>, BackupError> {
-        let attributes = source.metadata().map_err(BackupError::at(source))?;
+        let attributes = FileAttributes::of(source)?;
         let (name, mut notes) = (volume.name, Vec::new());
         // The daemon refuses a small size without a unit.
         volume
@@ -298,7 +411,7 @@ impl VolumeRestorer<'_> {
             source_snapshot: String::new(),
         }))?;
         // The options have the owner at the volume's creation. A program may have changed it since.
-        set_attributes(directory, &attributes).map_err(BackupError::at(directory))?;
+        attributes.apply(directory)?;
         for limit in limits.into_iter().flatten() {
             let (name, options) = (name.clone(), HashMap::from([limit]));
             let set = self.daemon.volume(Action::Set(VolumeSet { name, options }));
@@ -308,23 +421,28 @@ impl VolumeRestorer<'_> {
             );
         }
         self.daemon.flush()?;
+        if let Some(restored) = self.find(&name)?
+            && let Some(limit_bytes) = restored.size_bytes.filter(|limit| restored.used_bytes > *limit)
+        {
+            notes.push(format!(
+                "WARNING: the volume uses {} of {}, so it takes no new data. Raise the limit with \
+                 `bramble volume set {name} --size SIZE`.",
+                human_bytes(restored.used_bytes),
+                human_bytes(limit_bytes)
+            ));
+        }
         Ok(notes)
     }
 
     /// Removes the volume `name` if it exists, and keeps its files in a snapshot.
-    fn clear_place(
-        &self,
-        name: &str,
-        directory: &Path,
-        may_replace: bool,
-    ) -> Result<Option<EarlierVolume>, BackupError> {
+    fn clear_place(&self, name: &str, directory: &Path) -> Result<Option<EarlierVolume>, BackupError> {
         // restic may have taken hours, so the first look at the volume is out of date.
         let Some(existing) = self.find(name)? else {
             // Docker creates the missing directory of a bind mount. This removes only an empty one.
             let _ = fs::remove_dir(directory);
             return Ok(None);
         };
-        if !self.is_empty(&existing) && !may_replace {
+        if !self.is_empty(&existing) && !self.options.may_replace {
             return Err(BackupError::Refused(format!(
                 "volume {name} has got files during the restore"
             )));
@@ -365,31 +483,4 @@ fn has_entries(directory: &Path) -> bool {
         Ok(mut entries) => entries.next().is_some(),
         Err(error) => error.kind() != std::io::ErrorKind::NotFound,
     }
-}
-
-fn copy_xattrs(from: &Path, to: &Path) -> rustix::io::Result<()> {
-    let (mut names, mut value) = (vec![0_u8; XATTR_BYTES_MAX], vec![0_u8; XATTR_BYTES_MAX]);
-    let names_len = rustix::fs::listxattr(from, &mut names[..])?;
-    for name in names[..names_len]
-        .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty())
-    {
-        let len = rustix::fs::getxattr(from, name, &mut value[..])?;
-        rustix::fs::setxattr(to, name, &value[..len], XattrFlags::empty())?;
-    }
-    Ok(())
-}
-
-fn set_attributes(directory: &Path, attributes: &fs::Metadata) -> std::io::Result<()> {
-    chown(directory, Some(attributes.uid()), Some(attributes.gid()))?;
-    fs::set_permissions(directory, attributes.permissions())?;
-    let time = Timespec {
-        tv_sec: attributes.mtime(),
-        tv_nsec: attributes.mtime_nsec(),
-    };
-    let times = Timestamps {
-        last_access: time,
-        last_modification: time,
-    };
-    Ok(rustix::fs::utimensat(CWD, directory, &times, AtFlags::empty())?)
 }

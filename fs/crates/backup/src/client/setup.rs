@@ -1,5 +1,6 @@
 //! Opens or creates the repository that the administrator has named.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bramble_data_dir::token::hex;
@@ -9,7 +10,7 @@ use rand::TryRngCore as _;
 use super::catalog::BackupCatalog;
 use super::error::BackupError;
 use super::repository::ResticRepository;
-use crate::calls::BackupOverview;
+use crate::calls::{BackupOverview, WHOLE_TREE_LEVEL};
 use crate::retention::BackupRetention;
 use crate::settings::{BackupPolicy, BackupSettings};
 
@@ -79,14 +80,39 @@ impl FoundBackups {
     }
 }
 
+/// Fails if an older node would not keep what the rules promise.
+pub fn check_retention(retention: &BackupRetention, cluster: &BackupOverview) -> Result<(), BackupError> {
+    if retention.yearly > 0 && cluster.feature_level < WHOLE_TREE_LEVEL {
+        return Err(BackupError::Refused("nodes with an older version would delete the yearly backups: install this version everywhere and run \
+             `bramble upgrade`, or give --keep without yearly".into()));
+    }
+    Ok(())
+}
+
+/// Warns if the repository is on the filesystem of this node's system or store. It need not exist yet.
+#[must_use]
+pub fn own_disk_warning(settings: &BackupSettings, store: &Path) -> Option<String> {
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    let disk = Path::new(settings.local_path()?)
+        .ancestors()
+        .take(2)
+        .find_map(device)?;
+    let text =
+        "The repository is on a node's own disk, and would be lost with it. Is the other disk mounted?";
+    [Path::new("/"), store]
+        .map(device)
+        .contains(&Some(disk))
+        .then(|| text.into())
+}
+
 /// Makes a key if the settings have none.
 pub fn prepare_repository(
     settings: &mut BackupSettings,
     store: &Path,
-    mount: &Path,
+    cluster: &BackupOverview,
 ) -> Result<RepositoryOrigin, BackupError> {
     if let Some(path) = settings.local_path() {
-        check_place(Path::new(path), mount)?;
+        check_place(Path::new(path), &cluster.mount)?;
     }
     if settings.key.is_empty() {
         let mut key = [0; KEY_BYTES];
@@ -108,10 +134,15 @@ pub fn prepare_repository(
             let policy = newest.and_then(|backup| repository.description(backup).ok()?.policy);
             Ok(RepositoryOrigin::Found(FoundBackups { catalog, policy }))
         }
-        Err(error) if error.restic_says("wrong password") => Err(BackupError::WrongKey),
-        // `init` refuses to replace a repository.
-        Err(error) if error.restic_says("unable to open config file") => {
-            repository.run(&["init"]).map(|()| RepositoryOrigin::Created)
+        Err(BackupError::NoRepository(_)) => {
+            if settings.has_repository_of(&cluster.settings) && own_disk_warning(settings, store).is_some() {
+                return Err(BackupError::Refused("the cluster's repository is not at this path, and a new one would be on this node's own disk: mount \
+                     the other disk, or run this command on the node that has it".into()));
+            }
+            // `init` refuses to replace a repository.
+            repository.run(&["init"])?;
+            settings.repositories_created += 1;
+            Ok(RepositoryOrigin::Created)
         }
         Err(error) => Err(error),
     }

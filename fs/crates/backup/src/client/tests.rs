@@ -8,6 +8,7 @@ use bramble_base::human::calendar::parse_end_of_day;
 use proptest::prelude::*;
 
 use super::catalog::{BackupCatalog, ResticSnapshot};
+use super::missing::PathSet;
 use super::{FoundBackups, ResticRepository, tar, trial};
 use crate::BackupSettings;
 
@@ -156,9 +157,9 @@ fn a_trial_finds_each_difference() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let archive = shell(dir.path(), fill);
-        assert!(trial::compare(&mut &archive[..200_000], dir.path(), "top").is_err());
+        assert!(trial::compare(&mut &archive[..200_000], Some(dir.path()), "top").is_err());
         shell(dir.path(), change);
-        let error = trial::compare(&mut &archive[..], dir.path(), "top").err();
+        let error = trial::compare(&mut &archive[..], Some(dir.path()), "top").err();
         let error = error.map(String::from).unwrap_or_default();
         assert!(
             error.ends_with(words) && error.is_empty() == words.is_empty(),
@@ -196,12 +197,64 @@ fn restic_is_ended_at_its_limits() {
         error("exec sleep 600", 1),
         "restic has moved no data for 1 second"
     );
+    let after_banner = |code| {
+        format!(
+            r#"echo 'subprocess ssh: Welcome' >&2; echo '{{"message_type":"exit_error","message":"Fatal: no"}}' >&2; exit {code}"#
+        )
+    };
+    assert_eq!(
+        error(&after_banner(1), 600),
+        "restic: no (subprocess ssh: Welcome)"
+    );
+    assert!(error(&after_banner(12), 600).contains("has another key"));
     let fatal = "seq 100000 >&2; echo Fatal: $RESTIC_REPOSITORY >&2; exit 1";
     assert_eq!(error(fatal, 600), "restic: rest:http://me:***@nas/ (1)");
     assert_eq!(
         error("echo []; exit 3", 600),
         "restic: it ended with exit status: 3"
     );
+}
+
+#[test]
+fn errors_name_their_files_also_with_colons_and_newlines() {
+    let dir = tempfile::tempdir().unwrap();
+    shell(dir.path(), "touch a 'a: half' 'new\nline'");
+    let errors = [
+        "a: half: bad: blob",
+        "a: none: bad: blob",
+        "new\nline: bad",
+        &format!("a: none: lchown {}/a: none: no such file", dir.path().display()),
+    ];
+    let errors = errors
+        .map(|error| format!("ignoring error for /{error}\n"))
+        .concat();
+    let named = |end: &str| {
+        PathSet::from_errors(&mut std::io::Cursor::new(errors.clone() + end), dir.path()).unwrap()
+    };
+    let failed = named("Fatal: There were 4 errors\n").unwrap();
+    assert_eq!(
+        failed.0,
+        ["a: half", "a: none", "new\nline"].map(Into::into).into()
+    );
+    assert_eq!((named(""), named("Fatal: There were 5 errors\n")), (None, None));
+    for set in [failed, PathSet::everything(), PathSet::default()] {
+        assert_eq!(PathSet::from_lines(&set.to_lines()), set);
+    }
+}
+
+#[test]
+fn many_missing_files_need_few_patterns() {
+    let patterns = |count| {
+        PathSet(
+            (0..count)
+                .map(|number| format!("[d]/{number:04}").into())
+                .collect(),
+        )
+        .patterns()
+    };
+    assert_eq!(patterns(1), [r"/\[d\]/0000"]);
+    assert_eq!(patterns(5000).len(), 50);
+    assert_eq!(patterns(5000)[49], r"/\[d\]/49*");
 }
 
 fn pax_archive(records: &str, has_entry: bool) -> Vec<u8> {

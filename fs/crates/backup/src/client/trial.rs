@@ -1,31 +1,135 @@
-//! Compares the archive of a backup with the snapshot from which it was made.
+//! Proves that a backup comes back.
+//!
+//! The trial takes the steps of a restore on a new cluster. But it writes only a sample of the files: a cluster may have no
+//! room for a second copy, and the daemon's sandbox forbids some kinds of files. All other bytes go through a pipe.
 
 use std::fs::{self, File, FileType};
-use std::io::Read;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 
+use super::catalog::StoredBackup;
 use super::error::BackupError;
+use super::missing::PathSet;
+use super::repository::ResticRepository;
 use super::tar::{self, TarEntry, TarKind};
 
 const BUFFER_BYTES: usize = 256 << 10;
+const SAMPLE_FILES_MAX: usize = 16;
+const SAMPLE_FILE_BYTES_MAX: u64 = 256 << 10;
+
+/// Paths in restic's snapshot, with their bytes.
+type TrialSample = Vec<(PathBuf, Vec<u8>)>;
+
+/// `directory` has the snapshot from which the backup `id` was made. Without one, only restic's checksums judge the bytes.
+pub(super) fn prove(
+    repository: &ResticRepository,
+    volume: &str,
+    id: &str,
+    directory: Option<&Path>,
+    on_bytes: &dyn Fn(u64, u64),
+) -> Result<(), BackupError> {
+    let repository = repository.uncached();
+    let catalog = repository.catalog()?;
+    let backup = catalog
+        .with_id(volume, id)
+        .ok_or_else(|| BackupError::Refused("the repository does not list the new backup".into()))?;
+    repository
+        .description(backup)
+        .map_err(|error| BackupError::Refused(format!("cannot read the description: {error}")))?;
+    let sample = repository
+        .0
+        .run(repository.0.command(&["dump", id, "/"]), |archive| {
+            let mut archive = CountedReader {
+                inner: archive,
+                bytes: 0,
+                on_bytes: &|bytes| on_bytes(bytes, backup.bytes),
+            };
+            compare(&mut archive, directory, backup.top())
+        })?;
+    restore_sample(&repository, backup, &sample)
+}
+
+struct CountedReader<'a> {
+    inner: &'a mut dyn Read,
+    bytes: u64,
+    on_bytes: &'a dyn Fn(u64),
+}
+
+impl Read for CountedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.inner.read(buffer)?;
+        self.bytes += len as u64;
+        (self.on_bytes)(self.bytes);
+        Ok(len)
+    }
+}
+
+fn restore_sample(
+    repository: &ResticRepository,
+    backup: &StoredBackup,
+    sample: &TrialSample,
+) -> Result<(), BackupError> {
+    if sample.is_empty() {
+        return Ok(());
+    }
+    let target = repository.0.cache.join("trial");
+    let _ = fs::remove_dir_all(&target);
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&target)
+        .map_err(BackupError::at(&target))?;
+    let paths = PathSet(sample.iter().map(|(path, _)| path.clone()).collect());
+    let command = repository.restore_command(backup, &paths, &target, repository.version()?);
+    let ended = repository.0.run(command, |_| Ok(()));
+    let wrong = sample
+        .iter()
+        .find(|(path, bytes)| fs::read(target.join(path)).ok().as_ref() != Some(bytes));
+    fs::remove_dir_all(&target).map_err(BackupError::at(&target))?;
+    // In the sandbox, restic cannot set all attributes. So only the bytes count.
+    wrong.map_or(Ok(()), |(path, _)| {
+        ended.and(Err(BackupError::Differs(format!(
+            "{} is not restored",
+            path.display()
+        ))))
+    })
+}
 
 /// The archive must have the directory `top` of `directory`, with all that is below it.
-pub(super) fn compare(archive: &mut impl Read, directory: &Path, top: &str) -> Result<(), BackupError> {
-    let (mut entries, mut buffer) = (0_u64, vec![0; 2 * BUFFER_BYTES]);
+pub(super) fn compare(
+    archive: &mut impl Read,
+    directory: Option<&Path>,
+    top: &str,
+) -> Result<TrialSample, BackupError> {
+    let (mut entries, mut buffer, mut sample) = (0_u64, vec![0; 2 * BUFFER_BYTES], Vec::new());
     while let Some(entry) = tar::next_entry(archive).map_err(BackupError::output)? {
-        if let Some(what) = difference(archive, &entry, &directory.join(&entry.path), &mut buffer)? {
+        let (mut rest, mut kept) = (archive.by_ref().take(entry.size), Vec::new());
+        if sample.len() < SAMPLE_FILES_MAX && entry.size <= SAMPLE_FILE_BYTES_MAX {
+            rest.read_to_end(&mut kept).map_err(BackupError::output)?;
+        }
+        let mut bytes = kept.as_slice().chain(rest);
+        if let Some(directory) = directory
+            && let Some(what) = difference(&mut bytes, &entry, &directory.join(&entry.path), &mut buffer)?
+        {
             let name = entry.path.strip_prefix(top).unwrap_or(&entry.path);
             return Err(BackupError::Differs(format!("/{} {what}", name.display())));
         }
+        io::copy(&mut bytes, &mut io::sink()).map_err(BackupError::output)?;
         tar::skip_padding(archive, entry.size).map_err(BackupError::output)?;
         entries += 1;
+        if !kept.is_empty() {
+            sample.push((entry.path, kept));
+        }
     }
-    match count(&directory.join(top))? {
-        expected if expected == entries => Ok(()),
-        expected => Err(BackupError::Differs(format!(
+    match directory
+        .map(|directory| count(&directory.join(top)))
+        .transpose()?
+    {
+        Some(expected) if expected != entries => Err(BackupError::Differs(format!(
             "the backup has {entries} of {expected} files and directories"
         ))),
+        _ => Ok(sample),
     }
 }
 

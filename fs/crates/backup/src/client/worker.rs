@@ -1,28 +1,44 @@
-//! Does one run: saves the volumes, proves some of them, and deletes expired backups.
+//! Does one run: saves the volumes and the other files, proves some of them, and deletes expired backups.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use raftstore::clock::{Clock as _, SystemClock};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
-use super::catalog::{BackupCatalog, BackupDescription};
+use super::attributes::FileAttributes;
+use super::catalog::BackupCatalog;
 use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
+use super::description::BackupDescription;
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use super::restic::END_TIMEOUT;
-use crate::calls::{BackupCall, BackupOverview, VolumeDefinition};
-use crate::results::{BackupRun, BackupTask, RunClaim, RunEvent};
+use super::restore_outside::skipped_paths;
+use super::save::FileSaver;
+use super::setup::own_disk_warning;
+use super::survey::TreeSurvey;
+use super::trial;
+use crate::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
+use crate::outside::{OUTSIDE_NAME, shown_backup_name};
+use crate::results::{BackupRun, BackupTask, ByteProgress, RunClaim, RunEvent};
 use crate::retention::BackupRetention;
+
+/// Each report is a log entry.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 struct BackupWorker<'a> {
     daemon: &'a dyn BackupDaemon,
     repository: ResticRepository,
     run: &'a BackupRun,
+    reported_at: Cell<Duration>,
 }
 
 /// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
@@ -33,6 +49,7 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
         daemon,
         repository: ResticRepository::new(overview.settings.clone(), store),
         run: run.ok_or(BackupError::Stopped)?,
+        reported_at: Cell::default(),
     };
     yield_resources(worker.run.task.is_scheduled());
     end_with_daemon(Arc::clone(&worker.repository.0.stop));
@@ -43,19 +60,32 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     // The snapshots may belong to another node by now, so the report checks the claim first.
     worker.step("preparing")?;
     remove_snapshots(daemon)?;
-    for volume in &overview.volumes {
-        if overview.results.awaits(&volume.name) {
-            worker.save_and_prove(&volume.name, &catalog)?;
+    let outside = (!overview.outside.is_empty()).then_some(OUTSIDE_NAME);
+    for name in overview
+        .volumes
+        .iter()
+        .map(|volume| volume.name.as_str())
+        .chain(outside)
+    {
+        if overview.results.awaits(name) {
+            worker.save_and_prove(name, &catalog)?;
         }
     }
-    let outcome = worker.review_and_expire();
+    let (outcome, mut lock) = match worker.review_and_expire(store) {
+        Err(BackupError::Locked(holder)) => (Ok(()), Some(holder)),
+        outcome => (outcome, None),
+    };
     let is_trial = matches!(worker.run.task, BackupTask::Trial(_));
-    if worker.run.is_weekly || is_trial || overview.results.check_error.is_some() {
+    let is_doubted = overview.results.check_error.is_some() || overview.results.lock.is_some();
+    if lock.is_none() && (worker.run.is_weekly || is_trial || is_doubted) {
         worker.step("checking the repository")?;
         match worker.repository.run(&["check", "--quiet", "--with-cache"]) {
-            Err(error) if is_locked(&error) => {}
+            Err(BackupError::Locked(holder)) => lock = Some(holder),
             checked => drop(worker.report(RunEvent::Checked(checked.map_err(String::from)))?),
         }
+    }
+    if let Some(holder) = lock {
+        worker.report(RunEvent::Locked(holder))?;
     }
     let outcome = outcome.map_err(|error| format!("cannot delete expired backups: {error}"));
     worker.report(RunEvent::Finished(outcome)).map(drop)
@@ -68,6 +98,7 @@ impl BackupWorker<'_> {
         if self.repository.0.stop.load(Ordering::Relaxed) {
             return Err(BackupError::Stopped);
         }
+        self.reported_at.set(SystemClock.monotonic());
         self.daemon.call(&BackupCall::Report(self.run.claim, event))
     }
 
@@ -75,20 +106,45 @@ impl BackupWorker<'_> {
         self.report(RunEvent::Step(step.to_owned()))
     }
 
+    fn progress(&self, done_bytes: u64, total_bytes: u64) {
+        if !self.run.task.is_scheduled()
+            && SystemClock.monotonic() >= self.reported_at.get() + PROGRESS_INTERVAL
+        {
+            // The next step notices a lost claim.
+            let _ = self.report(RunEvent::Progress(ByteProgress {
+                done_bytes,
+                total_bytes,
+            }));
+        }
+    }
+
     fn save_and_prove(&self, name: &str, catalog: &BackupCatalog) -> Result<(), BackupError> {
-        let overview = self.step(&format!("saving {name}"))?;
-        let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else {
+        let overview = self.step(&format!("saving {}", shown_backup_name(name)))?;
+        let outside = VolumeDefinition {
+            name: OUTSIDE_NAME.into(),
+            ..VolumeDefinition::default()
+        };
+        let Some(volume) = overview
+            .volumes
+            .iter()
+            .chain([&outside])
+            .find(|volume| volume.name == name)
+        else {
             return Ok(());
         };
-        let directory = overview.mount.join(".snapshots").join(name);
+        let directory = (name != OUTSIDE_NAME).then(|| overview.mount.join(".snapshots").join(name));
         let mut written_id = None;
-        let saved = self.save(volume, &directory, &overview, catalog, &mut written_id);
+        let saved = self.save(volume, directory.as_deref(), &overview, catalog, &mut written_id);
         let mut trial = None;
         if let Ok(id) = &saved
             && self.run.trials.iter().any(|trial| trial == name)
         {
-            self.step(&format!("restoring {name} on trial"))?;
-            trial = Some(self.repository.prove(id, &directory).map_err(String::from));
+            self.step(&format!("restoring {} on trial", shown_backup_name(name)))?;
+            let on_bytes = |done_bytes, total_bytes| self.progress(done_bytes, total_bytes);
+            trial = Some(
+                trial::prove(&self.repository, name, id, directory.as_deref(), &on_bytes)
+                    .map_err(String::from),
+            );
         }
         self.report(RunEvent::Volume {
             name: name.to_owned(),
@@ -99,27 +155,62 @@ impl BackupWorker<'_> {
         remove_snapshots(self.daemon)
     }
 
-    /// Returns the id of restic's snapshot.
+    /// Returns the id of restic's snapshot. `directory` has the snapshots, if the files belong to a volume.
     fn save(
         &self,
         volume: &VolumeDefinition,
-        directory: &Path,
+        directory: Option<&Path>,
         overview: &BackupOverview,
         catalog: &BackupCatalog,
         written_id: &mut Option<String>,
     ) -> Result<String, BackupError> {
         let name = &volume.name;
-        take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
+        // restic compares the patterns with the real path.
+        let mount = &overview
+            .mount
+            .canonicalize()
+            .map_err(BackupError::at(&overview.mount))?;
+        let (top, skipped) = if let Some(directory) = directory {
+            take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
+            (directory.join(SNAPSHOT_NAME), BTreeSet::new())
+        } else {
+            let mut volumes = list_volumes(self.daemon)?.volumes;
+            // A directory that has become a volume during this run gets no backup of its own.
+            volumes.retain(|volume| {
+                overview.results.volumes.contains_key(&volume.name)
+                    || volume.labels.contains_key(RESTORING_LABEL)
+            });
+            (mount.clone(), skipped_paths(mount, &volumes, &overview.settings))
+        };
+        let mut survey = TreeSurvey::of(&top, &skipped)?;
         // After a failed trial, the last backup is no base for the next one.
         let is_doubted = overview
             .results
             .volumes
             .get(name)
             .is_some_and(|result| result.trial_error.is_some());
-        let parent = catalog.newest(name, None).filter(|_| !is_doubted);
-        let files = self.repository.save_files(name, directory, parent, written_id)?;
+        let saver = FileSaver {
+            repository: &self.repository,
+            parent: catalog.newest(name, None).filter(|_| !is_doubted),
+            on_bytes: &|bytes| self.progress(bytes, survey.bytes),
+            written_id,
+        };
+        let files = match directory {
+            Some(directory) => saver.save_volume(name, directory, &survey)?,
+            None => saver.save_outside(mount, &skipped, overview.now_s)?,
+        };
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
-        self.step(&format!("saving {name}"))?;
+        self.step(&format!("saving {}", shown_backup_name(name)))?;
+        // A restore would miss a file that was removed before restic came to it.
+        survey.sparse_files.retain(|file| top.join(&file.path).is_file());
+        let above = volume
+            .options
+            .get("path")
+            .and_then(|path| Path::new(path).parent());
+        let parents = above
+            .unwrap_or(Path::new(""))
+            .ancestors()
+            .filter_map(|path| Some((path.to_owned(), FileAttributes::of(&mount.join(path)).ok()?)));
         let description = BackupDescription {
             volume: volume.clone(),
             cluster_volumes: overview
@@ -129,23 +220,29 @@ impl BackupWorker<'_> {
                 .collect(),
             schedules_base64: BASE64_STANDARD.encode(&overview.schedules),
             policy: Some(overview.settings.policy()),
+            files_id: files.snapshot_id.clone(),
+            has_outside: Some(!overview.outside.is_empty()),
+            parents: parents.collect(),
+            sparse_files: survey.sparse_files,
         };
-        let tags = catalog.next_tags(!self.run.task.is_scheduled());
+        let tags = catalog.next_tags(!self.run.task.is_scheduled()) + ",cluster:" + &overview.cluster_id;
         self.repository.save_description(&files, &description, &tags)?;
         Ok(files.snapshot_id)
     }
 
     /// Reports the warnings about the list of backups, and deletes the expired ones.
-    fn review_and_expire(&self) -> Result<(), BackupError> {
+    fn review_and_expire(&self, store: &Path) -> Result<(), BackupError> {
         let catalog = match self.step("listing the backups")?.settings.retention {
             // Such a repository can have thousands of snapshots.
             BackupRetention::ALL => self.repository.catalog()?,
-            _ => self.repository.uncached_catalog()?,
+            _ => self.repository.uncached().catalog()?,
         };
+        let mut warnings = catalog.warnings();
+        warnings.extend(own_disk_warning(&self.repository.0.settings, store));
         // The administrator may have changed the rules during the run.
         let BackupOverview {
             settings, results, ..
-        } = self.report(RunEvent::Listed(catalog.warnings()))?;
+        } = self.report(RunEvent::Listed(warnings))?;
         // If the repository is damaged, an old backup may be the only good one.
         let is_damaged = results.check_error.is_some() || !catalog.unreadable.is_empty();
         if is_damaged
@@ -167,20 +264,13 @@ impl BackupWorker<'_> {
                 expired.extend(catalog.left_by(name, &results.failed_snapshots));
             }
         }
-        let deleted = self.repository.forget(&expired).and_then(|()| {
-            // Pruning rewrites packs, so the nightly runs do it only once a week.
-            if self.run.is_weekly || (self.run.task == BackupTask::Save && !expired.is_empty()) {
-                self.repository.run(&["prune", "--quiet"])?;
-            }
-            Ok(())
-        });
-        deleted.or_else(|error| if is_locked(&error) { Ok(()) } else { Err(error) })
+        self.repository.forget(&expired)?;
+        // Pruning rewrites packs, so the nightly runs do it only once a week.
+        if self.run.is_weekly || (self.run.task == BackupTask::Save && !expired.is_empty()) {
+            self.repository.run(&["prune", "--quiet"])?;
+        }
+        Ok(())
     }
-}
-
-/// Whether another restic uses the repository, or has died within the last half hour. A later run then does the step.
-fn is_locked(error: &BackupError) -> bool {
-    error.restic_says("already locked")
 }
 
 /// Removes the snapshots that runs have made.

@@ -135,6 +135,21 @@ pub fn edited_file(bytes: &[u8]) -> Vec<u8> {
     }
 }
 
+/// Splits rules such as `daily:7` at spaces, `:` and `=`, and between digits and other characters.
+#[must_use]
+pub fn rule_words(part: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for mut rest in part.split(|c: char| c.is_whitespace() || matches!(c, ':' | '=')) {
+        while let Some(first) = rest.chars().next() {
+            let end = rest.find(|c: char| c.is_ascii_digit() != first.is_ascii_digit());
+            let (word, after) = rest.split_at(end.unwrap_or(rest.len()));
+            words.push(word);
+            rest = after;
+        }
+    }
+    words
+}
+
 /// Splits a text into its first number, that number's unit, and the rest.
 fn split_quantity(text: &str) -> (&str, &str, &str) {
     fn take(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {

@@ -99,6 +99,7 @@ impl Monitoring {
             (Arc::new(wear), Arc::new(alerts))
         });
         let backups = Arc::new(BackupService {
+            cluster_id: store.identity.cluster_id.clone(),
             records: Arc::new(shared.system_changes()),
             meta: Arc::clone(&shared.meta),
             clock: Arc::clone(&shared.clock),

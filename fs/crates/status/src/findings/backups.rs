@@ -1,6 +1,6 @@
 //! Findings about backups. Each one covers all volumes, so that one cause sends one message.
 
-use bramble_backup::{BackupsStatus, VolumeBackupStatus};
+use bramble_backup::{BackupsStatus, VolumeBackupStatus, shown_backup_name};
 use bramble_base::human::{DAY_S, human_time};
 
 use super::finding::{Finding, FindingKind};
@@ -23,7 +23,10 @@ pub(super) fn all(status: &Status) -> impl Iterator<Item = Finding> {
 }
 
 fn names<'a>(volumes: impl IntoIterator<Item = &'a VolumeBackupStatus>) -> String {
-    let names: Vec<_> = volumes.into_iter().map(|volume| volume.name.as_str()).collect();
+    let names: Vec<_> = volumes
+        .into_iter()
+        .map(|volume| shown_backup_name(&volume.name))
+        .collect();
     match names.split_at_checked(NAMES_SHOWN) {
         Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
         _ => names.join(", "),
@@ -31,12 +34,7 @@ fn names<'a>(volumes: impl IntoIterator<Item = &'a VolumeBackupStatus>) -> Strin
 }
 
 fn failing(backups: &BackupsStatus) -> Option<Finding> {
-    let failed = || {
-        backups
-            .volumes
-            .iter()
-            .filter(|volume| volume.save_error.is_some())
-    };
+    let failed = || backups.parts().filter(|volume| volume.save_error.is_some());
     let (text, error) = match (failed().next(), &backups.error) {
         (Some(first), None) => (
             format!("The last backup of {} has failed", names(failed())),
@@ -58,12 +56,7 @@ fn overdue(status: &Status) -> Option<Finding> {
                 .unwrap_or(volume.created_at_s.max(backups.since_s)),
         )
     };
-    let late = || {
-        backups
-            .volumes
-            .iter()
-            .filter(|volume| age_s(volume) > SAVE_AGE_S_MAX)
-    };
+    let late = || backups.parts().filter(|volume| age_s(volume) > SAVE_AGE_S_MAX);
     let time = human_time(late().map(age_s).min()?);
     let finding = Finding::new(
         FindingKind::BackupOverdue,
@@ -81,10 +74,13 @@ fn overdue(status: &Status) -> Option<Finding> {
 }
 
 fn damaged(backups: &BackupsStatus) -> Option<Finding> {
-    let failed = backups.volumes.iter().find(|volume| volume.trial_error.is_some());
+    let failed = backups.parts().find(|volume| volume.trial_error.is_some());
     let (text, error, command) = match failed {
         Some(volume) => (
-            format!("The trial restore of {} has failed", volume.name),
+            format!(
+                "The trial restore of {} has failed",
+                shown_backup_name(&volume.name)
+            ),
             volume.trial_error.as_ref()?,
             format!("bramble backup test {}", volume.name),
         ),
@@ -105,7 +101,7 @@ fn damaged(backups: &BackupsStatus) -> Option<Finding> {
 fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
     (!backups.warnings.is_empty()).then(|| {
         Finding::new(FindingKind::BackupUnproven, "", backups.warnings.join(" "))
-            .in_public("The backup repository has an unreadable snapshot, or a backup with a wrong date")
+            .in_public("The backup repository is locked, is on a node's own disk, or has a doubtful backup")
             .advise("`bramble backup now` checks again")
             .run("bramble backup now")
     })
@@ -113,12 +109,8 @@ fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
 
 fn untried(status: &Status) -> Option<Finding> {
     let backups = &status.backups;
-    let first_s = backups.volumes.iter().map(|volume| volume.created_at_s).min()?;
-    let last_s = backups
-        .volumes
-        .iter()
-        .filter_map(|volume| volume.proven_at_s)
-        .max();
+    let first_s = backups.parts().map(|volume| volume.created_at_s).min()?;
+    let last_s = backups.parts().filter_map(|volume| volume.proven_at_s).max();
     let age_s = status.age_s(last_s.unwrap_or(first_s).max(backups.since_s));
     (age_s > TRIAL_AGE_S_MAX).then(|| {
         let text = format!("No trial restore has passed for {}", human_time(age_s));
@@ -129,8 +121,8 @@ fn untried(status: &Status) -> Option<Finding> {
 }
 
 fn outside(backups: &BackupsStatus) -> Option<Finding> {
-    let text = "Some files belong to no volume, so no backup has them";
-    let advice = "`bramble volume create NAME --path DIR` makes a directory a volume. If the files need no backup, run \
+    let text = "Some files belong to no volume, and no backup has them yet";
+    let advice = "`bramble backup now` saves them, if all nodes have this version. If the files need no backup, run \
                   `bramble backup to --ignore DIR`";
     (!backups.outside.is_empty()).then(|| {
         Finding::new(

@@ -1,6 +1,6 @@
 //! When each volume was last saved and last proven.
 
-use bramble_backup::VolumeBackupStatus;
+use bramble_backup::{VolumeBackupStatus, shown_backup_name};
 use bramble_base::human::{human_table, human_time};
 
 use crate::document::Status;
@@ -37,8 +37,13 @@ impl Status {
         };
         let activity = self.backup_activity().map(|activity| format!("; {activity}"));
         let heading = format!("backups   to {repository}{}\n", activity.unwrap_or_default());
-        let volumes = self.backups.volumes.iter();
-        let rows = volumes.map(|volume| [format!("          {}", volume.name), self.backup_ages(volume)]);
+        let volumes = self.backups.parts();
+        let rows = volumes.map(|volume| {
+            [
+                format!("          {}", shown_backup_name(&volume.name)),
+                self.backup_ages(volume),
+            ]
+        });
         heading + &human_table(&rows.collect::<Vec<_>>(), "   ")
     }
 }

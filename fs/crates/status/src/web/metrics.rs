@@ -145,8 +145,7 @@ pub(super) fn render(status: &Status) -> String {
     out.table(OF_VOLUME, &volumes.collect::<Vec<_>>());
     let backups = status
         .backups
-        .volumes
-        .iter()
+        .parts()
         .map(|volume| (labels(&[("volume", &volume.name)]), volume));
     out.table(OF_BACKUP, &backups.collect::<Vec<_>>());
     out.family(

@@ -215,6 +215,12 @@ impl StatusPage<'_> {
             self.note(&format!("Backup: {activity}."));
         }
         self.end_list(volumes.len(), VOLUMES_SHOWN, "`bramble volume ls`");
+        if let Some(backup) = &self.status.backups.outside_backup {
+            self.note(&format!(
+                "Files outside of volumes: {}.",
+                self.status.backup_ages(backup)
+            ));
+        }
     }
 
     fn events(&mut self) {

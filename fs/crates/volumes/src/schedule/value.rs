@@ -63,7 +63,7 @@ impl FromStr for SnapshotSchedule {
             if part.trim_end().ends_with([':', '=']) {
                 return Err(malformed());
             }
-            for (period, count) in period_counts(&words(part)).ok_or_else(malformed)? {
+            for (period, count) in period_counts(&parse::rule_words(part)).ok_or_else(malformed)? {
                 if counts.insert(period, count).is_some() {
                     return Err(ScheduleError::Repeated(period.word()));
                 }
@@ -95,20 +95,6 @@ impl fmt::Display for SnapshotSchedule {
 /// Quotes arrive with the value if it was copied from a page, or quoted twice in a stack file.
 fn normalized(text: &str) -> String {
     parse::trim(parse::trim(text).trim_matches(['"', '\'', '“', '”', '‘', '’'])).to_lowercase()
-}
-
-/// Splits at spaces, `:` and `=`, and between digits and other characters.
-fn words(part: &str) -> Vec<&str> {
-    let mut words = Vec::new();
-    for mut rest in part.split(|c: char| c.is_whitespace() || matches!(c, ':' | '=')) {
-        while let Some(first) = rest.chars().next() {
-            let end = rest.find(|c: char| c.is_ascii_digit() != first.is_ascii_digit());
-            let (word, after) = rest.split_at(end.unwrap_or(rest.len()));
-            words.push(word);
-            rest = after;
-        }
-    }
-    words
 }
 
 fn period_counts(words: &[&str]) -> Option<Vec<(SnapshotPeriod, usize)>> {

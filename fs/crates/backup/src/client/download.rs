@@ -1,0 +1,347 @@
+//! Fetches all files of a backup that can be read, in as many attempts as that takes.
+//!
+//! restic writes to `attempt`. Whole files move on to `files`, and `missing` lists the others. The next attempt asks only
+//! for these, also in a later command.
+#![expect(clippy::disallowed_methods, reason = "files of the mount, not of the store")]
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Write as _};
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use raftstore::clock::{Clock as _, SystemClock};
+
+use super::attributes::{FileAttributes, remove_acls};
+use super::catalog::StoredBackup;
+use super::description::SparseFile;
+use super::error::BackupError;
+use super::missing::PathSet;
+use super::repository::ResticRepository;
+use super::restic::{ResticObserver, literal_pattern};
+use super::restore::VolumeRestorer;
+use super::survey::{TreeSurvey, is_directory, leads_down, names_in, unless_vanished, visit_files};
+use crate::results::ByteProgress;
+
+/// From this version on, restic can write holes.
+const SPARSE_VERSION: (u32, u32) = (0, 15);
+/// From this version on, restic keeps the right parts of the files that it finds.
+const RESUMING_VERSION: (u32, u32) = (0, 17);
+const ATTEMPTS_MAX: u32 = 100;
+const RECONNECT_PAUSE: Duration = Duration::from_secs(3);
+const BLOCK_BYTES: usize = 64 << 10;
+
+pub enum DownloadEvent<'a> {
+    Progress(ByteProgress),
+    /// The repository cannot be reached, and the restore waits for it.
+    Waiting(&'a BackupError),
+}
+
+pub(super) struct BackupDownload<'a> {
+    pub(super) restorer: &'a VolumeRestorer<'a>,
+    pub(super) backup: &'a StoredBackup,
+    pub(super) sparse_files: &'a [SparseFile],
+    /// Paths in restic's snapshot that need no download.
+    pub(super) unwanted: PathSet,
+    /// Belongs to this backup alone.
+    pub(super) directory: PathBuf,
+}
+
+pub(super) struct DownloadFailure {
+    pub(super) missing: PathSet,
+    pub(super) cause: BackupError,
+}
+
+impl ResticRepository {
+    pub(super) fn restore_command(
+        &self,
+        backup: &StoredBackup,
+        paths: &PathSet,
+        target: &Path,
+        version: (u32, u32),
+    ) -> Command {
+        let mut command = self.0.command(&["restore", "--no-lock", "--quiet", &backup.id]);
+        command
+            .arg("--target")
+            .arg(target)
+            .args((version >= SPARSE_VERSION).then_some("--sparse"));
+        if !paths.covers(Path::new("")) {
+            for pattern in paths.patterns() {
+                command.arg("--include").arg(pattern);
+            }
+        }
+        command
+    }
+}
+
+impl VolumeRestorer<'_> {
+    /// Returns whether the repository was away. Fails if it stays away for the timeout.
+    pub(super) fn await_repository(&self) -> Result<bool, BackupError> {
+        let Err(error) = self.repository.snapshot_ids() else {
+            return Ok(false);
+        };
+        (self.on_event)(DownloadEvent::Waiting(&error));
+        let began = SystemClock.monotonic();
+        loop {
+            std::thread::sleep(RECONNECT_PAUSE);
+            let listed = self.repository.snapshot_ids();
+            if listed.is_ok()
+                || (SystemClock.monotonic() - began).as_secs() >= self.repository.0.settings.timeout_s
+            {
+                return listed.map(|_| true);
+            }
+        }
+    }
+}
+
+impl BackupDownload<'_> {
+    /// The directory with the whole files.
+    pub(super) fn top(&self) -> PathBuf {
+        self.files().join(self.backup.top())
+    }
+
+    pub(super) fn list(&self) -> PathBuf {
+        self.directory.join("missing")
+    }
+
+    fn files(&self) -> PathBuf {
+        self.directory.join("files")
+    }
+
+    fn target(&self) -> PathBuf {
+        self.directory.join("attempt")
+    }
+
+    pub(super) fn run(&self) -> Result<Option<DownloadFailure>, BackupError> {
+        let version = self.restorer.repository.version()?;
+        make_directory(&self.directory)?;
+        remove_acls(&self.directory);
+        make_directory(&self.top())?;
+        let mut missing =
+            fs::read(self.list()).map_or(PathSet::everything(), |lines| PathSet::from_lines(&lines));
+        self.record(&missing)?;
+        let mut attempts = 0;
+        while !missing.0.is_empty() {
+            attempts += 1;
+            let (failed, cause) = self.attempt(&missing, version)?;
+            self.keep_whole(Path::new(""), &missing, &failed)?;
+            let left = missing.intersection(&failed);
+            // A connection can break and come back before anybody looks. So even a useless first attempt gets a second.
+            let has_hope = attempts == 1 || left != missing;
+            missing = left;
+            self.record(&missing)?;
+            let Some(cause) = cause.filter(|_| !missing.0.is_empty()) else {
+                break;
+            };
+            match self.restorer.await_repository() {
+                Ok(was_away) if (was_away || has_hope) && attempts < ATTEMPTS_MAX => {}
+                waited => {
+                    return Ok(Some(DownloadFailure {
+                        missing,
+                        cause: waited.err().unwrap_or(cause),
+                    }));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn record(&self, missing: &PathSet) -> Result<(), BackupError> {
+        let new = self.list().with_extension("new");
+        fs::write(&new, missing.to_lines()).map_err(BackupError::at(&new))?;
+        // After a crash, the list must not vouch for bytes that were only in memory.
+        self.restorer.daemon.flush()?;
+        fs::rename(&new, self.list()).map_err(BackupError::at(&new))
+    }
+
+    /// Returns the paths that are not whole, and the cause if there are any.
+    fn attempt(
+        &self,
+        missing: &PathSet,
+        version: (u32, u32),
+    ) -> Result<(PathSet, Option<BackupError>), BackupError> {
+        let target = self.target();
+        if version < RESUMING_VERSION {
+            remove_tree(&target)?;
+        }
+        make_directory(&target)?;
+        let (mut failed, mut cause) = (PathSet::default(), None);
+        let (mut asked, mut excluded) = (missing.clone(), self.unwanted.clone());
+        for file in self
+            .sparse_files
+            .iter()
+            .filter(|file| version < SPARSE_VERSION && leads_down(&file.path))
+        {
+            let path = Path::new(self.backup.top()).join(&file.path);
+            if missing.covers(&path) && !self.unwanted.covers(&path) {
+                if let Err(error) = self.fetch_sparse(&path, file) {
+                    failed.0.insert(path.clone());
+                    cause = Some(error);
+                }
+                asked.0.remove(&path);
+                excluded.0.insert(path);
+            }
+        }
+        if asked.0.is_empty() {
+            return Ok((failed, cause));
+        }
+        let mut command = self
+            .restorer
+            .repository
+            .restore_command(self.backup, &asked, &target, version);
+        // restic takes either kind of pattern, but not both.
+        for path in excluded.0.iter().filter(|_| asked.covers(Path::new(""))) {
+            command
+                .arg("--exclude")
+                .arg(literal_pattern(Path::new("/").join(path).as_os_str().as_bytes()));
+        }
+        if let Some(failure) = self.run_restic(command)? {
+            failed.0.extend(failure.missing.0);
+            cause = Some(failure.cause);
+            self.add_hard_links(&mut failed)?;
+        }
+        Ok((failed, cause))
+    }
+
+    fn run_restic(&self, mut command: Command) -> Result<Option<DownloadFailure>, BackupError> {
+        // The administrator waits, so restic may use all processors.
+        command.env_remove("GOMAXPROCS");
+        let present_bytes = TreeSurvey::of(&self.files(), &BTreeSet::new())?.bytes;
+        let total_bytes = self.data_bytes().saturating_sub(present_bytes);
+        // A broken connection causes two errors for each file, which is too much for the memory.
+        let path = self.directory.join("errors");
+        let (errors, is_cut) = (
+            File::create(&path).map_err(BackupError::at(&path))?,
+            AtomicBool::new(false),
+        );
+        let on_event = self.restorer.on_event;
+        let observer = ResticObserver {
+            on_error: Some(&|line| {
+                is_cut.fetch_or((&errors).write_all(line).is_err(), Ordering::Relaxed);
+            }),
+            on_written: Some(&|done_bytes| {
+                on_event(DownloadEvent::Progress(ByteProgress {
+                    done_bytes,
+                    total_bytes,
+                }))
+            }),
+            ..ResticObserver::default()
+        };
+        let Err(cause) = self
+            .restorer
+            .repository
+            .0
+            .run_observed(command, &observer, |_| Ok(()))
+        else {
+            return Ok(None);
+        };
+        let named = File::open(&path)
+            .and_then(|errors| PathSet::from_errors(&mut BufReader::new(errors), &self.target()));
+        let named = named
+            .map_err(BackupError::at(&path))?
+            .filter(|_| !is_cut.load(Ordering::Relaxed));
+        Ok(Some(DownloadFailure {
+            missing: named.unwrap_or_else(PathSet::everything),
+            cause,
+        }))
+    }
+
+    /// The size without the known holes.
+    pub(super) fn data_bytes(&self) -> u64 {
+        self.sparse_files.iter().fold(self.backup.bytes, |bytes, file| {
+            bytes.saturating_sub(file.hole_bytes)
+        })
+    }
+
+    fn fetch_sparse(&self, path: &Path, file: &SparseFile) -> Result<(), BackupError> {
+        let (program, target) = (&self.restorer.repository.0, self.target().join(path));
+        target.parent().map_or(Ok(()), make_directory)?;
+        let mut command = program.command(&["dump", "--no-lock", &self.backup.id]);
+        command.arg(Path::new("/").join(path));
+        let on_bytes = |done_bytes| {
+            (self.restorer.on_event)(DownloadEvent::Progress(ByteProgress {
+                done_bytes,
+                total_bytes: 0,
+            }))
+        };
+        program.run(command, |bytes| {
+            write_with_holes(bytes, &target, on_bytes).map_err(BackupError::at(&target))
+        })?;
+        file.attributes.apply(&target)
+    }
+
+    /// restic reports only the first name of a damaged file.
+    fn add_hard_links(&self, failed: &mut PathSet) -> Result<(), BackupError> {
+        let target = self.target();
+        let found = failed
+            .0
+            .iter()
+            .filter_map(|path| target.join(path).symlink_metadata().ok());
+        let inodes: BTreeSet<_> = found
+            .filter(|found| found.is_file() && found.nlink() > 1)
+            .map(|found| found.ino())
+            .collect();
+        if !inodes.is_empty() {
+            visit_files(&target, &BTreeSet::new(), |path, found| {
+                if inodes.contains(&found.ino()) {
+                    failed.0.extend(path.strip_prefix(&target).map(Path::to_owned));
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Moves the files at `path` that were missing and have come back.
+    fn keep_whole(&self, path: &Path, missing: &PathSet, failed: &PathSet) -> Result<(), BackupError> {
+        let (from, to) = (self.target().join(path), self.files().join(path));
+        let is_wanted = missing.covers(path);
+        if failed.0.contains(path) || !(is_wanted || missing.has_within(path)) {
+            return Ok(());
+        }
+        if is_wanted && !failed.has_within(path) {
+            // An interrupted command can have moved a part of it.
+            if is_directory(&to) {
+                remove_tree(&to)?;
+            }
+            return fs::rename(&from, &to).map_err(BackupError::at(&to));
+        }
+        let attributes = FileAttributes::of(if is_wanted { &from } else { &to })?;
+        make_directory(&to)?;
+        for name in names_in(&from)? {
+            self.keep_whole(&path.join(name), missing, failed)?;
+        }
+        attributes.apply(&to)
+    }
+}
+
+pub(super) fn make_directory(path: &Path) -> Result<(), BackupError> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(BackupError::at(path))
+}
+
+pub(super) fn remove_tree(path: &Path) -> Result<(), BackupError> {
+    unless_vanished(fs::remove_dir_all(path), path).map(drop)
+}
+
+fn write_with_holes(bytes: &mut impl Read, path: &Path, on_bytes: impl Fn(u64)) -> io::Result<()> {
+    let (file, zeros) = (File::create(path)?, vec![0; BLOCK_BYTES]);
+    let (mut block, mut offset) = (Vec::with_capacity(BLOCK_BYTES), 0);
+    while bytes.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+        if !zeros.starts_with(&block) {
+            file.write_all_at(&block, offset)?;
+        }
+        offset += block.len() as u64;
+        block.clear();
+        on_bytes(offset);
+    }
+    file.set_len(offset)
+}

@@ -1,0 +1,98 @@
+//! Finds the cause of a failure in restic's error output.
+
+use std::process::ExitStatus;
+
+use serde_json::Value;
+
+use super::error::BackupError;
+
+const LINE_CHARS_MAX: usize = 400;
+/// OpenSSH has no error code for a full disk, and answers "Failure".
+const FULL_ERRORS: [&str; 2] = ["no space left on device", "Write: sftp: \"Failure\""];
+
+#[derive(Default)]
+pub(super) struct ErrorLines {
+    first: String,
+    fatal: String,
+    /// The last line of ssh. It can be a login banner, so each other line counts more.
+    ssh: String,
+    /// restic would repeat such a write for minutes.
+    pub(super) is_full: bool,
+}
+
+impl ErrorLines {
+    pub(super) fn add(&mut self, line: &str) {
+        let plain = plain_text(line)
+            .unwrap_or_else(|| line.to_owned())
+            .replace(char::is_control, " ");
+        let line: String = plain.trim().chars().take(LINE_CHARS_MAX).collect();
+        if line.contains("signal interrupt received") {
+            // Bramble has sent that signal, so it is no cause.
+            return;
+        }
+        let lock = line.find("repository is already locked").map(|at| &line[at..]);
+        if FULL_ERRORS.iter().any(|words| line.contains(words)) && !self.is_full {
+            // During a restore, the target is full.
+            (self.is_full, self.first) = (!line.starts_with(super::missing::ERROR_MARK), line);
+        } else if line.starts_with("subprocess ") {
+            self.ssh = line;
+        } else if let Some(fatal) = lock
+            .or(line.strip_prefix("Fatal: "))
+            .filter(|_| self.fatal.is_empty())
+        {
+            self.fatal = fatal.to_owned();
+        } else if self.first.is_empty() && self.fatal.is_empty() {
+            self.first = line;
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let first = if self.first.is_empty() {
+            &self.ssh
+        } else {
+            &self.first
+        };
+        let text = match (first.as_str(), self.fatal.as_str()) {
+            (first, _) if self.is_full => format!("the repository is probably full ({first})"),
+            ("", line) | (line, "") => line.to_owned(),
+            (first, fatal) => format!("{fatal} ({first})"),
+        };
+        // restic often loses the words of ssh.
+        if text.contains("unable to start the sftp session") {
+            return format!("{text}. Can root on that node log in with ssh, without any question?");
+        }
+        text
+    }
+
+    /// restic has the codes from 10 on since version 0.17.
+    pub(super) fn failure(status: ExitStatus, mut words: String) -> BackupError {
+        if words.is_empty() {
+            words = format!("it ended with {status}");
+        }
+        let is = |code, older_words| status.code() == Some(code) || words.contains(older_words);
+        if status.code() == Some(3) {
+            BackupError::Unread(words)
+        } else if is(10, "unable to open config file") {
+            BackupError::NoRepository(words)
+        } else if is(11, "repository is already locked") {
+            BackupError::Locked(words)
+        } else if is(12, "wrong password or no key") {
+            BackupError::WrongKey
+        } else if words.contains("invalid backend") {
+            BackupError::Refused("restic does not know this kind of address: for SSH, put sftp: before it, as in sftp:root@nas:/bramble".into())
+        } else {
+            BackupError::Restic(words)
+        }
+    }
+}
+
+/// Translates an error of a command with `--json`.
+fn plain_text(line: &str) -> Option<String> {
+    let json: Value = serde_json::from_str(line).ok()?;
+    if json["message_type"] == "exit_error" {
+        let message = json["message"].as_str()?.lines().next()?;
+        return Some(format!("Fatal: {}", message.trim_start_matches("Fatal: ")));
+    }
+    let cause = json["error"]["message"].as_str().unwrap_or("cannot be read");
+    Some(format!("{}: {cause}", json["item"].as_str()?))
+}

@@ -1,0 +1,255 @@
+//! Writes the two snapshots of a backup.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::Ordering;
+
+use bramble_base::human::calendar::parse_rfc3339;
+use parking_lot::Mutex;
+use serde::Deserialize;
+
+use super::catalog::{CLOCK_SKEW_S_MAX, StoredBackup};
+use super::description::{BackupDescription, description_path};
+use super::error::BackupError;
+use super::repository::{HOST, ResticRepository, SNAPSHOT_NAME};
+use super::restic::{self, ResticObserver, literal_pattern};
+use super::survey::{TreeSurvey, nanoseconds, unless_vanished};
+use crate::outside::OUTSIDE_NAME;
+
+/// The last line of `restic backup --json`.
+#[derive(Debug, Deserialize)]
+pub(super) struct SaveSummary {
+    pub(super) snapshot_id: String,
+    total_files_processed: u64,
+    total_bytes_processed: u64,
+}
+
+#[derive(Deserialize)]
+struct SaveStatus {
+    bytes_done: u64,
+}
+
+#[derive(Deserialize)]
+struct UnreadFile {
+    item: String,
+}
+
+/// One line of `restic ls --json`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ListedFile {
+    path: String,
+    r#type: String,
+    size: u64,
+    mtime: String,
+    ctime: String,
+}
+
+/// One run of `restic backup`.
+pub(super) struct FileSaver<'a> {
+    pub(super) repository: &'a ResticRepository,
+    /// restic reads only the files that differ from this backup.
+    pub(super) parent: Option<&'a StoredBackup>,
+    pub(super) on_bytes: &'a dyn Fn(u64),
+    /// Gets the id of restic's snapshot. restic also writes one if it fails to read some files.
+    pub(super) written_id: &'a mut Option<String>,
+}
+
+impl FileSaver<'_> {
+    /// Saves the snapshot in `directory`.
+    pub(super) fn save_volume(
+        mut self,
+        name: &str,
+        directory: &Path,
+        survey: &TreeSurvey,
+    ) -> Result<SaveSummary, BackupError> {
+        // The check is only there to save time. If it fails, restic reads all files.
+        self.parent = self.parent.filter(|parent| {
+            matches!(
+                self.repository.has_hidden_change(parent, directory, survey),
+                Ok(false)
+            )
+        });
+        let mut command = self.command(name);
+        // Each snapshot has other inode numbers.
+        command
+            .args(["--ignore-inode", SNAPSHOT_NAME])
+            .current_dir(directory);
+        self.run(command, &|_| false)
+    }
+
+    /// Saves the files of the mount while programs change them. `skipped` has absolute paths.
+    pub(super) fn save_outside(
+        self,
+        mount: &Path,
+        skipped: &BTreeSet<PathBuf>,
+        began_at_s: i64,
+    ) -> Result<SaveSummary, BackupError> {
+        let mut command = self.command(OUTSIDE_NAME);
+        for path in skipped {
+            command
+                .arg("--exclude")
+                .arg(literal_pattern(path.as_os_str().as_bytes()));
+        }
+        command.arg(".").current_dir(mount);
+        let device = || {
+            mount
+                .metadata()
+                .map(|found| found.dev())
+                .map_err(BackupError::at(mount))
+        };
+        let before = device()?;
+        let files = self.run(command, &|item| {
+            !item.contains(char::REPLACEMENT_CHARACTER) && was_removed(&mount.join(item), began_at_s)
+        })?;
+        if device()? != before {
+            return Err(BackupError::Refused(
+                "the filesystem was unmounted during the backup".into(),
+            ));
+        }
+        Ok(files)
+    }
+
+    fn command(&self, name: &str) -> Command {
+        let mut command = self
+            .repository
+            .0
+            .command(&["backup", "--json", "--cleanup-cache", "--host", HOST]);
+        command
+            .arg("--tag")
+            .arg(format!("volume:{name}"))
+            .env("RESTIC_PROGRESS_FPS", "1");
+        match self.parent {
+            Some(parent) => command.args(["--parent", &parent.id]),
+            None => command.arg("--force"),
+        };
+        command
+    }
+
+    fn run(
+        self,
+        command: Command,
+        may_lack: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<SaveSummary, BackupError> {
+        let (is_complete, mut summary) = (Mutex::new(None), None);
+        let on_error = |line: &[u8]| {
+            if line.starts_with(br#"{"message_type":"error""#) {
+                let mut is_complete = is_complete.lock();
+                let is_harmless =
+                    || serde_json::from_slice(line).is_ok_and(|UnreadFile { item }| may_lack(&item));
+                *is_complete = Some(*is_complete != Some(false) && is_harmless());
+            }
+        };
+        let observer = ResticObserver {
+            on_error: Some(&on_error),
+            ..ResticObserver::default()
+        };
+        let ended = self.repository.0.run_observed(command, &observer, |output| {
+            for line in output.lines().map_while(Result::ok) {
+                observer
+                    .status_bytes
+                    .fetch_add(line.len() as u64 + 1, Ordering::Relaxed);
+                if let Ok(SaveStatus { bytes_done }) = serde_json::from_str(&line) {
+                    (self.on_bytes)(bytes_done);
+                } else if let Ok(files) = serde_json::from_str::<SaveSummary>(&line) {
+                    *self.written_id = Some(files.snapshot_id.clone());
+                    summary = Some(files);
+                }
+            }
+            Ok(())
+        });
+        if !matches!(
+            (&ended, *is_complete.lock()),
+            (Err(BackupError::Unread(_)), Some(true))
+        ) {
+            ended?;
+        }
+        summary.ok_or_else(|| BackupError::output("the summary is missing"))
+    }
+}
+
+/// Whether restic has missed a file only because a program has removed it. restic 0.14 does not tell the cause.
+fn was_removed(path: &Path, since_s: i64) -> bool {
+    let is_new_and_readable = || {
+        let found = path.symlink_metadata()?;
+        if found.is_file() {
+            #[expect(clippy::disallowed_methods, reason = "a file of the mount, not of the store")]
+            io::copy(&mut std::fs::File::open(path)?, &mut io::sink())?;
+        }
+        // A directory changes with each of its names, so its ctime says too little.
+        Ok(!found.is_dir() && found.ctime() + CLOCK_SKEW_S_MAX >= since_s)
+    };
+    matches!(
+        unless_vanished(is_new_and_readable(), path),
+        Ok(None | Some(true))
+    )
+}
+
+impl ResticRepository {
+    /// Whether a file has changed although its size and its mtime are the same. With `--ignore-inode`, restic also ignores
+    /// the ctime, and would keep the old bytes of that file.
+    fn has_hidden_change(
+        &self,
+        parent: &StoredBackup,
+        directory: &Path,
+        survey: &TreeSurvey,
+    ) -> Result<bool, BackupError> {
+        self.0.run(
+            self.0.command(&["ls", "--json", "--no-lock", &parent.id]),
+            |output| {
+                let mut unlisted_ctimes_ns = 0;
+                for line in output.lines() {
+                    let line = line.map_err(BackupError::output)?;
+                    let old: ListedFile = serde_json::from_str(&line).map_err(BackupError::output)?;
+                    if old.r#type == "file" && old.path.contains(char::REPLACEMENT_CHARACTER) {
+                        unlisted_ctimes_ns +=
+                            parse_rfc3339(&old.ctime).map_or(0, |at| nanoseconds(at.sec, at.nsec.into()));
+                    }
+                    let Ok(new) = directory
+                        .join(old.path.trim_start_matches('/'))
+                        .symlink_metadata()
+                    else {
+                        continue;
+                    };
+                    let is_at = |text, time| {
+                        parse_rfc3339(text).is_some_and(|at| (at.sec, i64::from(at.nsec)) == time)
+                    };
+                    if new.is_file()
+                        && new.len() == old.size
+                        && is_at(&old.mtime, (new.mtime(), new.mtime_nsec()))
+                        && !is_at(&old.ctime, (new.ctime(), new.ctime_nsec()))
+                    {
+                        return Ok(true);
+                    }
+                }
+                Ok(unlisted_ctimes_ns != survey.unlisted_ctimes_ns)
+            },
+        )
+    }
+
+    /// Makes the backup complete.
+    pub(super) fn save_description(
+        &self,
+        files: &SaveSummary,
+        description: &BackupDescription,
+        run_tags: &str,
+    ) -> Result<(), BackupError> {
+        let name = description_path(&description.volume.name);
+        let tags = format!(
+            "describes:{},files:{},bytes:{},{run_tags}",
+            files.snapshot_id, files.total_files_processed, files.total_bytes_processed
+        );
+        let mut command = self
+            .0
+            .command(&["backup", "--quiet", "--host", HOST, "--tag", &tags]);
+        let json = serde_json::to_vec_pretty(description).map_err(BackupError::output)?;
+        // Without --force, restic searches for a parent, and fails at any snapshot that it cannot read.
+        command.args(["--force", "--stdin", "--stdin-filename", &name[1..]]);
+        command.stdin(restic::input(&json).map_err(BackupError::Process)?);
+        self.0.run(command, |_| Ok(()))
+    }
+}

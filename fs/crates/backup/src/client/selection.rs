@@ -1,0 +1,72 @@
+//! Chooses the backups that bring a whole cluster back.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::catalog::{BackupCatalog, StoredBackup};
+use super::repository::ResticRepository;
+use crate::outside::OUTSIDE_NAME;
+
+/// Each unreadable description can take a minute, and a damaged index makes all of them unreadable.
+const UNREADABLE_MAX: usize = 4;
+
+#[derive(Default)]
+pub struct RestoreSelection<'a> {
+    /// In the order of their restore.
+    pub backups: Vec<&'a StoredBackup>,
+    /// The cluster that has saved these has removed them later.
+    pub removed: Vec<&'a str>,
+    /// The last cluster had these, and the repository has no backup of them.
+    pub unsaved: Vec<String>,
+    pub(super) schedules_base64: String,
+}
+
+impl<'a> RestoreSelection<'a> {
+    #[must_use]
+    pub fn of(catalog: &'a BackupCatalog, repository: &ResticRepository, until_s: Option<i64>) -> Self {
+        let mut complete: Vec<_> = catalog.volumes.values().flatten().collect();
+        complete.retain(|backup| backup.time.sec <= until_s.unwrap_or(i64::MAX));
+        complete.sort_by_key(|backup| Reverse(backup.position()));
+        // A new cluster lacks the volumes that nobody has restored yet. So each cluster speaks only for its own backups.
+        let (mut last_of_cluster, mut unreadable) = (BTreeMap::new(), 0);
+        for backup in &complete {
+            if unreadable < UNREADABLE_MAX && !last_of_cluster.contains_key(&backup.cluster) {
+                match repository.description(backup) {
+                    Ok(description) => {
+                        drop(last_of_cluster.insert(&backup.cluster, (backup.position(), description)))
+                    }
+                    Err(_) => unreadable += 1,
+                }
+            }
+        }
+        let names: BTreeSet<_> = complete
+            .into_iter()
+            .chain(&catalog.incomplete)
+            .map(|backup| &backup.volume)
+            .collect();
+        let mut selection = Self::default();
+        for backup in names.into_iter().filter_map(|name| catalog.best(name, until_s)) {
+            match last_of_cluster.get(&backup.cluster) {
+                Some((position, last)) if *position > backup.position() && last.lacks(&backup.volume) => {
+                    selection.removed.push(&backup.volume)
+                }
+                _ => selection.backups.push(backup),
+            }
+        }
+        let (_, last) = last_of_cluster
+            .into_values()
+            .max_by_key(|(position, _)| *position)
+            .unwrap_or_default();
+        // If two backups want one path, the first gets it.
+        selection
+            .backups
+            .sort_by_key(|backup| (last.lacks(&backup.volume), backup.volume == OUTSIDE_NAME));
+        let outside = (last.has_outside == Some(true)).then(|| OUTSIDE_NAME.to_owned());
+        let expected = last.cluster_volumes.into_iter().chain(outside);
+        selection
+            .unsaved
+            .extend(expected.filter(|name| catalog.best(name, until_s).is_none()));
+        selection.schedules_base64 = last.schedules_base64;
+        selection
+    }
+}

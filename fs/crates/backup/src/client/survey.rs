@@ -1,0 +1,115 @@
+//! Walks a tree, to learn the facts that restic does not record.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata};
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use super::attributes::FileAttributes;
+use super::description::SparseFile;
+use super::error::BackupError;
+
+/// A restore with restic 0.14 starts one restic for each recorded file.
+const SPARSE_FILES_MAX: usize = 256;
+const HOLE_BYTES_MIN: u64 = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct TreeSurvey {
+    pub(super) bytes: u64,
+    /// The files with the largest holes.
+    pub(super) sparse_files: Vec<SparseFile>,
+    /// The sum of the ctimes of the files whose paths restic cannot list, because they are not UTF-8.
+    pub(super) unlisted_ctimes_ns: i128,
+}
+
+impl TreeSurvey {
+    pub(super) fn of(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<Self, BackupError> {
+        let (mut survey, mut sparse) = (Self::default(), BTreeSet::new());
+        visit_files(top, skipped, |path, found| {
+            if let (true, Ok(path)) = (found.is_file(), path.strip_prefix(top)) {
+                survey.bytes = survey.bytes.saturating_add(found.len());
+                let hole_bytes = found.len().saturating_sub(found.blocks() * 512);
+                if path.to_string_lossy().contains(char::REPLACEMENT_CHARACTER) {
+                    survey.unlisted_ctimes_ns += nanoseconds(found.ctime(), found.ctime_nsec());
+                } else if hole_bytes >= HOLE_BYTES_MIN && found.nlink() == 1 {
+                    sparse.insert((hole_bytes, path.to_owned()));
+                    if sparse.len() > SPARSE_FILES_MAX {
+                        sparse.pop_first();
+                    }
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+        survey
+            .sparse_files
+            .extend(sparse.into_iter().filter_map(|(hole_bytes, path)| {
+                let attributes = FileAttributes::of(&top.join(&path)).ok()?;
+                Some(SparseFile {
+                    path,
+                    hole_bytes,
+                    attributes,
+                })
+            }));
+        Ok(survey)
+    }
+}
+
+pub(super) fn nanoseconds(sec: i64, nsec: i64) -> i128 {
+    i128::from(sec) * 1_000_000_000 + i128::from(nsec)
+}
+
+/// Visits all but directories, and follows no link. Returns whether `visit` has ended the walk.
+pub(super) fn visit_files(
+    top: &Path,
+    skipped: &BTreeSet<PathBuf>,
+    mut visit: impl FnMut(&Path, &Metadata) -> ControlFlow<()>,
+) -> Result<bool, BackupError> {
+    let (mut open, mut next) = (Vec::<fs::ReadDir>::new(), Some(top.to_owned()));
+    loop {
+        if let Some(path) = next.take().filter(|path| !skipped.contains(path)) {
+            match unless_vanished(path.symlink_metadata(), &path)? {
+                Some(found) if found.is_dir() => open.extend(unless_vanished(fs::read_dir(&path), &path)?),
+                Some(found) if visit(&path, &found).is_break() => return Ok(true),
+                _ => {}
+            }
+        }
+        let Some(directory) = open.last_mut() else {
+            return Ok(false);
+        };
+        match unless_vanished(directory.next().transpose(), top)?.flatten() {
+            Some(entry) => next = Some(entry.path()),
+            None => drop(open.pop()),
+        }
+    }
+}
+
+/// Directories do not count, because Docker creates those of a bind mount.
+pub(super) fn has_files(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<bool, BackupError> {
+    visit_files(top, skipped, |_, _| ControlFlow::Break(()))
+}
+
+pub(super) fn unless_vanished<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, BackupError> {
+    use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
+    match result {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | StaleNetworkFileHandle) => Ok(None),
+        result => result.map(Some).map_err(BackupError::at(path)),
+    }
+}
+
+/// Reads all names first, so that the caller can move them.
+pub(super) fn names_in(directory: &Path) -> Result<Vec<PathBuf>, BackupError> {
+    let names = fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.file_name().into())).collect());
+    names.map_err(BackupError::at(directory))
+}
+
+pub(super) fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+}
+
+/// Whether a path leads below the directory to which it is joined.
+pub(super) fn leads_down(path: &Path) -> bool {
+    path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)))
+}

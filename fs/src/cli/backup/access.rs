@@ -1,0 +1,121 @@
+//! The options that open a repository.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bramble_backup::client::{BackupCatalog, BackupDaemon as _, ResticRepository};
+use bramble_backup::{BackupCall, BackupOverview, BackupSettings, parse_environment};
+use bramble_base::human::{human_bytes, parse};
+use clap::Args;
+
+use super::LocalDaemon;
+use crate::command::CommandResult;
+use crate::command::store_arg::StoreArg;
+use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
+
+/// restic needs up to 60 MiB to check a key.
+const MEMORY_BYTES_MIN: u64 = 100 << 20;
+
+#[derive(Debug, Args)]
+pub(super) struct AccessArgs {
+    /// File that contains the key of the repository, or - for the standard input.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// File with lines NAME=VALUE for restic, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    #[arg(long, value_name = "FILE")]
+    env_file: Option<PathBuf>,
+    /// End restic if it needs more memory than this [default: 350M].
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    memory: Option<u64>,
+    /// End restic if it moves no data for this time [default: 30min].
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SourceArgs {
+    #[command(flatten)]
+    pub(super) store: StoreArg,
+    /// Read this repository [default: the one that this cluster saves to].
+    #[arg(long, value_name = "REPOSITORY")]
+    pub(super) from: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+impl AccessArgs {
+    pub(super) fn apply(&self, settings: &mut BackupSettings, repository: Option<&str>) -> CommandResult {
+        let read = |path: &Path| match read_secret(path) {
+            Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(format!(
+                "{} must be shorter than {SECRET_FILE_BYTES_MAX} bytes",
+                path.display()
+            )),
+            read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
+        };
+        if let Some(repository) = repository {
+            parse::trim(repository).clone_into(&mut settings.repository);
+            if settings.local_path().is_some_and(|path| !path.starts_with('/')) {
+                return Err(
+                    "give an absolute path such as /mnt/usb/bramble, or an address such as sftp:nas:/bramble"
+                        .into(),
+                );
+            }
+        }
+        if let Some(path) = &self.key_file {
+            parse::trim(&read(path)?).clone_into(&mut settings.key);
+            if settings.key.is_empty() {
+                return Err(format!("{} contains no key", path.display()));
+            }
+        }
+        if let Some(path) = &self.env_file {
+            settings.environment =
+                parse_environment(&read(path)?).map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        self.apply_limits(settings)
+    }
+
+    pub(super) fn apply_limits(&self, settings: &mut BackupSettings) -> CommandResult {
+        settings.memory_bytes_max = self.memory.unwrap_or(settings.memory_bytes_max);
+        settings.timeout_s = self
+            .timeout
+            .map_or(settings.timeout_s, |timeout| timeout.as_secs());
+        if settings.memory_bytes_max < MEMORY_BYTES_MIN || settings.timeout_s == 0 {
+            return Err(format!(
+                "restic needs a --memory of at least {}, and a --timeout above 0",
+                human_bytes(MEMORY_BYTES_MIN)
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl SourceArgs {
+    /// Also prints the warnings about the backups of `volume`, or of all volumes.
+    pub(super) fn open(
+        &self,
+        volume: Option<&str>,
+    ) -> Result<(BackupOverview, ResticRepository, BackupCatalog), String> {
+        let overview = LocalDaemon(&self.store).call(&BackupCall::Read)?;
+        let mut settings = overview.settings.clone();
+        self.access.apply(&mut settings, self.from.as_deref())?;
+        if settings.repository.is_empty() || settings.key.is_empty() {
+            return Err(
+                "this cluster knows no repository: give one with --from, and its key with --key-file".into(),
+            );
+        }
+        let repository = ResticRepository::new(settings, &self.store);
+        let usual = &overview.results.last_node;
+        let catalog = repository.catalog().map_err(|error| match &self.from {
+            None if *usual != overview.node => {
+                format!("{error}. If only {usual} reaches the repository, run this command there")
+            }
+            _ => error.to_string(),
+        })?;
+        let mut notes = catalog.incomplete_notes();
+        notes.retain(|name, _| volume.is_none_or(|volume| volume == *name));
+        for warning in catalog.warnings().iter().chain(notes.values()) {
+            eprintln!("WARNING: {warning}");
+        }
+        Ok((overview, repository, catalog))
+    }
+}

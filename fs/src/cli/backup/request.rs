@@ -1,0 +1,116 @@
+//! `bramble backup now` and `test`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backup::client::BackupDaemon as _;
+use bramble_backup::{
+    BackupCall, BackupOverview, BackupTask, OUTSIDE_NAME, WHOLE_TREE_LEVEL, shown_backup_name,
+};
+use bramble_base::human::progress::ProgressMeter;
+use raftstore::clock::SystemClock;
+
+use super::LocalDaemon;
+use super::target::explain_outside;
+use crate::command::CommandResult;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const ELECTION_PAUSE: Duration = Duration::from_secs(10);
+
+/// Asks for a run, and prints its steps and its result.
+pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResult {
+    let earlier = daemon.call(&BackupCall::Read)?;
+    let earlier_since_s = earlier.results.since_s;
+    if earlier.results.run.is_some() {
+        println!("Another run is under way. This one follows it.");
+        follow(daemon, earlier)?;
+    }
+    let opened = daemon.call(&BackupCall::Request(task))?;
+    let run = opened.results.runs;
+    let trials = opened
+        .results
+        .run
+        .as_ref()
+        .map(|run| run.trials.clone())
+        .unwrap_or_default();
+    let overview = follow(daemon, opened)?;
+    let results = &overview.results;
+    if !overview.settings.is_on || results.since_s != earlier_since_s {
+        return Err(
+            "the run was stopped, because backups were switched off or got another repository".into(),
+        );
+    }
+    let mut errors = Vec::from_iter(results.error.clone());
+    for (name, result) in results.volumes.iter().filter(|(_, result)| result.run == run) {
+        let (is_tried, name) = (trials.contains(name), shown_backup_name(name));
+        match (&result.save_error, &result.trial_error) {
+            (Some(error), _) => errors.push(format!("{name} is not saved: {error}")),
+            _ if !is_tried => println!("{name} is saved."),
+            (None, Some(error)) => errors.push(format!("the trial restore of {name} has failed: {error}")),
+            (None, None) => println!("{name} is saved and proven: every byte came back."),
+        }
+    }
+    errors.extend(
+        results
+            .check_error
+            .iter()
+            .map(|error| format!("the check of the repository has failed: {error}")),
+    );
+    for warning in &results.warnings {
+        eprintln!("WARNING: {warning}");
+    }
+    if let Some(lock) = &results.lock {
+        eprintln!(
+            "WARNING: the check of the repository did not run, and no backup was deleted: {}.",
+            lock.holder
+        );
+    }
+    match results
+        .volumes
+        .get(OUTSIDE_NAME)
+        .filter(|result| result.run == run)
+    {
+        Some(result) if result.save_error.is_none() => explain_outside(&overview, true),
+        None if overview.feature_level < WHOLE_TREE_LEVEL => explain_outside(&overview, false),
+        _ => {}
+    }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors.join("\n"))
+    }
+}
+
+/// Prints the steps of the run that is under way. Returns when it has ended.
+fn follow(daemon: &LocalDaemon<'_>, mut overview: BackupOverview) -> Result<BackupOverview, String> {
+    let (number, mut shown) = (overview.results.runs, String::new());
+    let mut meter = None;
+    while let Some(run) = overview
+        .results
+        .run
+        .as_ref()
+        .filter(|run| run.claim.run == number)
+    {
+        if let Some(line) = run.node.as_ref().map(|node| format!("{node}: {}", run.step))
+            && line != shown
+        {
+            meter = Some(ProgressMeter::new(Arc::new(SystemClock), &run.step));
+            println!("{line}");
+            shown = line;
+        }
+        if let (Some(meter), Some(progress)) = (&mut meter, run.progress) {
+            meter.update(progress.done_bytes, progress.total_bytes);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        // An election must not end the wait.
+        let read = || daemon.call(&BackupCall::Read);
+        let retry = |_| {
+            std::thread::sleep(ELECTION_PAUSE);
+            read()
+        };
+        overview = read()
+            .or_else(retry)
+            .map_err(|error| format!("{error}. The run goes on if it can: `bramble status` shows it"))?;
+    }
+    Ok(overview)
+}

@@ -1,0 +1,222 @@
+//! `bramble backup ls` and `restore`.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+
+use bramble_backup::client::{
+    BackupError, DownloadEvent, RestoreOptions, RestoreOutcome, RestoreSelection, StoredBackup,
+    VolumeRestorer,
+};
+use bramble_backup::shown_backup_name;
+use bramble_base::human::calendar::{self, shown_time};
+use bramble_base::human::progress::ProgressMeter;
+use bramble_base::human::{human_bytes, human_table};
+use clap::Args;
+use parking_lot::Mutex;
+use raftstore::clock::SystemClock;
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::LocalDaemon;
+use super::access::SourceArgs;
+use super::target::describe;
+use crate::command::{CommandResult, text, tree};
+
+#[derive(Debug, Args)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// The volume to restore, or / for the files outside of volumes.
+    #[arg(required_unless_present = "all")]
+    volume: Option<String>,
+    /// Restore all volumes and all other files, and the snapshot schedules if this cluster has none.
+    #[arg(long, conflicts_with_all = ["volume", "name", "id"])]
+    all: bool,
+    /// Restore a copy with this name.
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Replace a volume that has files. A snapshot keeps these files. Replaced files outside of volumes move to .bramble.
+    #[arg(long)]
+    replace: bool,
+    /// Finish the restore without the files that cannot be read, and list them.
+    #[arg(long)]
+    partial: bool,
+    /// Begin even if the backup seems larger than the free space.
+    #[arg(long)]
+    no_space_check: bool,
+    /// Take the last backup up to the end of this day in UTC [default: the newest backup].
+    #[arg(long, value_name = "YYYY-MM-DD", value_parser = calendar::parse_end_of_day)]
+    date: Option<i64>,
+    /// Take the backup with this id from `bramble backup ls`.
+    #[arg(long, conflicts_with = "date")]
+    id: Option<String>,
+}
+
+pub(super) fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
+    let (overview, _, catalog) = source.open(volume)?;
+    if source.from.is_none() && overview.settings.is_on {
+        println!("{}\n", describe(&overview.settings));
+    }
+    let all = catalog.volumes.values().flat_map(|backups| backups.iter().rev());
+    let backups: Vec<_> = all
+        .filter(|backup| volume.is_none_or(|name| name == backup.volume))
+        .collect();
+    if backups.is_empty() {
+        println!(
+            "The repository has no backup of {}.",
+            volume.unwrap_or("any volume")
+        );
+        return Ok(());
+    }
+    let mut rows = vec![["VOLUME", "SAVED", "ID", "   FILES      SIZE"].map(String::from)];
+    rows.extend(backups.iter().map(|backup| {
+        [
+            backup.volume.clone(),
+            shown_time(backup.time.sec),
+            backup.short_id().to_owned(),
+            format!("{:>8}  {:>8}", backup.files, human_bytes(backup.bytes)),
+        ]
+    }));
+    print!("{}", human_table(&rows, "  "));
+    Ok(())
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
+    let (overview, repository, catalog) = args.source.open(args.volume.as_deref())?;
+    let _lock = lock_restores(&overview.mount)?;
+    let restorer = VolumeRestorer {
+        daemon: &LocalDaemon(&args.source.store),
+        repository: &repository,
+        mount: &overview.mount,
+        catalog: &catalog,
+        on_event: &|_| {},
+        options: RestoreOptions {
+            may_replace: args.replace,
+            accepts_partial: args.partial,
+            checks_space: !args.no_space_check,
+        },
+    };
+    let until_s = args.date;
+    let Some(volume) = &args.volume else {
+        restore_all(&restorer, until_s)?;
+        if !overview.settings.is_on {
+            println!(
+                "Backups of this cluster are off. `bramble backup to REPOSITORY --key-file FILE` switches them on."
+            );
+        }
+        return Ok(());
+    };
+    let backup = match &args.id {
+        Some(id) => catalog.with_id(volume, id),
+        None => catalog.best(volume, until_s),
+    };
+    let backup = backup.ok_or_else(|| {
+        format!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
+    })?;
+    let name = args.name.as_ref().unwrap_or(volume);
+    if !restore_one(&restorer, backup, name, until_s)? {
+        return Err(format!(
+            "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
+             the present files"
+        ));
+    }
+    Ok(())
+}
+
+/// A second restore would take the unfinished volume of the first for a leftover. The lock holds on all nodes.
+fn lock_restores(mount: &Path) -> Result<OwnedFd, String> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let path = format!("{}/restore-lock", tree::DIR);
+    let file =
+        rustix::fs::openat(tree::open(mount)?, path, flags, Mode::from_raw_mode(0o600)).map_err(text)?;
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => Err("another restore is under way: wait for its end".into()),
+        locked => locked.map(|()| file).map_err(text),
+    }
+}
+
+/// Returns `false` if the volume has files that must stay.
+fn restore_one(
+    restorer: &VolumeRestorer<'_>,
+    backup: &StoredBackup,
+    name: &str,
+    until_s: Option<i64>,
+) -> Result<bool, BackupError> {
+    let (time, size) = (shown_time(backup.time.sec), human_bytes(backup.bytes));
+    let (volume, name) = (name, shown_backup_name(name));
+    println!("{name}: backup of {time} ({size})");
+    if until_s.is_some_and(|until_s| backup.time.sec + calendar::utc_offset_s() > until_s) {
+        println!(
+            "{name}: WARNING: --date is in UTC. In this machine's time zone, this backup is of the next day."
+        );
+    }
+    let new_meter = || ProgressMeter::new(Arc::new(SystemClock), name);
+    let shown = Mutex::new((new_meter(), 0));
+    let on_event = &|event: DownloadEvent<'_>| {
+        let (meter, done_bytes) = &mut *shown.lock();
+        match event {
+            DownloadEvent::Progress(progress) => {
+                // Each attempt counts from zero.
+                if progress.done_bytes < std::mem::replace(done_bytes, progress.done_bytes) {
+                    *meter = new_meter();
+                }
+                meter.update(progress.done_bytes, progress.total_bytes);
+            }
+            DownloadEvent::Waiting(error) => {
+                meter.erase();
+                println!("{name}: waiting for the repository: {error}");
+            }
+        }
+    };
+    let outcome = VolumeRestorer {
+        on_event,
+        ..*restorer
+    }
+    .restore(backup, volume);
+    drop(shown);
+    let RestoreOutcome::Restored { directory, notes } = outcome? else {
+        return Ok(false);
+    };
+    println!("{name}: restored to {}", directory.display());
+    for note in notes {
+        println!("{name}: {note}");
+    }
+    Ok(true)
+}
+
+fn restore_all(restorer: &VolumeRestorer<'_>, until_s: Option<i64>) -> CommandResult {
+    let selection = RestoreSelection::of(restorer.catalog, restorer.repository, until_s);
+    if selection.backups.is_empty() {
+        return Err("the repository has no such backup: `bramble backup ls` lists the backups".into());
+    }
+    let mut errors = Vec::new();
+    for backup in &selection.backups {
+        let name = shown_backup_name(&backup.volume);
+        match restore_one(restorer, backup, &backup.volume, until_s) {
+            Ok(true) => {}
+            Ok(false) => {
+                println!("{name}: NOT restored, because the volume has files. --replace replaces them.")
+            }
+            Err(error) => errors.push(format!("{name} is not restored: {error}")),
+        }
+    }
+    for name in selection.unsaved.iter().map(|name| shown_backup_name(name)) {
+        errors.push(format!(
+            "{name} is not restored: the repository has no complete backup of it"
+        ));
+    }
+    for name in &selection.removed {
+        println!(
+            "{name}: NOT restored, because it was removed before the last backup. `bramble backup restore {name}` restores it."
+        );
+    }
+    if let Some(note) = restorer.restore_schedules(&selection)? {
+        println!("{note}");
+    }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors.join("\n"))
+    }
+}

@@ -1,0 +1,257 @@
+//! `bramble backup to`, `off` and `key`.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::path::{Component, Path, PathBuf};
+
+use bramble_backup::client::{self, BackupDaemon as _, BackupError, FoundBackups, RepositoryOrigin};
+use bramble_backup::{
+    BackupCall, BackupOverview, BackupRetention, BackupSettings, WHOLE_TREE_LEVEL, parse_time_of_day,
+};
+use bramble_base::human::{DAY_S, calendar, parse};
+use clap::Args;
+use raftstore::meta::VOLUMES_DIRECTORY;
+
+use super::LocalDaemon;
+use super::access::AccessArgs;
+use crate::command::store_arg::StoreArg;
+use crate::command::{CommandResult, text};
+
+#[derive(Debug, Args)]
+pub(super) struct TargetArgs {
+    #[command(flatten)]
+    store: StoreArg,
+    /// As restic takes it: sftp:USER@HOST:/PATH, s3:HOST/BUCKET, rclone:REMOTE:PATH, or the path of a directory on
+    /// another disk [default: the present one].
+    repository: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+    /// When the nightly backup starts, in this machine's time zone [default: 03:00].
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
+    at: Option<u64>,
+    /// Which backups of each volume stay, or all [default: last:3,daily:7,weekly:4,monthly:6, or the rules of the
+    /// backups that the repository has].
+    #[arg(long, value_name = "RULES")]
+    keep: Option<BackupRetention>,
+    /// Do not save this path outside of volumes. Repeat the option for each path. The list replaces the earlier one.
+    #[arg(long, value_name = "PATH")]
+    ignore: Vec<PathBuf>,
+    /// Save the paths of an earlier --ignore again.
+    #[arg(long, conflicts_with = "ignore")]
+    ignore_nothing: bool,
+    /// Create the repository with a new key, as after the theft of a node [default: the present key].
+    #[arg(long, requires = "repository", conflicts_with = "key_file")]
+    new_key: bool,
+}
+
+impl TargetArgs {
+    /// Applies the options that override those of the repository's backups.
+    fn apply_policy(&self, settings: &mut BackupSettings, mount: &Path) -> CommandResult {
+        settings.start_s = self.at.map_or(settings.start_s, utc_time_of_day_s);
+        settings.retention = self.keep.unwrap_or(settings.retention);
+        if !self.ignore.is_empty() || self.ignore_nothing {
+            let relative = |path: &PathBuf| {
+                let path = path.strip_prefix(mount).unwrap_or(path);
+                let path: PathBuf = path
+                    .components()
+                    .filter(|part| *part != Component::CurDir)
+                    .collect();
+                path.to_string_lossy().trim_matches('/').to_owned()
+            };
+            settings.ignored = self.ignore.iter().map(relative).collect();
+        }
+        self.access.apply_limits(settings)
+    }
+
+    /// Opens or creates the repository, if the command changes the access to it.
+    fn prepare(
+        &self,
+        settings: &mut BackupSettings,
+        overview: &BackupOverview,
+    ) -> Result<Option<FoundBackups>, String> {
+        let old = &overview.settings;
+        // The other settings can be changed while the repository is away, or on a node that does not have the disk.
+        if self.repository.is_none() && settings.key == old.key && settings.environment == old.environment {
+            return Ok(None);
+        }
+        if let Some(warning) = client::own_disk_warning(settings, &self.store) {
+            confirm(&warning)?;
+        }
+        if self.new_key {
+            settings.key.clear();
+        }
+        let had_key = !settings.key.is_empty();
+        match client::prepare_repository(settings, &self.store, overview) {
+            Err(BackupError::WrongKey) if self.new_key => {
+                return Err(
+                    "the repository exists, and keeps its key: give a new place for --new-key".into(),
+                );
+            }
+            Err(error) => return Err(error.into()),
+            Ok(RepositoryOrigin::Found(found)) => return Ok(Some(found)),
+            Ok(RepositoryOrigin::Created) if had_key => println!(
+                "The repository was created with the key that you have. `bramble backup key` shows it."
+            ),
+            // The key comes first, so that a failure of the next step does not lose it.
+            Ok(RepositoryOrigin::Created) => println!(
+                "The repository was created. This is its key:\n\n    {}\n\nKeep the key outside of the cluster, together \
+                 with the address of the repository. Without the key, nobody can read the backups.\n",
+                settings.key
+            ),
+        }
+        if self.new_key && !old.key.is_empty() {
+            println!(
+                "The cluster forgets the old key, {}. Keep it and {} until `bramble backup now` and `bramble backup test` \
+                 have passed.\n",
+                old.key,
+                old.shown_repository()
+            );
+        }
+        Ok(None)
+    }
+}
+
+/// A script gets no question.
+fn confirm(warning: &str) -> CommandResult {
+    if !(std::io::stdin().is_terminal() && std::io::stdout().is_terminal()) {
+        return Ok(());
+    }
+    print!("{warning}\nUse it all the same? [y/N] ");
+    std::io::stdout().flush().map_err(text)?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).map_err(text)?;
+    match parse::boolean(&answer) {
+        Ok(true) => Ok(()),
+        _ => Err("nothing was changed".into()),
+    }
+}
+
+fn utc_time_of_day_s(local_s: u64) -> u64 {
+    let utc_s = local_s.cast_signed() - calendar::utc_offset_s();
+    utc_s.rem_euclid(DAY_S.cast_signed()).cast_unsigned()
+}
+
+pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
+    let daemon = LocalDaemon(&args.store);
+    let overview = daemon.call(&BackupCall::Read)?;
+    let (old, mut settings) = (&overview.settings, overview.settings.clone());
+    args.access.apply(&mut settings, args.repository.as_deref())?;
+    if settings.repository.is_empty() {
+        return Err("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble".into());
+    }
+    if old.repository.is_empty() {
+        settings.start_s = utc_time_of_day_s(old.start_s);
+    }
+    args.keep
+        .iter()
+        .try_for_each(|rules| client::check_retention(rules, &overview))?;
+    let found = args.prepare(&mut settings, &overview)?;
+    if found
+        .as_ref()
+        .is_some_and(|found| found.carry_over(&mut settings, old))
+        && args.keep.is_none()
+    {
+        println!(
+            "WARNING: the repository has backups that were kept by other or unknown rules. Bramble deletes none until you \
+             repeat this command with rules, such as --keep {}.",
+            old.retention
+        );
+    }
+    args.apply_policy(&mut settings, &overview.mount)?;
+    if let Some(found) = found {
+        client::check_retention(&settings.retention, &overview)?;
+        found.check_versions(&settings, &overview)?;
+    }
+    settings.is_on = true;
+    let overview = daemon.call(&BackupCall::Configure(settings))?;
+    let settings = &overview.settings;
+    println!("{}", describe(settings));
+    match client::own_disk_warning(settings, &args.store) {
+        // On a node without the disk, the repository does not exist.
+        Some(warning) if settings.local_path().is_some_and(|path| Path::new(path).exists()) => {
+            println!("WARNING: {warning}")
+        }
+        _ if settings.local_path().is_some() => println!("Only a node that has this disk can make a backup."),
+        _ => println!(
+            "Each node needs restic and access to the repository, so that any of them can make a backup."
+        ),
+    }
+    println!("`bramble backup now` makes a backup at once.");
+    warn_of_ignored_volumes(&overview);
+    explain_outside(&overview, overview.feature_level >= WHOLE_TREE_LEVEL);
+    Ok(())
+}
+
+fn warn_of_ignored_volumes(overview: &BackupOverview) {
+    for volume in &overview.volumes {
+        let top = volume
+            .options
+            .get("path")
+            .map_or(Path::new(VOLUMES_DIRECTORY).join(&volume.name), PathBuf::from);
+        for path in overview
+            .settings
+            .ignored
+            .iter()
+            .filter(|path| Path::new(path).starts_with(&top))
+        {
+            println!(
+                "WARNING: {path} is saved all the same, because it belongs to the volume {}.",
+                volume.name
+            );
+        }
+    }
+}
+
+pub(super) fn describe(settings: &BackupSettings) -> String {
+    let ignored = match settings.ignored.as_slice() {
+        [] => String::new(),
+        paths => format!(" except {}", paths.join(", ")),
+    };
+    format!(
+        "All files{ignored} are saved to {} each day at {:02}:{:02} UTC. These backups stay: {}.",
+        settings.shown_repository(),
+        settings.start_s / 3600,
+        settings.start_s / 60 % 60,
+        settings.retention
+    )
+}
+
+pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
+    let paths = overview.outside.join(", ");
+    if paths.is_empty() {
+        return;
+    }
+    if !is_saved {
+        return println!(
+            "\nNOT SAVED by nodes with an older version, because they belong to no volume: {paths}.\nInstall this version \
+             everywhere, and run `bramble upgrade`."
+        );
+    }
+    println!(
+        "\nFiles outside of volumes are saved while they change, so they are not of one moment: {paths}."
+    );
+    if let Some(directory) = overview.outside.iter().find(|path| Path::new(path).is_dir()) {
+        println!(
+            "Make each directory with a database a volume. Its files stay where they are. For example:\n\n    \
+             bramble volume create NAME --path '{}'",
+            directory.replace('\'', r"'\''")
+        );
+    }
+}
+
+pub(super) fn show_key(daemon: &LocalDaemon<'_>) -> CommandResult {
+    let key = daemon.call(&BackupCall::Read)?.settings.key;
+    if key.is_empty() {
+        return Err("this cluster knows no repository: `bramble backup to REPOSITORY` creates one".into());
+    }
+    println!("{key}");
+    Ok(())
+}
+
+pub(super) fn switch_off(daemon: &LocalDaemon<'_>) -> CommandResult {
+    let mut settings = daemon.call(&BackupCall::Read)?.settings;
+    settings.is_on = false;
+    daemon.call(&BackupCall::Configure(settings))?;
+    client::remove_snapshots(daemon)?;
+    println!("Backups are off. `bramble backup to` switches them on again.");
+    Ok(())
+}
