@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
+use bramble_base::human::progress::ProgressMeter;
 use bramble_daemon::offline::recovery::{self, ClosedStore, Survey};
 use bramble_data_dir::layout::{Store, load_members};
+use raftstore::clock::SystemClock;
 use raftstore::disk::{Disk, RealDisk};
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
@@ -113,7 +115,9 @@ pub(super) fn export(path: &Path, target: &Path, snapshots: bool) -> CommandResu
     }
     print!("{}", describe(&closed, &survey));
     let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", path.display());
-    let report = recovery::export(&closed, (&*disk, target), snapshots, &mut report_problem).map_err(text)?;
+    let meter = ProgressMeter::new(Arc::new(SystemClock), "export");
+    let report =
+        recovery::export(&closed, (&*disk, target), snapshots, meter, &mut report_problem).map_err(text)?;
     drop(closed);
     drop(scratch);
     println!(

@@ -1,19 +1,26 @@
 //! `bramble volume`.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io::IsTerminal as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
 use bramble_base::human::human_bytes;
+use bramble_base::human::progress::ProgressMeter;
+use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{
     QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRequest, VolumeRestore, VolumeSet,
     VolumeSnapshot,
 };
 use bramble_volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
+use raftstore::clock::SystemClock;
 use raftstore::meta::Project;
 use serde::de::DeserializeOwned;
+use tonic::transport::Channel;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
@@ -21,6 +28,7 @@ use crate::command::admin::{TIMEOUT, ask};
 
 /// A clone or a restore takes longer for more files. The daemon itself ends one that makes no progress.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -191,15 +199,47 @@ impl VolumeOptionArgs {
 }
 
 fn run(store: &Path, action: Action) -> Result<String, String> {
-    let limit = match &action {
-        Action::Create(create) if !create.source_volume.is_empty() => COPY_TIMEOUT,
-        Action::Restore(_) => COPY_TIMEOUT,
-        _ => TIMEOUT,
+    let source = match action.clone() {
+        Action::Create(create) if !create.source_volume.is_empty() => {
+            Some((create.source_volume, create.source_snapshot))
+        }
+        Action::Restore(restore) => Some((restore.volume, restore.snapshot)),
+        _ => None,
     };
-    let request = VolumeRequest { action: Some(action) };
-    ask(store, limit, async |mut client| {
-        Ok(client.volume(request).await?.into_inner().json)
+    let limit = if source.is_some() { COPY_TIMEOUT } else { TIMEOUT };
+    ask(store, limit, async |client| {
+        let answer = send(client.clone(), action);
+        match source.filter(|_| std::io::stderr().is_terminal()) {
+            Some((volume, snapshot)) => tokio::select! {
+                answer = answer => answer,
+                never = show_progress(client, &volume, &snapshot) => match never {},
+            },
+            None => answer.await,
+        }
     })
+}
+
+async fn send(mut client: AdminClient<Channel>, action: Action) -> Result<String, tonic::Status> {
+    let request = VolumeRequest { action: Some(action) };
+    Ok(client.volume(request).await?.into_inner().json)
+}
+
+async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &str) -> Infallible {
+    let mut meter = ProgressMeter::new(Arc::new(SystemClock), volume);
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        // The request for the copy reports a daemon that fails.
+        let json = send(client.clone(), Action::List(ListRequest {}))
+            .await
+            .unwrap_or_default();
+        let copies = parse::<VolumeList>(&json).unwrap_or_default().running_copies;
+        if let Some(copy) = copies
+            .iter()
+            .rfind(|copy| copy.volume == volume && copy.snapshot == snapshot)
+        {
+            meter.update(copy.done_bytes, copy.total_bytes);
+        }
+    }
 }
 
 fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bramble_base::human::human_bytes;
+use bramble_base::human::progress::progress_text;
 use raftstore::clock::{Clock, Timestamp};
 
 use super::copier::{CopyOutcome, FileCopier};
@@ -175,7 +175,9 @@ impl<'a> CopyPass<'a> {
     }
 
     fn copy_in_batches(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
-        let (mut rest, mut said_at) = (jobs, self.clock.monotonic());
+        let bytes_of = |jobs: &[CopyJob]| jobs.iter().map(|job| job.stamp.stored_bytes).sum::<u64>();
+        let (started_at, total_bytes) = (self.clock.monotonic(), bytes_of(jobs));
+        let (mut rest, mut said_at) = (jobs, started_at);
         while !rest.is_empty() {
             let mut bytes = 0_u64;
             let fitting = rest.iter().take(BATCH_FILES_MAX).take_while(|job| {
@@ -188,8 +190,12 @@ impl<'a> CopyPass<'a> {
             self.copy_batch(batch)?;
             if !rest.is_empty() && self.clock.monotonic() > said_at + PROGRESS_INTERVAL {
                 said_at = self.clock.monotonic();
-                let left = human_bytes(rest.iter().map(|job| job.stamp.stored_bytes).sum());
-                say(&format!("    {} files with {left} are left", rest.len()));
+                let progress = progress_text(total_bytes - bytes_of(rest), total_bytes, said_at - started_at);
+                say(&format!(
+                    "    {} of {} files, {progress}",
+                    jobs.len() - rest.len(),
+                    jobs.len()
+                ));
             }
         }
         Ok(())

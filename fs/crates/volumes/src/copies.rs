@@ -1,14 +1,17 @@
 //! Copies a snapshot or a volume in steps, for a clone or a restore.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_base::task;
-use raftstore::meta::{Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeOp};
+use parking_lot::Mutex;
+use raftstore::meta::{ProjectId, Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeOp};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::service::{Volumes, VolumesError, known, unexpected};
+use super::status::CopyProgress;
 
 /// Rows that one log entry copies. Other changes wait meanwhile.
 const STEP_ROWS: u32 = 1024;
@@ -21,6 +24,54 @@ pub(super) struct RunningCopies {
     /// Each copy has a read lock until it has become a volume.
     turns: RwLock<()>,
     steps: AtomicU64,
+    /// The state of each copy at its start. An entry stays until the first search after the end of all copies.
+    begun: Mutex<BTreeMap<ProjectId, CopyProgress>>,
+}
+
+impl RunningCopies {
+    fn note_start(&self, reader: &Reader, copy: ProjectId, source: TreeSource) -> Result<(), VolumesError> {
+        let (project, volume, snapshot) = match source {
+            TreeSource::Volume(name) => (
+                reader.volume(&name)?.map(|found| found.project),
+                name,
+                String::new(),
+            ),
+            TreeSource::Snapshot { volume, name } => (
+                reader.snapshot(&volume, &name)?.map(|found| found.project),
+                volume,
+                name,
+            ),
+            TreeSource::Copy(_) => return Ok(()),
+        };
+        let total_bytes = project.map_or(Ok(0), |project| used_bytes(reader, project))?;
+        self.begun.lock().insert(
+            copy,
+            CopyProgress {
+                volume,
+                snapshot,
+                done_bytes: 0,
+                total_bytes,
+            },
+        );
+        Ok(())
+    }
+
+    pub(super) fn progress(&self, reader: &Reader) -> Result<Vec<CopyProgress>, VolumesError> {
+        let (mut begun, mut running) = (self.begun.lock().clone(), Vec::new());
+        for copy in reader.copies()? {
+            if let Some(start) = begun.remove(&copy.project) {
+                let done_bytes = used_bytes(reader, copy.project)?;
+                running.push(CopyProgress { done_bytes, ..start });
+            }
+        }
+        Ok(running)
+    }
+}
+
+fn used_bytes(reader: &Reader, project: ProjectId) -> Result<u64, VolumesError> {
+    Ok(reader
+        .project(project)?
+        .map_or(0, |project| project.usage.allocated_bytes))
 }
 
 /// A complete copy. If it does not become a volume, [`Volumes::drop_abandoned_copies`] removes it.
@@ -62,10 +113,17 @@ impl Volumes {
             // A clone contains what programs on this node have written, as a snapshot does.
             self.flush().await?;
         }
-        let copy = match self.submit(VolumeOp::BeginCopy { source }).await? {
+        let copy = match self
+            .submit(VolumeOp::BeginCopy {
+                source: source.clone(),
+            })
+            .await?
+        {
             Reply::Project(project) => project.id,
             other => return Err(unexpected(&other)),
         };
+        self.copies
+            .note_start(&self.parts.cluster.reader(), copy, source)?;
         loop {
             let rows_max = STEP_ROWS;
             let reply = self.submit(VolumeOp::ContinueCopy { copy, rows_max }).await?;
@@ -97,6 +155,9 @@ impl Volumes {
         let mut abandoned = Vec::new();
         {
             let idle = self.copies.turns.try_write();
+            if idle.is_ok() {
+                self.copies.begun.lock().clear();
+            }
             for copy in reader.copies()? {
                 let owner = reader.session(copy.session)?.map(|session| session.node);
                 if owner.is_none_or(|node| node == self.parts.node && idle.is_ok()) {

@@ -301,6 +301,7 @@ impl Volumes {
             volumes,
             left_over,
             default_snapshot_schedule: schedules.default,
+            running_copies: self.copies.progress(&reader)?,
         })
     }
 

@@ -85,6 +85,17 @@ pub struct SnapshotStatus {
     pub saved_bytes: Option<u64>,
 }
 
+/// A clone or a restore that is under way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyProgress {
+    /// The volume that is copied.
+    pub volume: String,
+    /// Empty if the copy is one of the present files.
+    pub snapshot: String,
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+}
+
 /// What `bramble volume ls --json` prints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeList {
@@ -95,6 +106,9 @@ pub struct VolumeList {
     /// The schedule of volumes that have none of their own.
     #[serde(default)]
     pub default_snapshot_schedule: Option<String>,
+    /// Only those of this node, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub running_copies: Vec<CopyProgress>,
 }
 
 const COLUMNS: [&str; 9] = [

@@ -346,3 +346,40 @@ async fn a_close_that_the_kernel_reports_late_does_not_keep_a_volume() {
         .0
         .unwrap();
 }
+
+#[tokio::test]
+async fn the_list_shows_the_bytes_of_a_running_copy() {
+    let bench = Bench::new();
+    bench
+        .cluster
+        .system(Op::SetFeatureLevel {
+            level: raftstore::meta::FEATURE_LEVEL,
+        })
+        .unwrap();
+    bench.create("web", &[]).await.unwrap();
+    bench.write("volumes/web", "old", 5000).await;
+    bench.volumes.snapshot("web", "first").await.unwrap();
+    bench.write("volumes/web", "new", 2000).await;
+    let (volume, name) = ("web".into(), "first".into());
+    for (source, bytes) in [
+        (TreeSource::Snapshot { volume, name }, 5000),
+        (TreeSource::Volume("web".into()), 7000),
+    ] {
+        let _copy = bench
+            .volumes
+            .prepare_copy(&bench.cluster.reader(), source)
+            .await
+            .unwrap();
+        let [copy] = bench
+            .volumes
+            .list()
+            .await
+            .unwrap()
+            .running_copies
+            .try_into()
+            .unwrap();
+        assert_eq!((&*copy.volume, copy.done_bytes), ("web", copy.total_bytes));
+        // The metadata counts too.
+        assert!((bytes..bytes + 1000).contains(&copy.total_bytes), "{copy:?}");
+    }
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bramble_backend::mount_log::{EarlierLog, MountLog, for_request};
 use bramble_backend::{Backend, BackendError, Propose};
+use bramble_base::human::progress::ProgressMeter;
 use bramble_data_dir::layout::Store;
 use bytes::Bytes;
 use raftstore::disk::{Disk, Open, RealDisk, SimDisk};
@@ -148,9 +149,15 @@ async fn a_cluster_goes_on_from_its_last_store() {
     let survey = closed.survey().await.unwrap();
     assert_eq!((survey.missing_chunks, survey.usage.inodes), (0, 2));
     assert!(survey.last_time.is_some() && survey.last_index >= survey.applied_index);
-    let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
-        assert!(lacks_root(what), "{}: {what}", path.display());
-    });
+    let report = recovery::export(
+        &closed,
+        (&RealDisk, &target),
+        false,
+        meter(),
+        &mut |path, what| {
+            assert!(lacks_root(what), "{}: {what}", path.display());
+        },
+    );
     assert_eq!(report.unwrap().names, 1);
     drop(closed);
     let expected = [b"abc", &data[..]].concat();
@@ -210,9 +217,15 @@ async fn damaged_log_is_salvaged(lab: &Lab, store: &Path, expected: &[u8]) {
     let scratch = lab.dir.path().join("scratch2");
     let closed = ClosedStore::open_read_only(closed, &scratch).await.unwrap();
     assert_eq!(closed.warnings().len(), 1);
-    let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
-        assert!(lacks_root(what), "{}: {what}", path.display());
-    });
+    let report = recovery::export(
+        &closed,
+        (&RealDisk, &target),
+        false,
+        meter(),
+        &mut |path, what| {
+            assert!(lacks_root(what), "{}: {what}", path.display());
+        },
+    );
     assert_eq!(report.unwrap().names, 1);
     assert!(std::fs::read(target.join("file")).unwrap() == expected);
 }
@@ -236,11 +249,17 @@ async fn what_is_missing_is_named() {
     let target = lab.dir.path().join("files");
     std::fs::create_dir(&target).unwrap();
     let mut told = Vec::new();
-    let report = recovery::export(&closed, (&RealDisk, &target), false, &mut |path, what| {
-        if !lacks_root(what) {
-            told.push(path.to_owned());
-        }
-    });
+    let report = recovery::export(
+        &closed,
+        (&RealDisk, &target),
+        false,
+        meter(),
+        &mut |path, what| {
+            if !lacks_root(what) {
+                told.push(path.to_owned());
+            }
+        },
+    );
     assert_eq!(report.unwrap().incomplete, 1);
     assert_eq!(told, [target.join("broken")]);
     // The existing bytes are copied.
@@ -294,4 +313,8 @@ async fn the_next_daemon_learns_of_a_change_with_unknown_outcome() {
     let earlier = EarlierLog::open(file).unwrap();
     assert_eq!(earlier.mount.undecided().len(), 1);
     node.abort().await;
+}
+
+fn meter() -> ProgressMeter {
+    ProgressMeter::new(Arc::new(raftstore::clock::SystemClock), "export")
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bramble_base::human::progress::ProgressMeter;
 use raftstore::disk::{Disk, Open};
 use raftstore::meta::{Extent, FileKind, Ino, Inode, ROOT_INO, SNAPSHOTS_DIRECTORY, Source};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
@@ -37,14 +38,31 @@ pub fn export(
     store: &ClosedStore,
     (disk, target): (&dyn Disk, &Path),
     snapshots: bool,
+    meter: ProgressMeter,
     tell: &mut dyn FnMut(&Path, &str),
 ) -> Result<ExportReport, RecoveryError> {
+    let reader = store.reader();
+    let mut total_bytes = reader.usage()?.allocated_bytes;
+    // Damaged rows of snapshots must not prevent the rescue.
+    for snapshot in reader.snapshots(None).unwrap_or_default() {
+        let project = reader.project(snapshot.project).ok().flatten();
+        let bytes = project.map_or(0, |project| project.usage.allocated_bytes);
+        // The use of the cluster includes only the snapshots that are copies.
+        match (snapshots, reader.snapshot_saved_bytes(&snapshot)) {
+            (true, Ok(Some(_))) => total_bytes = total_bytes.saturating_add(bytes),
+            (false, Ok(None)) => total_bytes = total_bytes.saturating_sub(bytes),
+            _ => {}
+        }
+    }
     let mut copy = Copier {
         store,
         disk,
         report: ExportReport::default(),
         links: HashMap::new(),
         tell,
+        meter,
+        done_bytes: 0,
+        total_bytes,
     };
     let mut steps = vec![CopyStep::Enter(ROOT_INO, target.to_owned())];
     while let Some(step) = steps.pop() {
@@ -75,6 +93,9 @@ struct Copier<'a> {
     /// The first name of each file that has several.
     links: HashMap<Ino, PathBuf>,
     tell: &'a mut dyn FnMut(&Path, &str),
+    meter: ProgressMeter,
+    done_bytes: u64,
+    total_bytes: u64,
 }
 
 impl Copier<'_> {
@@ -144,6 +165,8 @@ impl Copier<'_> {
             };
             for extent in &extents {
                 let extent = extent.clip(from, inode.size);
+                self.meter.update(self.done_bytes, self.total_bytes);
+                self.done_bytes += extent.len;
                 let Source::Chunk { id, offset } = extent.source else {
                     continue;
                 };
@@ -168,6 +191,7 @@ impl Copier<'_> {
         self.report.bytes += inode.size;
         if missing > 0 {
             self.report.incomplete += 1;
+            self.meter.erase();
             (self.tell)(path, &format!("{missing} of {} bytes are missing", inode.size));
         }
         Ok(())
@@ -216,6 +240,7 @@ impl Copier<'_> {
             return Err(RecoveryError::Io(path.to_owned(), error));
         }
         self.report.failed += 1;
+        self.meter.erase();
         (self.tell)(path, &format!("{what}: {error}"));
         Ok(())
     }
