@@ -285,7 +285,8 @@ impl Bootstrap<'_> {
             let own = Credentials::load(&layout).map_err(text)?.authority.fingerprint();
             if own.map_err(text)? != token.ca_fingerprint {
                 return Err(format!(
-                    "the store {} belongs to another cluster than the token: it was left alone. To leave \
+                    "the store {} belongs to another cluster than the token: it was left alone. If it has only \
+                     missed `bramble rekey --from FILE`, run that. To leave \
                      that cluster for good, run `bramble node rm {}` there, then stop the daemon and delete \
                      the store here, and repeat this command",
                     store.display(),

@@ -10,6 +10,7 @@ use clap::{Parser, Subcommand};
 
 use super::alert::AlertArgs;
 use super::backup::BackupArgs;
+use super::rekey::RekeyArgs;
 use super::token::TokenCommand;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
@@ -209,6 +210,7 @@ pub(super) enum Command {
         #[arg(long)]
         yes: bool,
     },
+    Rekey(RekeyArgs),
     /// Copy all files out of a store, without a cluster.
     ///
     /// The daemon must be stopped. The store is not changed, and can also be on the card of a dead machine.

@@ -11,6 +11,7 @@ mod generate;
 mod node;
 mod parent;
 mod recover;
+mod rekey;
 mod token;
 mod trusted_dir;
 mod upgrade;
@@ -142,6 +143,7 @@ fn dispatch(command: Command) -> CommandResult {
         }
         Command::ProbeWrite { mount, name } => vip::check::probe_write(&mount, &name),
         Command::Recover { store, yes } => recover::recover(&store, yes),
+        Command::Rekey(args) => rekey::run(&args),
         Command::Export { store, to, snapshots } => recover::export(&store, &to, snapshots),
         Command::Wait {
             limit,

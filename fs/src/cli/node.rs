@@ -52,6 +52,9 @@ pub(super) fn remove(store: &Path, node: String, force: bool) -> CommandResult {
         Ok(client.remove_node(request).await?.into_inner().message)
     })?;
     println!("{message}");
+    eprintln!(
+        "If its machine or its card has left your house, also replace the keys: see `bramble rekey --help`."
+    );
     Ok(())
 }
 

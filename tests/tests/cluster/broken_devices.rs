@@ -97,6 +97,8 @@ fn break_and_check(cluster: &Cluster, victim: usize, tenants: &[Tenant]) -> std:
 #[test]
 fn programs_go_on_when_a_device_fails_and_comes_back_or_is_replaced() {
     let cluster = Cluster::own("broken_devices", options());
+    // A temporary node signs its own certificate, and must use the new authority for it.
+    crate::rekey::rekey_all(&cluster);
     let victim = cluster.follower();
     let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
     let id = node.status().node_id();
@@ -109,6 +111,8 @@ fn programs_go_on_when_a_device_fails_and_comes_back_or_is_replaced() {
     tenants.iter().for_each(|tenant| tenant.wait_steps(50));
     // The daemon copies the store's small files to memory once it has mounted the filesystem.
     let image = break_and_check(&cluster, victim, &tenants);
+    let rekey = format!("rekey --to {}/file", cluster.local_dir("refused").display());
+    crate::backups::expect(other, &rekey, false, "works without its device");
     assert!(fs::read(node.path("large")).unwrap() == large);
     fs::write(node.path("while-away"), &large).unwrap();
     fs::File::open(node.path("while-away"))

@@ -47,6 +47,7 @@ mod processes;
 mod programs;
 mod quick_start;
 mod recovery;
+mod rekey;
 mod release;
 mod repeats;
 mod replaced;

@@ -214,6 +214,26 @@ fn a_card_installs_bramble_and_says_what_it_waits_for() {
     assert!(refusal.contains("can only replace a dead node"), "{refusal}");
     node.run(said.split_once("run: ").unwrap().1);
     wait_log(&spare, "token was used or removed");
+
+    // The waiting machine gets the token of a freshly prepared card.
+    let renew = |name: &str| {
+        node.run(&format!("bramble card {card} --separate-disk no"));
+        let token = fs::read_to_string(
+            site.with_card(name, &card)
+                .initial_file("var/lib/bramble-card/token"),
+        )
+        .unwrap();
+        spare.run(&format!(
+            "echo {} >/var/lib/bramble-card/token; : >{LOG}; systemctl restart --no-block bramble-card",
+            token.trim()
+        ));
+        wait_log(&spare, "no node is dead");
+    };
+    renew("old");
+    node.run("bramble rekey --to /srv/key; systemctl stop bramble; bramble rekey --from /srv/key; systemctl start bramble");
+    wait_log(&spare, "this card is older than");
+    assert!(!node.run("bramble token ls").contains("spare card"));
+    renew("new");
 }
 
 /// Checks that `spare` has become pi-1, in the eyes of `other`.

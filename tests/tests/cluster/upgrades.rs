@@ -1,6 +1,6 @@
 //! Another program is installed while the cluster works.
 
-mod old_stores;
+pub(crate) mod old_stores;
 
 use std::fs;
 use std::path::{Path, PathBuf};

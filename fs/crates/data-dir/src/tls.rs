@@ -7,7 +7,7 @@
 //! which nodes may take part.
 //!
 //! Every call of a removed node is refused. This stops an honest node only: every node has the authority's
-//! key, and can sign a certificate for another id with it.
+//! key, and can sign a certificate for another id with it. `bramble rekey` replaces the authority.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,6 +21,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
 use rustls::server::WebPkiClientVerifier;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity as TlsIdentity};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -31,6 +32,8 @@ use super::layout::Layout;
 
 /// The DNS name that every node's certificate is valid for.
 pub const SERVER_NAME: &str = "bramble";
+/// While this file exists in `tls/`, it has the credentials, and the other four files can be of different ages.
+const PENDING_NAME: &str = "pending";
 
 /// Why certificates could not be made, read or checked.
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +48,8 @@ pub enum TlsError {
     Unreachable(SocketAddr, String),
     /// The peer belongs to another cluster than the token.
     #[error(
-        "{0} belongs to another cluster than the token: use a token made by `bramble token` on a node of the cluster \
-         that you want to join"
+        "{0} belongs to another cluster than the token, or `bramble rekey` has replaced its keys since: use a token \
+         made by `bramble token` on a node of the cluster that you want to join"
     )]
     OtherCluster(SocketAddr),
 }
@@ -58,7 +61,7 @@ impl From<rcgen::Error> for TlsError {
 }
 
 /// The cluster's certificate authority. Every node holds its key, so that every node can sign a joiner.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authority {
     pub certificate_pem: String,
     pub key_pem: String,
@@ -129,7 +132,7 @@ impl KeyRequest {
 }
 
 /// A node's certificate and key, with the cluster's authority.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     pub authority: Authority,
     pub certificate_pem: String,
@@ -137,13 +140,25 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Writes the four files of `tls/`.
+    /// Writes the four files of `tls/`. After a power cut, [`Self::load`] finds all old ones or all new ones.
     pub fn save(&self, layout: &Layout) -> Result<(), TlsError> {
         let (disk, dir) = (&**layout.disk(), layout.tls());
         files::create_private_dir(disk, &dir).map_err(|source| TlsError::Io {
             path: dir.clone(),
             source,
         })?;
+        let path = dir.join(PENDING_NAME);
+        files::replace_json(disk, &path, self).map_err(|source| TlsError::Io { path, source })?;
+        self.replace_files(layout)
+    }
+
+    /// Completes an interrupted [`Self::save`]. The caller must have the store's lock.
+    pub fn finish_save(layout: &Layout) -> Result<(), TlsError> {
+        Self::pending(layout).map_or(Ok(()), |new| new.replace_files(layout))
+    }
+
+    fn replace_files(&self, layout: &Layout) -> Result<(), TlsError> {
+        let (disk, dir) = (&**layout.disk(), layout.tls());
         let parts = [
             ("ca.pem", &self.authority.certificate_pem, 0o644),
             ("ca.key", &self.authority.key_pem, 0o600),
@@ -155,11 +170,20 @@ impl Credentials {
             files::replace_file(disk, &path, text.as_bytes(), mode)
                 .map_err(|source| TlsError::Io { path, source })?;
         }
-        Ok(())
+        let path = dir.join(PENDING_NAME);
+        let removed = disk.remove(&path).and_then(|()| disk.sync_dir(&dir));
+        removed.map_err(|source| TlsError::Io { path, source })
+    }
+
+    fn pending(layout: &Layout) -> Option<Self> {
+        files::read_json(&**layout.disk(), &layout.tls().join(PENDING_NAME))
     }
 
     /// Reads the four files of `tls/`.
     pub fn load(layout: &Layout) -> Result<Self, TlsError> {
+        if let Some(new) = Self::pending(layout) {
+            return Ok(new);
+        }
         let read = |name: &str| {
             let path = layout.tls().join(name);
             files::read_text(&**layout.disk(), &path).map_err(|source| TlsError::Io { path, source })

@@ -169,6 +169,9 @@ pub struct ClusterStatus {
     /// Former members that run a second cluster since a recovery.
     #[serde(default)]
     pub rivals: Vec<String>,
+    /// The nodes that run with another certificate authority than this one.
+    #[serde(default)]
+    pub other_authority: Vec<String>,
     /// `null` if the daemon is an older program, or cannot read the metadata.
     #[serde(default)]
     pub copies: Option<CopiesStatus>,

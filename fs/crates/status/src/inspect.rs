@@ -127,7 +127,7 @@ impl Inspector {
 
     pub async fn status(&self) -> Status {
         let parts = &self.parts;
-        let (quorum, mut probed) = tokio::join!(
+        let (quorum, (mut probed, other_authority)) = tokio::join!(
             self.quorum(),
             probe_others(parts.id, &parts.directory, &parts.peers)
         );
@@ -142,7 +142,11 @@ impl Inspector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: commit(),
             node: self.node(),
-            cluster: self.cluster(quorum.err().map(|error| error.to_string()), probed),
+            cluster: self.cluster(
+                quorum.err().map(|error| error.to_string()),
+                probed,
+                other_authority,
+            ),
             raft: self.raft(),
             journal: self.journal(),
             metadata: self.metadata(),
@@ -240,7 +244,12 @@ impl Inspector {
         owners.next().map_or(self.parts.id, |(id, _)| *id)
     }
 
-    fn cluster(&self, no_quorum: Option<String>, mut probed: ProbedNodes) -> ClusterStatus {
+    fn cluster(
+        &self,
+        no_quorum: Option<String>,
+        mut probed: ProbedNodes,
+        other_authority: Vec<String>,
+    ) -> ClusterStatus {
         let reachable: Vec<_> = probed.keys().copied().collect();
         let parts = &self.parts;
         let members = parts.directory.members();
@@ -321,6 +330,7 @@ impl Inspector {
                 .ok()
                 .and_then(|synced| CopiesStatus::count(&table, &nodes, synced)),
             rivals: parts.directory.rivals(),
+            other_authority,
             nodes,
             inodes: usage.inodes,
             data_bytes: usage.allocated_bytes,

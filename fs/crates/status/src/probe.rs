@@ -20,14 +20,27 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The nodes that answer now. Older programs have no vitals.
 pub(super) type ProbedNodes = BTreeMap<NodeId, Option<NodeVitals>>;
 
-pub(super) async fn probe_others(own: NodeId, directory: &Directory, peers: &Peers) -> ProbedNodes {
+/// Also returns the names of the nodes that have another authority.
+pub(super) async fn probe_others(
+    own: NodeId,
+    directory: &Directory,
+    peers: &Peers,
+) -> (ProbedNodes, Vec<String>) {
     let members = directory.members();
     let mut probes = Vec::new();
     for (id, member) in members.iter().filter(|(id, _)| **id != own) {
         let answer = tokio::time::timeout(PROBE_TIMEOUT, probe(peers, &member.listen));
-        probes.push(async move { Some((*id, answer.await.ok()?.ok()?)) });
+        probes.push(async move { Some((*id, &member.name, answer.await.ok()?)) });
     }
-    join_all(probes).await.into_iter().flatten().collect()
+    let (mut probed, mut other_authority) = (ProbedNodes::new(), Vec::new());
+    for (id, name, answer) in join_all(probes).await.into_iter().flatten() {
+        match answer {
+            Ok(vitals) => drop(probed.insert(id, vitals)),
+            Err(error) if error.is_other_authority() => other_authority.push(name.clone()),
+            Err(_) => {}
+        }
+    }
+    (probed, other_authority)
 }
 
 async fn probe(peers: &Peers, listen: &str) -> Result<Option<NodeVitals>, WireError> {

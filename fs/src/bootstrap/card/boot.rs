@@ -150,7 +150,8 @@ fn adopt_store(machine: &dyn Machine, root: &Path, layout: &Layout, token: &Join
     let authority = Credentials::load(layout).map_err(text)?.authority;
     if authority.fingerprint().map_err(text)? != token.ca_fingerprint {
         return Err(
-            "the disk holds a store of another cluster: switch this machine off, and change the disk".into(),
+            "the disk holds a store of another cluster, or only one of card and disk is older than `bramble rekey`: \
+             switch this machine off, and change the disk or prepare the card again".into(),
         );
     }
     let peers = settings(root)?.peers;

@@ -41,7 +41,9 @@ async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, S
     let peer = peer.resolve(&SystemResolver).map_err(text)?;
     let authority = match tls::fetch_authority(peer, token.ca_fingerprint, CONNECT_TIMEOUT).await {
         Err(TlsError::Unreachable(..)) => return Err("it cannot be reached".into()),
-        Err(TlsError::OtherCluster(_)) => return Err("it belongs to another cluster".into()),
+        Err(TlsError::OtherCluster(_)) => {
+            return Err("it belongs to another cluster, or this card is older than `bramble rekey`".into());
+        }
         fetched => fetched.map_err(text)?,
     };
     match joiner::silent_nodes(peer, tls::joiner_config(&authority), token.secret.clone()).await {

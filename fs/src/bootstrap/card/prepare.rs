@@ -90,7 +90,7 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
         say(&format!("    {}", differences.join("\n    ")));
     }
     say(&format!(
-        "Keep the card like a key. If you lose it, run: bramble token rm {id}"
+        "Keep the card like a key. If you lose it, read \"A stolen machine or a lost card\" in RECOVERY.md, and run: bramble token rm {id}"
     ));
     Ok(())
 }

@@ -21,7 +21,7 @@ const FILL: &str = "
     find . -type f -exec sync {} +; sync .";
 
 /// Creates a directory and a volume named `name`, with files and a snapshot.
-pub(super) fn fill(node: &Node, name: &str) {
+pub(crate) fn fill(node: &Node, name: &str) {
     sh(
         &node.mount,
         &format!("mkdir -p plain/{name}; cd plain/{name}; {FILL}"),
@@ -79,7 +79,7 @@ fn check_clone_and_quota(cluster: &Cluster, name: &str) {
 }
 
 /// Names, attributes and checksums of everything that [`fill`] has created.
-pub(super) fn listing(node: &Node) -> String {
+pub(crate) fn listing(node: &Node) -> String {
     let script = "
         export LC_ALL=C; set -- plain/* volumes/* .snapshots/*/*
         find \"$@\" -printf '%p %i %y %m %U:%G %n %s %T@ %l\\n' | sort
@@ -169,11 +169,6 @@ fn open_all_at_once(name: &str) -> OwnCluster {
 }
 
 #[test]
-fn stores_of_c512385_open_whole() {
-    open_all_at_once("c512385");
-}
-
-#[test]
 fn stores_of_4cc762f_open_whole() {
     open_all_at_once("4cc762f");
 }
@@ -184,6 +179,17 @@ fn stores_of_7ec512a_open_whole() {
     for name in ["saved", "logged"] {
         check_clone_and_quota(&cluster, name);
     }
+}
+
+#[test]
+fn stores_of_c512385_open_whole_and_take_a_new_authority() {
+    let cluster = open_all_at_once("c512385");
+    let expected = listing(cluster.node(0));
+    crate::rekey::rekey_all(&cluster);
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| assert_eq!(listing(node), expected));
 }
 
 #[test]

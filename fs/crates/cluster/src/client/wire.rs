@@ -2,8 +2,13 @@
 
 use raftstore::kv::KvError;
 use raftstore::meta::NodeId;
+use rustls::CertificateError;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
+
+/// The reason in [`WireError::Unreachable`] if only one of two nodes of a cluster has got a new authority.
+pub const OTHER_AUTHORITY: &str =
+    "another node has another certificate authority: `bramble rekey` has not run on all nodes";
 
 /// Why a node did not do what another one requested. Travels in the details of a gRPC status, encoded with
 /// postcard.
@@ -70,6 +75,12 @@ impl WireError {
         }
     }
 
+    /// True if the callee runs, but has another authority of this cluster.
+    #[must_use]
+    pub fn is_other_authority(&self) -> bool {
+        matches!(self, Self::Unreachable(why) if why == OTHER_AUTHORITY)
+    }
+
     /// True if it is certain that the callee did nothing.
     #[must_use]
     pub fn nothing_done(&self) -> bool {
@@ -116,7 +127,12 @@ pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(source) = deepest.source() {
         deepest = source;
     }
-    deepest.to_string()
+    let wrapped = deepest.downcast_ref().and_then(std::io::Error::get_ref);
+    match wrapped.and_then(|error| error.downcast_ref()) {
+        // All authorities of a cluster have the same name. That of another cluster is an unknown issuer.
+        Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => OTHER_AUTHORITY.into(),
+        _ => deepest.to_string(),
+    }
 }
 
 /// Decodes a postcard message of another node.

@@ -24,7 +24,7 @@ pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
 use self::start::StoreStart;
 use super::client::directory::Directory;
 use super::client::peers::{Lane, Peers};
-use super::client::wire::WireError;
+use super::client::wire::{OTHER_AUTHORITY, WireError};
 use super::raft::Raft;
 use bramble_base::task;
 use bramble_data_dir::files;
@@ -71,6 +71,7 @@ struct JournalAnswers {
     current: BTreeSet<NodeId>,
     /// Set if another copy of this store runs, or may still run.
     elsewhere: Option<String>,
+    has_other_authority: bool,
 }
 
 /// Why this node must not take part in Raft.
@@ -118,6 +119,7 @@ impl JournalCheck {
             }
             let why = answers
                 .elsewhere
+                .or_else(|| answers.has_other_authority.then(|| OTHER_AUTHORITY.into()))
                 .unwrap_or_else(|| "too few other nodes answer yet".into());
             if logged.as_ref() != Some(&why) {
                 tracing::info!(why, "waiting before this node takes part in Raft");
@@ -262,6 +264,7 @@ fn sort_answers(
             Ok(Verdict::Older(why)) => return Err(StopReason::Outdated(why)),
             Ok(Verdict::RunsElsewhere(why)) => sorted.elsewhere = Some(why),
             Err(WireError::Removed) => return Err(StopReason::Removed),
+            Err(error) if error.is_other_authority() => sorted.has_other_authority = true,
             Err(error) => tracing::debug!(node, %error, "a node did not answer about this node's journal"),
         }
     }

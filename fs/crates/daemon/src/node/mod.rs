@@ -88,6 +88,7 @@ impl RunningNode {
             return Err(StartError::TooOld(level));
         }
         let id = store.identity.node_id;
+        Credentials::finish_save(&store.layout)?;
         let credentials = Credentials::load(&store.layout)?;
         cipher::prefer_fastest();
         let (failure, _) = watch::channel(None);

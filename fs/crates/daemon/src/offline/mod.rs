@@ -2,4 +2,5 @@
 
 pub mod create;
 pub mod recovery;
+pub mod rekey;
 pub mod set_address;

@@ -31,6 +31,7 @@ mod power_cuts;
 mod recording_disk;
 mod recovery;
 mod rejoins;
+mod rekey;
 mod successors;
 
 const PATIENCE: Duration = Duration::from_secs(30);

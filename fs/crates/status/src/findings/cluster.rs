@@ -16,6 +16,16 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
     let (all, needed) = (voters().count(), voters().count() / 2 + 1);
     let here = all - away.len();
     let finding = |text: String| Finding::new(FindingKind::NoQuorum, "", text).urgent();
+    if !status.cluster.other_authority.is_empty() {
+        return Some(
+            other_authority(
+                FindingKind::NoQuorum,
+                "",
+                &status.cluster.other_authority.join(" and "),
+            )
+            .urgent(),
+        );
+    }
     if here >= needed || all == 0 {
         let text = "The files cannot be used now";
         let advice = "After a start or a failure, this lasts some seconds. `journalctl -u bramble` says more";
@@ -29,6 +39,17 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
         "Are {} powered and connected? Only if they are lost for good: `bramble recover --help`",
         away.join(" and ")
     )))
+}
+
+/// The usual advice for silent nodes, a recovery or a replacement, would do harm here.
+pub(super) fn other_authority(kind: FindingKind, subject: &str, names: &str) -> Finding {
+    let text =
+        format!("{names} cannot talk to this node, because one side has another certificate authority");
+    let advice = "On each node that has missed `bramble rekey --from FILE`, stop the daemon and run that command. Without the \
+                  file, delete that node's store, and add the machine again";
+    Finding::new(kind, subject, text)
+        .advise(advice)
+        .run("bramble rekey --help")
 }
 
 pub(super) fn unreachable_data(status: &Status) -> Option<Finding> {

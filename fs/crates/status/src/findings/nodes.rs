@@ -2,7 +2,7 @@
 
 use bramble_base::human::human_time;
 
-use super::cluster::NODES_MIN;
+use super::cluster::{NODES_MIN, other_authority};
 use super::devices::unrepaired;
 use super::finding::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
@@ -12,6 +12,9 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
         return None;
     }
     let name = &node.name;
+    if status.cluster.other_authority.contains(name) {
+        return Some(other_authority(FindingKind::NodeAway, name, name));
+    }
     let peer = status.cluster.nodes.iter().find(|peer| peer.reachable);
     let peer = peer.map_or("NODE", |peer| &peer.listen);
     let options = format!("--name {name} --peer {peer} --token TOKEN");

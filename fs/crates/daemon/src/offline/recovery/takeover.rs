@@ -52,14 +52,14 @@ pub async fn running_members(store: &Store, members: Vec<(NodeId, Member)>) -> R
             let mut client = ClusterClient::new(channel.ok()?);
             let call = client.members(MembersRequest {});
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await.ok()?;
-            let silent = |status| {
-                matches!(
-                    WireError::from(status),
-                    WireError::Unreachable(_) | WireError::Unknown(_)
-                )
+            let note = match answer.map_err(WireError::from) {
+                Err(error) if error.is_other_authority() => {
+                    " (with another authority: see `bramble rekey --help`)"
+                }
+                Err(WireError::Unreachable(_) | WireError::Unknown(_)) => return None,
+                _ => "",
             };
-            let answers = answer.map_or_else(|status| !silent(status), |_| true);
-            answers.then(|| format!("{} at {}", member.name, member.listen))
+            Some(format!("{} at {}{note}", member.name, member.listen))
         }
     });
     let answers = futures::future::join_all(calls).await;

@@ -1,0 +1,160 @@
+//! `bramble rekey`.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::wire::WireError;
+use bramble_daemon::offline::rekey::RekeyFile;
+use bramble_data_dir::files;
+use bramble_data_dir::memory_dir::served_layout;
+use bramble_data_dir::tls::Credentials;
+use bramble_proto::OpenInodesRequest;
+use bramble_proto::meta_client::MetaClient;
+use bramble_status::Status;
+use clap::{ArgGroup, Args};
+use raftstore::disk::RealDisk;
+use tempfile::NamedTempFile;
+
+use crate::command::admin::{TIMEOUT, parsed_status};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::{StoreArg, store_option};
+use crate::command::{CommandResult, text, token};
+
+/// Replace the cluster's keys, so that a stolen machine or a lost card cannot reach the cluster.
+///
+/// First remove the lost node with `bramble node rm`. Run this command once with --to, and copy the file to each node
+/// with SSH. Then stop all daemons, run it on each node with --from, and start them again. All files stay.
+///
+/// "A stolen machine or a lost card" in RECOVERY.md lists the other secrets to replace.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("step").required(true).args(["to", "from"])))]
+pub(super) struct RekeyArgs {
+    #[command(flatten)]
+    store: StoreArg,
+    /// Remove all join tokens, also those of spare cards, and write a new certificate authority to this new file.
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+    /// Give this node a new key, and a certificate of the authority in this file. The daemon must be stopped.
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+}
+
+pub(super) fn run(args: &RekeyArgs) -> CommandResult {
+    match (&args.to, &args.from) {
+        (Some(file), _) => prepare(&args.store, file),
+        (_, Some(file)) => install(&args.store, file),
+        (None, None) => Err("give --to or --from".into()),
+    }
+}
+
+fn prepare(store: &Path, path: &Path) -> CommandResult {
+    let (status, shown) = (parsed_status(store)?, path.display());
+    if let Some(why) = &status.cluster.waiting_for {
+        return Err(format!(
+            "the cluster has no majority: {why}. If the other nodes are lost for good, run `bramble recover` first"
+        ));
+    }
+    if let Some(node) = status.cluster.nodes.iter().find(|node| node.lacks_device) {
+        return Err(format!(
+            "{} works without its device, and could not start again: replace the device, or remove the node",
+            node.name
+        ));
+    }
+    let unwritable = |error| format!("cannot write {shown}: {error}");
+    let directory = files::parent(path).canonicalize().map_err(unwritable)?;
+    let mount = status.config.and_then(|config| config.mount.canonicalize().ok());
+    if mount.is_some_and(|mount| directory.starts_with(mount)) {
+        return Err(format!(
+            "{shown} is in the cluster's filesystem, which the old keys can read: choose a path such as /root/rekey"
+        ));
+    }
+    if path.symlink_metadata().is_ok() {
+        return Err(format!(
+            "{shown} exists. All nodes need the same file: use this one, or choose another path"
+        ));
+    }
+    // The file gets its name last: with an old token, a finder could fetch the new key.
+    let mut draft = NamedTempFile::new_in(directory).map_err(unwritable)?;
+    let cluster = remove_tokens(store)?.cluster;
+    let members = cluster.nodes.iter().map(|node| (node.id, node.name.clone()));
+    let file = RekeyFile::create(&cluster.id, members.collect()).map_err(text)?;
+    writeln!(draft, "{}", serde_json::to_string_pretty(&file).map_err(text)?)
+        .and_then(|()| draft.as_file().sync_all())
+        .and_then(|()| Ok(draft.persist_noclobber(path)?))
+        .and_then(|_| files::sync_parent(&RealDisk, path))
+        .map_err(unwritable)?;
+    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+    println!(
+        "All join tokens are removed. {shown} has the new authority for {}.\n\
+         The old keys work until you finish these steps:\n\n\
+         1. Copy the file to each node with SSH.\n\
+         2. Stop all nodes: `systemctl stop docker.socket docker bramble`\n\
+         3. On each node: `bramble rekey --from {shown}{}`\n\
+         4. Start all nodes: `systemctl start --no-block bramble docker`\n\
+         5. Delete all copies of the file, and prepare the spare cards again.",
+        names.join(", "),
+        store_option(store)
+    );
+    for name in cluster
+        .nodes
+        .iter()
+        .filter(|node| !node.reachable)
+        .map(|node| &node.name)
+    {
+        eprintln!(
+            "WARNING: {name} is away, and needs the file when it is back. If it is lost, run `bramble node rm {name}`."
+        );
+    }
+    Ok(())
+}
+
+/// Returns the status after the removal. Waits for all running nodes, because each could become the last survivor.
+fn remove_tokens(store: &Path) -> Result<Status, String> {
+    for listed in token::list(store)? {
+        token::remove(store, &listed.id)?;
+    }
+    // The list also waits until this node has applied the removals.
+    if !token::list(store)?.is_empty() {
+        return Err("another command has just created a token: repeat this command".into());
+    }
+    let (status, runtime) = (parsed_status(store)?, Runtime::new()?);
+    let peers = Peers::new(
+        Credentials::load(&served_layout(store))
+            .map_err(text)?
+            .client_config(),
+    );
+    for node in status.cluster.nodes.iter().filter(|node| node.reachable) {
+        runtime
+            .block_on(wait_applied(&peers, &node.listen, status.raft.applied_index))
+            .map_err(|why| {
+                format!(
+                    "{} has not removed the tokens yet: {why}. Repeat this command",
+                    node.name
+                )
+            })?;
+    }
+    Ok(status)
+}
+
+async fn wait_applied(peers: &Peers, listen: &str, log_index: u64) -> Result<(), WireError> {
+    let mut client = MetaClient::new(peers.channel(listen, Lane::Urgent)?);
+    // Nodes of all versions answer this request only when they have applied the entry.
+    let request = OpenInodesRequest {
+        log_index,
+        ..OpenInodesRequest::default()
+    };
+    let answer = tokio::time::timeout(TIMEOUT, client.open_inodes(request)).await;
+    answer.map_err(|_| WireError::NotNow("no answer in time".into()))??;
+    Ok(())
+}
+
+fn install(store: &Path, path: &Path) -> CommandResult {
+    let shown = path.display();
+    let bytes = files::read(&RealDisk, path).map_err(|error| format!("cannot read {shown}: {error}"))?;
+    let name = RekeyFile::parse(&bytes)
+        .and_then(|file| file.install(store))
+        .map_err(text)?;
+    println!("{name} has its new key. When all nodes have theirs, start the daemons, and delete {shown}.");
+    Ok(())
+}
