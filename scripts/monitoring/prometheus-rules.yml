@@ -107,6 +107,13 @@ groups:
         annotations:
           summary: "Volume {{ $labels.subject }} is nearly full"
           description: "Delete files in it, or raise its limit with `bramble volume set`."
+      - alert: BrambleSnapshotsGivenUp
+        expr: max by (job) (bramble_finding{name="snapshots_given_up"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The schedules give up snapshots"
+          description: "Keep more room on the devices."
       - alert: BrambleDamageRepeated
         expr: max by (job, subject) (bramble_finding{name="damage_repeated"})
         labels: {severity: warning}

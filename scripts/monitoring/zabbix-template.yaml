@@ -127,6 +127,24 @@ zabbix_export:
               priority: HIGH
               description: '`bramble status` says how to keep one cluster.'
               manual_close: 'YES'
+        - uuid: '2b1932e8acdd454f8039778a08525487'
+          name: 'Bramble: Finding snapshots_given_up'
+          type: DEPENDENT
+          key: bramble.finding.snapshots_given_up
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="snapshots_given_up"}', function, count]
+          triggers:
+            - uuid: 'a891739424014dd3b1a88ee68971daa0'
+              name: 'Bramble: The schedules give up snapshots'
+              expression: 'min(/Bramble by HTTP/bramble.finding.snapshots_given_up,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.snapshots_given_up,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              priority: WARNING
+              description: Keep more room on the devices.
+              manual_close: 'YES'
         - uuid: '234014b307474acb8855c040fd0ed466'
           name: 'Bramble: Finding data_unreachable'
           type: DEPENDENT

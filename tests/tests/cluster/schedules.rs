@@ -94,3 +94,35 @@ fn each_leader_takes_and_removes_the_scheduled_snapshots() {
     assert_eq!(names("web", "weekly-"), [weekly]);
     assert_eq!(names("db", "").len(), 1);
 }
+
+#[test]
+fn a_device_that_others_fill_costs_no_empty_snapshot() {
+    let cluster = Cluster::own(
+        "full_schedules",
+        Options {
+            device_mib: Some(1024),
+            ..Options::one_node()
+        },
+    );
+    let node = cluster.node(0);
+    let _ = node.cli_ok(&["volume", "create", "web", "--snapshots", "daily:7"]);
+    let has_snapshot = || node.cli_ok(&["volume", "ls"]).contains("web@daily");
+    wait_for("a snapshot", LIMIT, || has_snapshot().then_some(()));
+    let free_mib = || -> u64 {
+        sh(&node.mount, "df -m --output=avail . | tail -1")
+            .trim()
+            .parse()
+            .unwrap()
+    };
+    sh(
+        &node.store,
+        &format!("fallocate -l {}M ../images", free_mib() - 5),
+    );
+    wait_for("a full device", LIMIT, || (free_mib() < 15).then_some(()));
+    let _ = node.cli_ok(&["volume", "set", "web", "--snapshots", "daily:7,weekly:4"]);
+    wait_for("the finding", LIMIT, || {
+        let status = describe(&node.cli(&["status"]));
+        assert!(has_snapshot(), "the snapshot is gone: {status}");
+        status.contains("the schedules skip new snapshots.").then_some(())
+    });
+}

@@ -6,6 +6,7 @@ use bramble_backup::BackupsStatus;
 use bramble_base::human::{human_bytes, human_time};
 use bramble_chunk::{CopiesReport, ScrubProgress};
 use bramble_data_dir::config::Config;
+use bramble_volumes::SnapshotShortage;
 use raftstore::latency::Latencies;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,8 @@ pub struct Status {
     /// The few snapshots that hold most, largest first.
     #[serde(default)]
     pub largest_snapshots: Vec<SnapshotUse>,
+    #[serde(default)]
+    pub snapshot_shortage: SnapshotShortage,
     #[serde(default)]
     pub alerts: AlertsStatus,
     #[serde(default)]

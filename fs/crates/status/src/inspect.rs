@@ -21,6 +21,7 @@ use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_fuse::request_times;
 use bramble_proto::NodeReport;
+use bramble_volumes::SnapshotShortage;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -169,6 +170,7 @@ impl Inspector {
             volumes,
             // The warning about the volumes covers metadata that cannot be read.
             largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
+            snapshot_shortage: SnapshotShortage::read(&parts.meta.reader()),
             alerts: parts.alerts.status(),
             backups: parts.backups.status(),
             web: self.web.lock().clone(),

@@ -17,7 +17,7 @@ mod users;
 pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
 pub use request::NewVolume;
 pub use schedule::is_scheduled_name;
-pub use schedule::{ScheduleChoice, SnapshotScheduler};
+pub use schedule::{ScheduleChoice, SnapshotScheduler, SnapshotShortage};
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};
 pub use users::VolumeContainers;

@@ -113,20 +113,24 @@ impl Bench {
         };
         let directory = self.ino(directory).await.unwrap();
         let ino = self.vfs.make(directory, name.as_bytes(), new).await.unwrap().ino;
-        let request = WriteRequest {
-            ino,
-            handle: 0,
-            owner: None,
-            offset: 0,
-            data: vec![1; len].into(),
-            append: false,
-            from_mapping: false,
-            is_cached: false,
-            kill_suid_sgid: false,
-        };
-        self.vfs.write(request).await.unwrap();
+        write_bytes(&self.vfs, ino, len).await;
         ino
     }
+}
+
+async fn write_bytes(vfs: &Arc<Vfs>, ino: Ino, len: usize) {
+    let request = WriteRequest {
+        ino,
+        handle: 0,
+        owner: None,
+        offset: 0,
+        data: vec![1; len].into(),
+        append: false,
+        from_mapping: false,
+        is_cached: false,
+        kill_suid_sgid: false,
+    };
+    vfs.write(request).await.unwrap();
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 21] = [
+pub(super) const RULES: [AlertRule; 22] = [
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
@@ -29,6 +29,7 @@ pub(super) const RULES: [AlertRule; 21] = [
     rule(FindingKind::ClockDiffers,   600,   "The clock of {} agrees with the others."),
     rule(FindingKind::DeviceFull,     600,   "The device of {} has enough space again."),
     rule(FindingKind::VolumeFull,     600,   "The volume {} needs no more space."),
+    rule(FindingKind::SnapshotsGivenUp, 600, "The schedules take and keep all their snapshots again."),
     rule(FindingKind::DamageRepeated, 0,     "The device of {} has had no new damage."),
     rule(FindingKind::DeviceSlow,     0,     "{} syncs fast enough again."),
     rule(FindingKind::DeviceWorn,     0,     "{} has a new device."),
@@ -49,7 +50,7 @@ impl AlertRule {
     pub(super) fn is_about_node(&self) -> bool {
         use FindingKind::{
             AlertsFailing, BackupFailing, BackupOverdue, BackupUnproven, DataUnreachable, FilesNotSaved,
-            NoQuorum, SecondCluster, VolumeFull,
+            NoQuorum, SecondCluster, SnapshotsGivenUp, VolumeFull,
         };
         let is_about_backups = matches!(
             self.kind,
@@ -58,7 +59,7 @@ impl AlertRule {
         !is_about_backups
             && !matches!(
                 self.kind,
-                NoQuorum | SecondCluster | DataUnreachable | VolumeFull | AlertsFailing
+                NoQuorum | SecondCluster | DataUnreachable | VolumeFull | SnapshotsGivenUp | AlertsFailing
             )
     }
 

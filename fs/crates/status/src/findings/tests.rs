@@ -20,6 +20,26 @@ fn with_wear(change: impl FnOnce(&mut WearStatus)) -> String {
 }
 
 #[test]
+fn snapshots_that_the_schedules_give_up_are_reported() {
+    for (is_skipping, removed_at_s, words) in [
+        (true, None, "schedules skip new snapshots."),
+        (
+            false,
+            Some(0),
+            "schedules have removed snapshots early, last at 1970",
+        ),
+    ] {
+        let mut status = three();
+        status.snapshot_shortage = bramble_volumes::SnapshotShortage {
+            removed_at_s,
+            is_skipping,
+        };
+        assert_eq!(names(&status), ["snapshots_given_up"]);
+        assert!(status.findings()[0].text.contains(words));
+    }
+}
+
+#[test]
 fn wear_is_reported_from_its_thresholds_on() {
     for (days, found) in [(15, ""), (14, "device_full"), (0, "device_full")] {
         assert_eq!(with_wear(|wear| wear.full_in_days = Some(days)), found);

@@ -1,6 +1,8 @@
-//! Findings about the limits of volumes.
+//! Findings about the limits and the snapshots of volumes.
 
+use bramble_base::human::calendar::shown_time;
 use bramble_base::human::human_bytes;
+use bramble_volumes::SnapshotShortage;
 
 use super::finding::{Finding, FindingKind};
 use crate::document::VolumeUse;
@@ -47,5 +49,25 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
         finding
             .advise(format!("Delete files in it, or run `{command}`"))
             .run(command),
+    )
+}
+
+pub(super) fn given_up(shortage: SnapshotShortage) -> Option<Finding> {
+    let losses = [
+        shortage.is_skipping.then(|| "skip new snapshots".to_owned()),
+        shortage
+            .removed_at_s
+            .map(|at_s| format!("have removed snapshots early, last at {}", shown_time(at_s))),
+    ];
+    let losses = losses
+        .into_iter()
+        .flatten()
+        .reduce(|one, other| format!("{one} and {other}"))?;
+    let text = format!("For lack of space, the schedules {losses}");
+    let advice = "Keep more room on the devices. `bramble volume ls` shows the snapshots that are left";
+    Some(
+        Finding::new(FindingKind::SnapshotsGivenUp, "", text)
+            .advise(advice)
+            .run("bramble volume ls"),
     )
 }

@@ -19,6 +19,20 @@ pub(super) struct SnapshotLedger {
     pub(super) running_s: u64,
     /// By the name of the snapshot. The snapshots of all volumes with this name share the entry.
     pub(super) entries: BTreeMap<String, LedgerEntry>,
+    /// An older leader drops this.
+    pub(super) shortage: SnapshotShortage,
+    /// The running time of the last early removal.
+    pub(super) removed_running_s: u64,
+}
+
+/// The snapshots that the schedules have given up, because the devices are nearly full.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotShortage {
+    /// The last early removal within two days: seconds since 1970.
+    pub removed_at_s: Option<i64>,
+    /// Whether a snapshot is due and is not taken.
+    pub is_skipping: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

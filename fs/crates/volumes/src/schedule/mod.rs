@@ -7,6 +7,7 @@ mod records;
 mod scheduler;
 mod value;
 
+pub use ledger::SnapshotShortage;
 pub use period::is_scheduled_name;
 pub(super) use records::ScheduleTable;
 pub use scheduler::SnapshotScheduler;

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_backend::ClusterSpace;
-use bramble_base::human::HOUR_S;
+use bramble_base::human::{DAY_S, HOUR_S};
 use raftstore::meta::SNAPSHOTS_MAX;
 
-use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger};
+use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger, SnapshotShortage};
 use super::period::SnapshotPeriod;
 use super::value::SnapshotSchedule;
 
@@ -21,13 +21,15 @@ const SAVE_INTERVAL_S: u64 = HOUR_S;
 const UNUSED_ENTRY_S: u64 = HOUR_S;
 /// An entry that is older belongs to an earlier pass of the wall clock through the same minute.
 const SHARED_ENTRY_S: u64 = 60;
+/// The status reports an early removal for this long.
+const REPORT_S: u64 = 2 * DAY_S;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpacePressure {
     Low,
-    /// The schedules give up all but the newest snapshot of each volume.
+    /// The schedules give up their snapshots that hold space, except the newest of each volume.
     Short,
-    /// The schedules give up all their snapshots, and take none.
+    /// The schedules give up the newest ones too, and take none.
     Critical,
 }
 
@@ -49,6 +51,8 @@ pub(super) struct ScheduledVolume {
     pub(super) schedule: SnapshotSchedule,
     /// The names of all its snapshots, also of those that the schedule has not taken.
     pub(super) snapshots: BTreeSet<String>,
+    /// Those whose removal would free next to nothing.
+    pub(super) small_snapshots: BTreeSet<String>,
 }
 
 pub(super) struct PlanInput<'a> {
@@ -96,6 +100,7 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
     let mut steps = Vec::new();
     let mut new_entries = BTreeMap::new();
     let mut dispensable = Vec::new();
+    let mut is_skipping = false;
     for (volume_name, volume) in input.volumes {
         let own = input.own_snapshots(volume);
         let mut step = |action, name: &str| {
@@ -111,7 +116,9 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
             step(SnapshotAction::Expire, snapshot.name);
         }
         let mut room = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
-        for period in input.due_periods(volume, &own) {
+        let due = input.due_periods(volume, &own, input.pressure);
+        is_skipping |= due != input.due_periods(volume, &own, SpacePressure::Low);
+        for period in due {
             if room == 0 && !expired.is_empty() {
                 break;
             }
@@ -130,7 +137,7 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
             }
         }
         if expired.is_empty() && (input.is_allowed)(volume_name, SnapshotAction::GiveUp) {
-            let oldest = input.oldest_dispensable(&own);
+            let oldest = input.oldest_dispensable(volume, &own);
             dispensable.extend(oldest.map(|snapshot| (volume_name, snapshot)));
         }
     }
@@ -143,7 +150,8 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
             steps.push(SnapshotStep { action, volume, name });
         }
     }
-    let ledger = input.next_ledger(new_entries);
+    let gives_up = steps.iter().any(|step| step.action == SnapshotAction::GiveUp);
+    let ledger = input.next_ledger(new_entries, gives_up, is_skipping);
     SnapshotPlan { ledger, steps }
 }
 
@@ -165,8 +173,13 @@ impl PlanInput<'_> {
         own
     }
 
-    fn due_periods(&self, volume: &ScheduledVolume, own: &[OwnSnapshot<'_>]) -> Vec<SnapshotPeriod> {
-        let periods_max = match self.pressure {
+    fn due_periods(
+        &self,
+        volume: &ScheduledVolume,
+        own: &[OwnSnapshot<'_>],
+        pressure: SpacePressure,
+    ) -> Vec<SnapshotPeriod> {
+        let periods_max = match pressure {
             _ if volume.is_removed => 0,
             SpacePressure::Low => usize::MAX,
             // Only the shortest period. The snapshots of the others would be given up, and then be due again.
@@ -206,19 +219,43 @@ impl PlanInput<'_> {
             .any(|volume| volume.snapshots.contains(name))
     }
 
-    fn oldest_dispensable<'a>(&self, own: &[OwnSnapshot<'a>]) -> Option<OwnSnapshot<'a>> {
-        match (self.pressure, own) {
-            (SpacePressure::Short, [oldest, _, ..]) | (SpacePressure::Critical, [oldest, ..]) => {
-                Some(*oldest)
-            }
-            _ => None,
-        }
+    fn oldest_dispensable<'a>(
+        &self,
+        volume: &ScheduledVolume,
+        own: &[OwnSnapshot<'a>],
+    ) -> Option<OwnSnapshot<'a>> {
+        let ((SpacePressure::Short, [dispensable @ .., _]) | (SpacePressure::Critical, dispensable)) =
+            (self.pressure, own)
+        else {
+            return None;
+        };
+        // A removed snapshot passes the data that an older one also shows on to that one, which then goes next.
+        dispensable
+            .iter()
+            .find(|snapshot| !volume.small_snapshots.contains(snapshot.name))
+            .copied()
     }
 
-    fn next_ledger(&self, new_entries: BTreeMap<String, SnapshotPeriod>) -> Option<SnapshotLedger> {
+    fn next_ledger(
+        &self,
+        new_entries: BTreeMap<String, SnapshotPeriod>,
+        gives_up: bool,
+        is_skipping: bool,
+    ) -> Option<SnapshotLedger> {
         let (wall_s, running_s) = (self.wall_s, self.running_s);
         let is_old = running_s.saturating_sub(self.ledger.running_s) >= SAVE_INTERVAL_S;
-        if new_entries.is_empty() && (!is_old || self.ledger.entries.is_empty()) {
+        let (removed_at_s, removed_running_s) = if gives_up {
+            (Some(wall_s), running_s)
+        } else {
+            (self.ledger.shortage.removed_at_s, self.ledger.removed_running_s)
+        };
+        let removed_at_s = removed_at_s.filter(|_| running_s.saturating_sub(removed_running_s) < REPORT_S);
+        let shortage = SnapshotShortage {
+            removed_at_s,
+            is_skipping,
+        };
+        let needs_time = !self.ledger.entries.is_empty() || removed_at_s.is_some();
+        if new_entries.is_empty() && shortage == self.ledger.shortage && !(is_old && needs_time) {
             return None;
         }
         let mut entries = self.ledger.entries.clone();
@@ -236,7 +273,12 @@ impl PlanInput<'_> {
             let oldest_s = entries.values().map(|entry| entry.running_s).min();
             entries.retain(|_, entry| Some(entry.running_s) != oldest_s);
         }
-        Some(SnapshotLedger { running_s, entries })
+        Some(SnapshotLedger {
+            running_s,
+            entries,
+            shortage,
+            removed_running_s,
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use raftstore::meta::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::ledger::SnapshotLedger;
+use super::ledger::{SnapshotLedger, SnapshotShortage};
 use super::value::ScheduleChoice;
 use crate::{Volumes, VolumesError};
 
@@ -49,6 +49,14 @@ impl ScheduleRecord for ScheduleTable {
 
 impl ScheduleRecord for SnapshotLedger {
     const NAME: &'static str = "snapshot-ledger";
+}
+
+impl SnapshotShortage {
+    /// Empty if the record cannot be read. The scheduler logs the error.
+    #[must_use]
+    pub fn read(reader: &Reader) -> Self {
+        SnapshotLedger::read(reader).unwrap_or_default().0.shortage
+    }
 }
 
 impl ScheduleTable {

@@ -20,6 +20,8 @@ use crate::{Volumes, VolumesError};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The space of a removed snapshot is free after about 40 seconds.
 const GIVE_UP_INTERVAL_S: u64 = 60;
+/// Removing a smaller snapshot does not help a full device.
+const HELD_BYTES_MIN: u64 = 1 << 20;
 const RETRY_MIN_S: u64 = 60;
 const RETRY_MAX_S: u64 = HOUR_S;
 
@@ -209,10 +211,14 @@ fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume
         volumes.insert(volume.name, ScheduledVolume::default());
     }
     for snapshot in reader.snapshots(None)? {
+        let held_bytes = reader.snapshot_saved_bytes(&snapshot)?;
         let volume = volumes.entry(snapshot.volume).or_insert_with(|| ScheduledVolume {
             is_removed: true,
             ..ScheduledVolume::default()
         });
+        if held_bytes.is_some_and(|bytes| bytes < HELD_BYTES_MIN) {
+            volume.small_snapshots.insert(snapshot.name.clone());
+        }
         volume.snapshots.insert(snapshot.name);
     }
     let (table, _) = ScheduleTable::read(reader)?;

@@ -26,6 +26,9 @@ impl Clock for MovedClock {
 
 struct ScheduleBench {
     cluster: Arc<LocalCluster>,
+    vfs: Arc<Vfs>,
+    /// In the volume `web`, and empty at first.
+    file: Ino,
     volumes: Arc<Volumes>,
     clock: Arc<MovedClock>,
     /// A leader and a follower.
@@ -41,6 +44,7 @@ impl ScheduleBench {
             .system(Op::SetFeatureLevel { level: FEATURE_LEVEL })
             .unwrap();
         bench.create("web", &[("snapshots", schedule)]).await.unwrap();
+        let file = bench.write("volumes/web", "file", 0).await;
         let (volumes, clock) = (Arc::new(bench.volumes), Arc::new(MovedClock::default()));
         let leader = Arc::new(AtomicU64::new(0));
         let schedulers = [0, 1].map(|node| {
@@ -51,6 +55,8 @@ impl ScheduleBench {
         let cluster = bench.cluster;
         Self {
             cluster,
+            vfs: bench.vfs,
+            file,
             volumes,
             clock,
             schedulers,
@@ -63,8 +69,30 @@ impl ScheduleBench {
             for scheduler in &mut self.schedulers {
                 scheduler.check().await;
             }
+            while self.cluster.reader().has_sweeps().unwrap() {
+                self.cluster
+                    .system(Op::Volume(VolumeOp::Sweep { rows_max: 100 }))
+                    .unwrap();
+            }
             self.clock.0.fetch_add(interval_s, Ordering::Relaxed);
         }
+    }
+
+    /// Replaces the first MiB of the file.
+    async fn write(&self) {
+        write_bytes(&self.vfs, self.file, 1 << 20).await;
+    }
+
+    fn set_free_percent(&self, percent: u64) {
+        self.cluster.set_space(ClusterSpace {
+            capacity_bytes: CAPACITY_BYTES,
+            available_bytes: CAPACITY_BYTES / 100 * percent,
+        });
+    }
+
+    fn shortage(&self) -> (bool, bool) {
+        let shortage = SnapshotShortage::read(&self.cluster.reader());
+        (shortage.removed_at_s.is_some(), shortage.is_skipping)
     }
 
     fn names(&self, volume: &str) -> Vec<String> {
@@ -95,18 +123,41 @@ async fn changing_leaders_keep_the_schedule() {
 #[tokio::test]
 async fn short_space_costs_one_snapshot_a_minute() {
     let mut bench = ScheduleBench::new("hourly:24").await;
-    bench.run(28, 600).await;
+    for _ in 0..14 {
+        bench.write().await;
+        bench.run(2, 600).await;
+    }
     assert_eq!(bench.names("web").len(), 5);
-    let space = |percent| ClusterSpace {
-        capacity_bytes: CAPACITY_BYTES,
-        available_bytes: CAPACITY_BYTES / 100 * percent,
-    };
-    bench.cluster.set_space(space(8));
+    bench.set_free_percent(8);
     bench.run(12, 10).await;
-    bench.cluster.set_space(space(12));
+    bench.set_free_percent(12);
     bench.run(12, 10).await;
     let names = bench.names("web");
     assert_eq!((names.len(), &*names[0]), (3, "hourly-2026-12-22T1600Z"));
+}
+
+#[tokio::test]
+async fn full_devices_cost_only_snapshots_that_hold_space() {
+    let mut bench = ScheduleBench::new("hourly:24").await;
+    bench.run(1, 3600).await;
+    bench.write().await;
+    bench.run(2, 3600).await;
+    assert_eq!(bench.shortage(), (false, false));
+    bench.set_free_percent(1);
+    bench.run(5, 60).await;
+    assert_eq!(bench.names("web").len(), 3);
+    assert_eq!(bench.shortage(), (false, true));
+
+    // Two snapshots show the replaced bytes, but only the later one counts them.
+    bench.write().await;
+    bench.run(5, 60).await;
+    assert_eq!(bench.names("web"), ["hourly-2026-12-22T1400Z"]);
+    bench.set_free_percent(50);
+    bench.leader.store(1, Ordering::Relaxed);
+    bench.run(47, 3600).await;
+    assert_eq!(bench.shortage(), (true, false));
+    bench.run(3, 3600).await;
+    assert_eq!(bench.shortage(), (false, false));
 }
 
 #[tokio::test]
