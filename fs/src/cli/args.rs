@@ -12,6 +12,7 @@ use super::alert::AlertArgs;
 use super::backup::BackupArgs;
 use super::rekey::RekeyArgs;
 use super::token::TokenCommand;
+use super::undelete::UndeleteArgs;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
 use crate::bootstrap::card::prepare::CardArgs;
@@ -69,6 +70,7 @@ pub(super) enum Command {
     /// any node, and does not expire.
     Card(CardArgs),
     Backup(BackupArgs),
+    Undelete(UndeleteArgs),
     /// Do the backup run that this node has claimed. The daemon runs this command.
     #[command(hide = true)]
     BackupWorker {

@@ -72,7 +72,7 @@ enum BackupCommand {
     Restore(RestoreArgs),
 }
 
-struct LocalDaemon<'a>(&'a Path);
+pub(super) struct LocalDaemon<'a>(pub(super) &'a Path);
 
 impl BackupDaemon for LocalDaemon<'_> {
     fn call(&self, call: &BackupCall) -> Result<BackupOverview, BackupError> {

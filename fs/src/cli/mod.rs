@@ -14,6 +14,7 @@ mod recover;
 mod rekey;
 mod token;
 mod trusted_dir;
+mod undelete;
 mod upgrade;
 mod volume;
 mod volume_args;
@@ -116,6 +117,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Alert { command } => alert::run(command),
         Command::Vip(args) => vip::vip(args),
         Command::Drain { store, undo, swarm } => drain::drain(&store, undo, swarm),
+        Command::Undelete(args) => undelete::run(&args),
         Command::Upgrade { store } => upgrade::upgrade(&store),
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use bramble_base::mount::mount_point;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FlockOperation, Mode, OFlags};
 
 use super::text;
 
@@ -38,4 +38,15 @@ pub(crate) fn open(mount: &Path) -> Result<OwnedFd, String> {
     let root = open_root(mount)?;
     make_dir(&root).map_err(text)?;
     Ok(root)
+}
+
+/// Keeps all nodes from starting the same `work`, until the result is dropped.
+pub(crate) fn lock(mount: &Path, work: &str) -> Result<OwnedFd, String> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let path = format!("{DIR}/{work}-lock");
+    let file = rustix::fs::openat(open(mount)?, path, flags, Mode::from_raw_mode(0o600)).map_err(text)?;
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(format!("another {work} is under way: wait for its end")),
+        locked => locked.map(|()| file).map_err(text),
+    }
 }

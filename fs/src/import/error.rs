@@ -11,7 +11,7 @@ use super::listing::NAMES_MAX;
 pub(super) type ImportResult<T> = Result<T, ImportError>;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ImportError {
+pub(crate) enum ImportError {
     #[error("only root can copy owners and attributes: run the command with sudo")]
     NotRoot,
     #[error(

@@ -11,6 +11,7 @@ mod mount_lines;
 mod output;
 mod parallel;
 mod pass;
+pub(crate) mod path_copier;
 mod plan;
 mod record;
 mod source;

@@ -6,6 +6,7 @@ mod faults;
 mod matrix;
 mod setup;
 mod site;
+mod undelete;
 mod whole_tree;
 mod wordpress;
 

@@ -1,7 +1,5 @@
 //! `bramble backup ls` and `restore`.
 
-use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::Arc;
 
 use bramble_backup::client::{
@@ -15,13 +13,11 @@ use bramble_base::human::{human_bytes, human_table};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
-use rustix::fs::{FlockOperation, Mode, OFlags};
-use rustix::io::Errno;
 
 use super::LocalDaemon;
 use super::access::SourceArgs;
 use super::target::describe;
-use crate::command::{CommandResult, text, tree};
+use crate::command::{CommandResult, tree};
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
@@ -84,7 +80,7 @@ pub(super) fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
 
 pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
     let (overview, repository, catalog) = args.source.open(args.volume.as_deref())?;
-    let _lock = lock_restores(&overview.mount)?;
+    let _lock = tree::lock(&overview.mount, "restore")?;
     let restorer = VolumeRestorer {
         daemon: &LocalDaemon(&args.source.store),
         repository: &repository,
@@ -122,18 +118,6 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         ));
     }
     Ok(())
-}
-
-/// A second restore would take the unfinished volume of the first for a leftover. The lock holds on all nodes.
-fn lock_restores(mount: &Path) -> Result<OwnedFd, String> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let path = format!("{}/restore-lock", tree::DIR);
-    let file =
-        rustix::fs::openat(tree::open(mount)?, path, flags, Mode::from_raw_mode(0o600)).map_err(text)?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Err(Errno::WOULDBLOCK) => Err("another restore is under way: wait for its end".into()),
-        locked => locked.map(|()| file).map_err(text),
-    }
 }
 
 /// Returns `false` if the volume has files that must stay.

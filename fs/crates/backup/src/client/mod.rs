@@ -15,6 +15,7 @@ mod restore_outside;
 mod save;
 mod selection;
 mod setup;
+mod single_path;
 mod survey;
 mod tar;
 #[cfg(test)]
@@ -32,4 +33,5 @@ pub use self::selection::RestoreSelection;
 pub use self::setup::{
     FoundBackups, RepositoryOrigin, check_retention, own_disk_warning, prepare_repository,
 };
+pub use self::single_path::VersionStamp;
 pub use self::worker::{remove_snapshots, work};

@@ -1,0 +1,198 @@
+//! Searches the snapshots and the backups for the versions of a path.
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use bramble_backup::client::{ResticRepository, SNAPSHOT_NAME, StoredBackup, VersionStamp};
+use bramble_backup::{BackupOverview, OUTSIDE_NAME};
+use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use bramble_volumes::VolumeList;
+use raftstore::clock::Timestamp;
+use raftstore::meta::VOLUMES_DIRECTORY;
+
+use crate::command::text;
+use crate::import::path_copier::PathCopier;
+
+/// A snapshot or a backup that may have the path.
+pub(super) struct VersionSource {
+    /// The name of a snapshot, or the short id of a backup.
+    pub(super) id: String,
+    pub(super) saved_at_s: i64,
+    pub(super) volume: String,
+    /// The directory of the volume, relative to the mount point.
+    pub(super) directory: PathBuf,
+    /// `None` for a snapshot.
+    pub(super) backup: Option<StoredBackup>,
+    /// Absolute for a snapshot, and relative to the volume for a backup.
+    pub(super) path: PathBuf,
+}
+
+impl VersionSource {
+    pub(super) fn kind(&self) -> &'static str {
+        if self.backup.is_some() {
+            "backup"
+        } else {
+            "snapshot"
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        format!(
+            "the {} {} of {}",
+            self.kind(),
+            self.id,
+            shown_time(self.saved_at_s)
+        )
+    }
+}
+
+pub(super) struct VersionSearch<'a> {
+    pub(super) overview: &'a BackupOverview,
+    pub(super) volumes: VolumeList,
+    pub(super) repository: ResticRepository,
+    pub(super) files: &'a PathCopier,
+    pub(super) mount: &'a Path,
+    /// Relative to the mount point.
+    pub(super) path: &'a Path,
+}
+
+impl VersionSearch<'_> {
+    /// Yields the versions in the sources that `is_wanted` accepts, the last one saved first. An error leaves a gap.
+    ///
+    /// The repository is slow and can be away, so the search opens it only when it gets to the time of the last backup.
+    pub(super) fn versions(
+        &self,
+        is_wanted: impl Fn(&VersionSource) -> bool,
+    ) -> impl Iterator<Item = Result<(VersionSource, VersionStamp), String>> {
+        let results = self.overview.results.volumes.iter();
+        let saved = results.filter(|(volume, _)| {
+            self.directory(volume)
+                .is_some_and(|top| self.path.starts_with(top))
+        });
+        let last_backup_s = saved.filter_map(|(_, result)| result.saved_at_s).max();
+        let (newer, mut older): (Vec<_>, Vec<_>) = self
+            .snapshots()
+            .partition(|source| Some(source.saved_at_s) > last_backup_s);
+        let older = std::iter::once_with(move || {
+            let failure = self.backups().map(|backups| older.extend(backups)).err();
+            failure.map(Err).into_iter().chain(newest_first(older).map(Ok))
+        });
+        let sources = newest_first(newer).map(Ok).chain(older.flatten());
+        sources
+            .filter(move |source| source.as_ref().map_or(true, &is_wanted))
+            .filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
+    }
+
+    fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>, String> {
+        let stamp = match &source.backup {
+            Some(backup) => self.repository.find_path(backup, &source.path).map_err(text),
+            None => self
+                .files
+                .metadata(&source.path)
+                .map(|found| found.as_ref().map(stamp_of))
+                .map_err(text),
+        };
+        let stamp = stamp.map_err(|error| format!("cannot search {}: {error}", source.describe()))?;
+        Ok(stamp.map(|stamp| (source, stamp)))
+    }
+
+    /// The present directory of a volume, relative to the mount point.
+    fn directory(&self, volume: &str) -> Option<PathBuf> {
+        if volume == OUTSIDE_NAME {
+            return Some(PathBuf::new());
+        }
+        let found = self.volumes.volumes.iter().find(|found| found.name == volume)?;
+        found.path.as_ref().map(PathBuf::from)
+    }
+
+    fn snapshots(&self) -> impl Iterator<Item = VersionSource> {
+        let all = self
+            .volumes
+            .volumes
+            .iter()
+            .flat_map(|volume| &volume.snapshots)
+            .chain(&self.volumes.left_over);
+        // The snapshot of a backup run can vanish during the copy.
+        all.filter(|snapshot| snapshot.name != SNAPSHOT_NAME)
+            .filter_map(|snapshot| {
+                let volume = snapshot.volume.clone();
+                let directory = self
+                    .directory(&volume)
+                    .unwrap_or_else(|| usual_directory(&volume));
+                Some(VersionSource {
+                    id: snapshot.name.clone(),
+                    saved_at_s: parse_rfc3339(&snapshot.created)?.sec,
+                    path: self
+                        .mount
+                        .join(&snapshot.path)
+                        .join(self.path.strip_prefix(&directory).ok()?),
+                    backup: None,
+                    volume,
+                    directory,
+                })
+            })
+    }
+
+    fn backups(&self) -> Result<Vec<VersionSource>, String> {
+        let mut sources = Vec::new();
+        if self.overview.settings.repository.is_empty() {
+            return Ok(sources);
+        }
+        let catalog = self.repository.catalog().map_err(|error| {
+            let usual = &self.overview.results.last_node;
+            let advice = (!usual.is_empty() && *usual != self.overview.node)
+                .then(|| format!(". If only {usual} reaches them, run this command there"));
+            format!("cannot search the backups: {error}{}", advice.unwrap_or_default())
+        })?;
+        for warning in catalog.warnings() {
+            eprintln!("WARNING: {warning}");
+        }
+        for (volume, backups) in catalog.volumes {
+            // The damaged description of a removed volume must not hide the backups of the others.
+            let described = || {
+                backups
+                    .iter()
+                    .find_map(|backup| self.repository.volume_path(backup).ok())?
+                    .map(PathBuf::from)
+            };
+            let directory = self
+                .directory(&volume)
+                .or_else(described)
+                .unwrap_or_else(|| usual_directory(&volume));
+            let Ok(path) = self.path.strip_prefix(&directory) else {
+                continue;
+            };
+            sources.extend(backups.into_iter().rev().map(|backup| VersionSource {
+                id: backup.short_id().to_owned(),
+                saved_at_s: backup.time.sec,
+                volume: volume.clone(),
+                directory: directory.clone(),
+                backup: Some(backup),
+                path: path.to_owned(),
+            }));
+        }
+        Ok(sources)
+    }
+}
+
+fn usual_directory(volume: &str) -> PathBuf {
+    Path::new(VOLUMES_DIRECTORY).join(volume)
+}
+
+fn newest_first(mut sources: Vec<VersionSource>) -> impl Iterator<Item = VersionSource> {
+    sources.sort_by_key(|source| source.saved_at_s);
+    sources.into_iter().rev()
+}
+
+pub(super) fn stamp_of(file: &Metadata) -> VersionStamp {
+    let nsec = file.mtime_nsec().try_into().unwrap_or(0);
+    VersionStamp {
+        is_directory: file.is_dir(),
+        size_bytes: if file.is_file() { file.len() } else { 0 },
+        mtime: Timestamp {
+            sec: file.mtime(),
+            nsec,
+        },
+    }
+}

@@ -1,0 +1,140 @@
+//! Single files and directories come back from snapshots and backups.
+
+use bramble_tests::{Cluster, Node, Options, sh};
+
+use super::{FILL, admin, expect, listing, switch_on};
+
+/// `@` in the arguments stands for the mount point.
+#[track_caller]
+fn undelete(node: &Node, arguments: &str, succeeds: bool, words: &str) -> String {
+    let arguments = arguments.replace('@', node.mount.to_str().unwrap());
+    expect(node, &format!("undelete {arguments}"), succeeds, words)
+}
+
+#[test]
+fn snapshots_bring_files_back_and_overwrite_nothing_unasked() {
+    let cluster = Cluster::own("undelete", Options::one_node());
+    let (node, local) = (cluster.node(0), cluster.local_dir("local"));
+    admin(node, "volume create web --size 8M", true);
+    let web = node.path("volumes/web");
+    sh(&local, "echo local >page");
+    sh(
+        &web,
+        &format!("ln -s {} out; mkdir tree; cd tree; {FILL}", local.display()),
+    );
+    let tree = listing(&web.join("tree"));
+    for (snapshot, change) in [
+        ("a", "echo first >page"),
+        ("b", "echo second >page"),
+        ("c", ":"),
+        ("d", ": >page"),
+    ] {
+        sh(&web, change);
+        admin(node, &format!("volume snapshot web {snapshot}"), true);
+    }
+    let list = undelete(node, "@/volumes/web/page --list", true, "c   and 1 older");
+    assert!(list.lines().count() == 4 && list.contains("d   like the present file"));
+    let before = listing(&web);
+    for (arguments, words) in [
+        ("@/volumes/web/page", "add --replace"),
+        ("@/volumes/web/page --as @/volumes/web/out", "add --replace"),
+        ("@/volumes/web/tree --replace", "name a file in it"),
+        ("@/volumes/web/tree/version --replace", "all versions have"),
+        (
+            "@/volumes/web/page --replace --date 2001-01-01",
+            "no such version",
+        ),
+        ("@/volumes/web/page --replace --id=", "no such version"),
+        (
+            "@/volumes/web/page --as @/volumes/web/out/new",
+            "is a symbolic link",
+        ),
+        ("@/volumes/web/never", "no snapshot and no backup"),
+        ("@/volumes/webs/page --list", "no snapshot and no backup"),
+        ("@/../page", "is not below"),
+        ("@", "is not below"),
+    ] {
+        undelete(node, arguments, false, words);
+    }
+    assert_eq!(listing(&web), before);
+    undelete(node, "@/volumes/web/page --replace", true, "snapshot c of");
+    undelete(
+        node,
+        &format!("@/volumes/web/page --id a --as {}/old", local.display()),
+        true,
+        "Restored",
+    );
+    assert_eq!(sh(&web, "cat page out/old"), "second\nfirst\n");
+    undelete(
+        node,
+        "@/volumes/web/page --replace --date 2999-01-01",
+        true,
+        "snapshot d of",
+    );
+
+    sh(&web, "rm -r out tree; mkdir -p .bramble-unfinished-copy/tree");
+    undelete(node, "@/volumes/web/out/page", false, "no snapshot and no backup");
+    let store = node.store.to_str().unwrap();
+    let mut relative = node.command(&["undelete", "../web/./tree/", "--store", store]);
+    assert!(relative.current_dir(&web).status().unwrap().success());
+    assert_eq!(listing(&web.join("tree")), tree);
+    admin(node, "volume set web --size 4M", true);
+    undelete(node, "@/volumes/web/tree --as @/volumes/web/more", false, "quota");
+    assert_eq!(sh(&web, "ls -A"), "page\ntree\n");
+
+    admin(node, "volume rm web", true);
+    undelete(node, "@/volumes/web/tree", false, "the volume web is gone");
+    undelete(node, "@/volumes/web --as @/rescued", true, "Restored");
+    assert_eq!(listing(&node.path("rescued/tree")), tree);
+}
+
+#[test]
+fn backups_bring_files_back_inside_and_outside_of_volumes() {
+    let cluster = Cluster::own("undelete_backups", Options::one_node());
+    let (node, mount) = (cluster.node(0), &cluster.node(0).mount);
+    admin(node, "volume create web --path sites/web", true);
+    sh(
+        mount,
+        &format!(
+            "echo old >sites/web/page; echo key >acme.json; echo odd >'[a]*'; mkdir plain; cd plain; {FILL}"
+        ),
+    );
+    let (tree, parents) = (
+        listing(&node.path("plain")),
+        "getfacl plain plain/d plain/d/e plain/d/e/a",
+    );
+    let attributes = sh(mount, parents);
+    admin(node, "volume snapshot web early", true);
+    sh(mount, "echo newer >sites/web/page");
+    let repository = switch_on(&cluster, node);
+    admin(node, "backup now", true);
+
+    sh(mount, "rm -r sites/web/page acme.json '[a]*' plain");
+    for path in ["@/sites/web/page", "@/acme.json", "@/[a]*", "@/plain/d/e/a"] {
+        undelete(node, path, true, "Found in the backup");
+    }
+    assert_eq!(
+        sh(mount, "cat sites/web/page acme.json '[a]*'; ls plain/d"),
+        "newer\nkey\nodd\ne\n"
+    );
+    assert_eq!(sh(mount, parents), attributes);
+    undelete(node, "@/plain --as @/copy", true, "directory");
+    assert_eq!(listing(&node.path("copy")), tree);
+    assert!(!node.path(".bramble/undelete").exists());
+    let list = undelete(node, "@/sites/web/page --list", true, "like the present file");
+    assert!(list.lines().last().unwrap().contains("early"));
+
+    let disk = repository.parent().unwrap();
+    sh(disk, "mv repository away");
+    undelete(node, "@/sites/web/page --replace", false, "use --id early");
+    undelete(node, "@/never", false, "the search was incomplete");
+    undelete(node, "@/sites/web/page --replace --id early", true, "Restored");
+    sh(mount, "sleep 1");
+    admin(node, "volume snapshot web late", true);
+    sh(mount, "rm sites/web/page");
+    assert!(!undelete(node, "@/sites/web/page", true, "snapshot late").contains("WARNING"));
+    sh(disk, "mv away repository");
+
+    admin(node, "volume rm web --purge", true);
+    undelete(node, "@/sites/web/page --as @/page", true, "Found in the backup");
+}
