@@ -205,6 +205,13 @@ impl BackupDownload<'_> {
             cause = Some(failure.cause);
             self.add_hard_links(&mut failed)?;
         }
+        // restic succeeds if a pattern matches nothing. So a misread error would otherwise hide its file.
+        for path in asked.0 {
+            if let Err(error) = target.join(&path).symlink_metadata() {
+                cause.get_or_insert_with(|| BackupError::at(&path)(error));
+                failed.0.insert(path);
+            }
+        }
         Ok((failed, cause))
     }
 

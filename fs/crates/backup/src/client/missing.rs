@@ -95,7 +95,7 @@ impl PathSet {
         let mut failed = BTreeSet::new();
         for_each_error(errors, |error| {
             let is_repeated = |path: &&Path| {
-                let repeat = [target.join(path).as_os_str().as_bytes(), b": "].concat();
+                let repeat = target.join(path).into_os_string().into_encoded_bytes();
                 error.windows(repeat.len()).any(|window| window == repeat)
             };
             failed.extend(possible_paths(error).rfind(is_repeated).map(Path::to_owned));

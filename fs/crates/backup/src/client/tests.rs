@@ -223,7 +223,10 @@ fn errors_name_their_files_also_with_colons_and_newlines() {
         "a: half: bad: blob",
         "a: none: bad: blob",
         "new\nline: bad",
-        &format!("a: none: lchown {}/a: none: no such file", dir.path().display()),
+        &format!(
+            "a: none: xattr.Set {}/a: none user.a: no such file",
+            dir.path().display()
+        ),
     ];
     let errors = errors
         .map(|error| format!("ignoring error for /{error}\n"))
