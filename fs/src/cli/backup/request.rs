@@ -25,6 +25,8 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
         println!("Another run is under way. This one follows it.");
         follow(daemon, earlier)?;
     }
+    // The run looks for files outside of volumes in the committed state.
+    daemon.flush()?;
     let opened = daemon.call(&BackupCall::Request(task))?;
     let run = opened.results.runs;
     let trials = opened
