@@ -79,6 +79,11 @@ impl NodeBackend {
         }
     }
 
+    /// From now on, no call reports the end of the session. Only a daemon that is about to end may call this.
+    pub fn leave_session_to_successor(&self) {
+        self.session.leave_to_successor();
+    }
+
     /// The room of the devices, as their nodes have reported it.
     pub fn room(&self) -> Result<ClusterRoom, KvError> {
         let reported = Arc::clone(&self.session.view().borrow());

@@ -131,6 +131,10 @@ impl Proposer {
         let mut attempt = ProposalAttempt::First;
         loop {
             match self.leader.propose(proposal).await {
+                // This process ends within seconds, and the next daemon asks for the outcome.
+                Ok((_, Err(MetaError::SessionExpired(_)))) if self.session.is_left() => {
+                    std::future::pending().await
+                }
                 Ok(decided) => return (Ok(decided), attempt),
                 Err(WireError::Stopped(why)) => return (Err(BackendError::stopped(why)), attempt),
                 Err(WireError::Removed) => return (Err(BackendError::stopped(WireError::Removed)), attempt),

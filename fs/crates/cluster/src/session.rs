@@ -96,6 +96,8 @@ pub struct SessionKeeper {
     wanted: Mutex<BTreeSet<u64>>,
     /// This daemon continues a session, and has not taken over its leases yet.
     is_starting: AtomicBool,
+    /// See [`SessionKeeper::leave_to_successor`].
+    is_left: AtomicBool,
     is_mounted: Arc<AtomicBool>,
     earlier: Mutex<Option<EarlierSession>>,
     continued: OnceLock<Outcomes>,
@@ -131,6 +133,7 @@ impl SessionKeeper {
             wake: Notify::new(),
             wanted: Mutex::default(),
             is_starting: AtomicBool::new(earlier.is_some()),
+            is_left: AtomicBool::new(false),
             is_mounted: Arc::default(),
             earlier: Mutex::new(earlier),
             continued: OnceLock::new(),
@@ -193,10 +196,20 @@ impl SessionKeeper {
         }
     }
 
+    /// Called before the session moves to another node id. For this daemon, that looks like the session's end. So only
+    /// the next daemon may decide whether it has ended.
+    pub(super) fn leave_to_successor(&self) {
+        self.is_left.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_left(&self) -> bool {
+        self.is_left.load(Ordering::Relaxed)
+    }
+
     /// Called when the cluster has ended `session`.
     pub fn session_lost(&self, session: SessionId) {
         let was_open = self.state.send_if_modified(|state| {
-            let lost = *state == SessionState::Open(session);
+            let lost = *state == SessionState::Open(session) && !self.is_left();
             if lost {
                 *state = SessionState::Opening("the cluster has ended the last session".into());
             }

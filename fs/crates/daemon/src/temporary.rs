@@ -330,6 +330,7 @@ impl OwnDevice {
         if self.failure.is_none() || self.check().await.is_none() {
             return;
         }
+        node.backend().leave_session_to_successor();
         match node.commands().remove_temporary().await {
             Ok(()) => {
                 tracing::info!("the next daemon uses the device again");

@@ -113,3 +113,30 @@ async fn a_member_cannot_act_for_another() {
         node.abort().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_next_daemon_decides_whether_a_moved_session_has_ended() {
+    let mut lab = Lab::new();
+    let nodes = lab.start_three().await;
+    let leader = nodes.iter().find(|node| node.leads()).unwrap().leadership();
+    for (node, is_left) in [(&nodes[1], false), (&nodes[2], true)] {
+        let (backend, session) = (node.backend(), node.backend().session());
+        if is_left {
+            backend.leave_session_to_successor();
+        }
+        // A session that has moved gets the same answers.
+        leader
+            .propose_system(Op::ExpireSession { session })
+            .await
+            .unwrap();
+        let call = backend.submit_within(Some(session), Op::ReserveInodes { count: 1 }, bytes::Bytes::new());
+        if is_left {
+            tokio::time::timeout(std::time::Duration::from_secs(2), call)
+                .await
+                .unwrap_err();
+            assert_eq!(backend.session(), session);
+        } else {
+            call.await.unwrap_err();
+        }
+    }
+}
