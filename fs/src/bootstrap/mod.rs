@@ -188,6 +188,11 @@ impl Bootstrap<'_> {
         }
         let silent = settle::wait(&store, &say)?;
         advice::print_for_node(&store, &config.mount);
+        if is_new {
+            say(
+                "note: snapshots bring deleted files back. `bramble volume set --all --snapshots hourly:24,daily:7` switches them on",
+            );
+        }
         if silent.is_empty() {
             say("done: the cluster is complete and clean");
         } else {

@@ -60,7 +60,7 @@ fn a_large_directory_becomes_a_volume_while_its_site_runs() {
         "{files} files took {took:.1?}, beside {} uploads; the longest call took {longest:.1?}",
         times.len()
     );
-    node.cli_ok(&["volume", "snapshot", "site", "first"]);
+    let _ = node.cli_ok(&["volume", "snapshot", "site", "first"]);
     sh(&site, "echo changed >d0/0; rm -r d99");
     let snapshot = cluster.node(2).path(".snapshots/site/first");
     sh(
