@@ -17,7 +17,9 @@ pub(super) struct ErrorLines {
     /// The last line of ssh. It can be a login banner, so each other line counts more.
     ssh: String,
     /// restic would repeat such a write for minutes.
-    pub(super) is_full: bool,
+    is_full: bool,
+    /// restic 0.18 would ask for the S3 bucket for minutes.
+    lacks_bucket: bool,
 }
 
 impl ErrorLines {
@@ -30,6 +32,7 @@ impl ErrorLines {
             // Bramble has sent that signal, so it is no cause.
             return;
         }
+        self.lacks_bucket |= line.contains("The specified bucket does not exist");
         let lock = line.find("repository is already locked").map(|at| &line[at..]);
         if FULL_ERRORS.iter().any(|words| line.contains(words)) && !self.is_full {
             // During a restore, the target is full.
@@ -43,6 +46,15 @@ impl ErrorLines {
             self.fatal = fatal.to_owned();
         } else if self.first.is_empty() && self.fatal.is_empty() {
             self.first = line;
+        }
+    }
+
+    /// The kind of an error that restic repeats in vain.
+    pub(super) fn lasting_error(&self) -> Option<fn(String) -> BackupError> {
+        match (self.is_full, self.lacks_bucket) {
+            (true, _) => Some(BackupError::Restic),
+            (_, true) => Some(BackupError::NoRepository),
+            _ => None,
         }
     }
 

@@ -172,6 +172,7 @@ impl ResticProgram {
                 bytes => (moved_bytes, moved_at) = (bytes.unwrap_or(0), now),
             }
             let memory_kib = process_counters(child, "status", &["RssAnon:", "VmSwap:"]).unwrap_or(0);
+            let lasting_error = lines.lock().lasting_error();
             if self.stop.load(Ordering::Relaxed) || is_unwanted.load(Ordering::Relaxed) {
                 break BackupError::Stopped;
             } else if memory_kib.saturating_mul(1024) > memory_bytes_max {
@@ -179,8 +180,8 @@ impl ResticProgram {
             } else if now.saturating_sub(moved_at).as_secs() >= timeout_s {
                 let words = String::new();
                 break BackupError::Stalled { timeout_s, words };
-            } else if lines.lock().is_full {
-                break BackupError::Restic(self.settings.redact(&lines.lock().text()));
+            } else if let Some(error) = lasting_error {
+                break error(self.settings.redact(&lines.lock().text()));
             }
             std::thread::sleep(WATCH_INTERVAL);
         };
