@@ -10,7 +10,7 @@ use super::results::{BackupResults, BackupTask, RunClaim, RunEvent};
 use super::settings::BackupSettings;
 
 /// From this feature level on, each node saves the files outside of volumes, and knows the rule `yearly`.
-pub const WHOLE_TREE_LEVEL: u32 = 8;
+pub const WHOLE_TREE_LEVEL: u32 = 9;
 /// Marks a volume that a restore is filling. No run saves it.
 pub(super) const RESTORING_LABEL: &str = "bramble.restoring";
 

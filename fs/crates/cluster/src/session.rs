@@ -31,7 +31,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The session of a node that has been silent for this long ends soon if another node wants it.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
-/// A call waits for that in steps, and no longer than their sum.
+/// A call checks for that end at this interval.
 const OVERDUE_STEP: Duration = Duration::from_millis(100);
 const OVERDUE_STEPS_MAX: u32 = 40;
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
 
-/// Linux allows no longer value of an extended attribute, and no longer list of names.
+/// The limit of Linux for the value of an extended attribute, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Repositories keep this form, so it never changes.
