@@ -197,7 +197,8 @@ impl BackupResults {
             let volumes = self.volumes.iter().filter(move |(_, result)| {
                 (result.trial_error.is_some() || result.save_error.is_some()) == has_failed
             });
-            volumes.min_by_key(|(_, result)| result.proven_at_s)
+            // The trial of a volume proves more, because it compares with a snapshot.
+            volumes.min_by_key(|(name, result)| (result.proven_at_s, *name == crate::OUTSIDE_NAME))
         };
         let failed = self
             .volumes
