@@ -187,7 +187,12 @@ fn a_node_that_leaves_hands_its_chunks_over_first() {
     let remove = || cluster.node(1).cli(&["node", "rm", "node1"]).status.success();
     wait_for("node1 to be removed", PATIENCE, || remove().then_some(()));
     for node in 1..4 {
-        assert!(live_bytes(node) >= BYTES, "node{} had yet to copy", node + 1);
+        // The end of the file can be in the journal.
+        assert!(
+            live_bytes(node) > BYTES - (1 << 20),
+            "node{} had yet to copy",
+            node + 1
+        );
     }
     sh(&cluster.node(3).mount, "sha256sum --quiet -c sums");
 }
