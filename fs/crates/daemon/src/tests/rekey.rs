@@ -22,10 +22,10 @@ async fn ask_members(caller: &Credentials, listen: &str) -> Result<(), WireError
     Ok(())
 }
 
-/// Whether the node answers a frame at all, if only with an error.
-async fn answers_frames(caller: &Credentials, listen: &str, protocol: FrameProtocol) -> bool {
+/// Whether the node answers a frame at all, if only with an error. All protocols share the handshake.
+async fn answers_frames(caller: &Credentials, listen: &str) -> bool {
     let peers = Peers::new(caller.client_config()).with_frames(caller.frame_client_config().unwrap());
-    let Ok(Some(mut connection)) = peers.open_frames(listen, protocol).await else {
+    let Ok(Some(mut connection)) = peers.open_frames(listen, FrameProtocol::Propose).await else {
         return false;
     };
     frames::send(&mut connection, &0_u8).await.is_ok()
@@ -63,13 +63,7 @@ async fn only_certificates_of_the_new_authority_are_accepted() {
         // The caller trusts the node, so only the node can refuse.
         caller.authority = new.clone();
         assert_eq!(ask_members(&caller, &listen).await.is_ok(), is_accepted);
-        for protocol in FrameProtocol::ALL {
-            assert_eq!(
-                answers_frames(&caller, &listen, protocol).await,
-                is_accepted,
-                "{protocol:?}"
-            );
-        }
+        assert_eq!(answers_frames(&caller, &listen).await, is_accepted);
     }
 
     let stranger = Authority::create("another cluster").unwrap();

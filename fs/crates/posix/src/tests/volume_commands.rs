@@ -165,6 +165,7 @@ async fn an_adoption_refuses_no_acknowledged_change() {
         let directory = directory_in(&one, site, "directory").await;
         file_in(&one, directory, "old").await;
         let table = file_in(&one, directory, "table").await;
+        commit_all(&one).await;
         submit(&other, VolumeOp::BeginAdoption { directory: site })
             .await
             .unwrap();
