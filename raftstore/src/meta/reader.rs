@@ -266,11 +266,7 @@ impl Reader {
 
     /// The projects between [`VolumeOp::BeginAdoption`] and [`VolumeOp::EndAdoption`].
     pub fn adoptions(&self) -> Result<Vec<ProjectId>, KvError> {
-        let recounts = volume_tables::recounts(self.kv())?.into_iter();
-        Ok(recounts
-            .filter(|recount| recount.is_adoption())
-            .map(|recount| recount.projects.start)
-            .collect())
+        volume_tables::adoptions(self.kv())
     }
 
     /// Whether directory trees are being removed.

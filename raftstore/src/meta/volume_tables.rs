@@ -102,6 +102,12 @@ impl Recount {
     }
 }
 
+/// The projects whose adoption has not ended.
+pub(crate) fn adoptions(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
+    let adoptions = recounts(kv)?.into_iter().filter(Recount::is_adoption);
+    Ok(adoptions.map(|recount| recount.projects.start).collect())
+}
+
 /// Whether the adoption of `project` will still read the entry with this cookie.
 pub(crate) fn awaits_adoption(
     kv: &dyn Read,

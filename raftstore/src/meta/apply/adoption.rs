@@ -124,13 +124,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
             return Err(bad_place(CONTAINS_PROJECT));
         }
     }
-    if step
-        .recounts()?
-        .iter()
-        .filter(|recount| recount.is_adoption())
-        .count()
-        >= ADOPTIONS_MAX
-    {
+    if volume_tables::adoptions(step.txn)?.len() >= ADOPTIONS_MAX {
         return Err(Refusal::Busy.into());
     }
     let project = step.new_project(ProjectKind::Directory, ProjectLimits::default())?;

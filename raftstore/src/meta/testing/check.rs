@@ -473,12 +473,7 @@ impl Check<'_> {
             });
         }
         self.rule(used.is_empty(), || format!("projects are missing: {used:?}"));
-        let recounts = volume_tables::recounts(self.kv)?.into_iter();
-        let adoptions = Vec::from_iter(
-            recounts
-                .filter(|recount| recount.is_adoption())
-                .map(|recount| recount.projects.start),
-        );
+        let adoptions = volume_tables::adoptions(self.kv)?;
         for (ino, inode) in self.inodes.clone() {
             let above = self.inodes.get(&inode.parent).map(|parent| parent.project);
             let is_root = roots.get(&inode.project) == Some(&ino) || self.unnamed.contains(&ino);

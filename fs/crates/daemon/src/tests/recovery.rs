@@ -90,6 +90,10 @@ async fn an_older_copy_of_a_store_comes_back_under_a_new_id() {
     }
 }
 
+fn assert_lacks_root(path: &Path, what: &str) {
+    assert!(lacks_root(what), "{}: {what}", path.display());
+}
+
 /// Whether an export has only failed to give a copy to its owner, because this test does not run as root.
 fn lacks_root(problem: &str) -> bool {
     !rustix::process::geteuid().is_root()
@@ -154,9 +158,7 @@ async fn a_cluster_goes_on_from_its_last_store() {
         (&RealDisk, &target),
         false,
         meter(),
-        &mut |path, what| {
-            assert!(lacks_root(what), "{}: {what}", path.display());
-        },
+        &mut assert_lacks_root,
     );
     assert_eq!(report.unwrap().names, 1);
     drop(closed);
@@ -222,9 +224,7 @@ async fn damaged_log_is_salvaged(lab: &Lab, store: &Path, expected: &[u8]) {
         (&RealDisk, &target),
         false,
         meter(),
-        &mut |path, what| {
-            assert!(lacks_root(what), "{}: {what}", path.display());
-        },
+        &mut assert_lacks_root,
     );
     assert_eq!(report.unwrap().names, 1);
     assert!(std::fs::read(target.join("file")).unwrap() == expected);
