@@ -49,7 +49,7 @@ impl ErrorLines {
         }
     }
 
-    /// The kind of an error that restic repeats in vain.
+    /// Returns the error variant if restic has reported a failure that no retry can fix.
     pub(super) fn lasting_error(&self) -> Option<fn(String) -> BackupError> {
         match (self.is_full, self.lacks_bucket) {
             (true, _) => Some(BackupError::Restic),
