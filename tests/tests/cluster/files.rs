@@ -512,3 +512,28 @@ fn the_last_upload_of_an_idle_node_gives_its_space_back() {
         (chunk_bytes() == 0).then_some(())
     });
 }
+
+#[test]
+fn a_listing_ends_although_its_program_creates_each_file_again() {
+    let cluster = Cluster::shared("endless");
+    // The kernel caches only the smaller listing.
+    for count in [40, 300] {
+        let dir = cluster.dir(0).join(count.to_string());
+        sh(
+            &cluster.dir(0),
+            &format!("mkdir {count}; cd {count}; touch $(seq {count})"),
+        );
+        let mut listing = rustix::fs::Dir::new(File::open(&dir).unwrap()).unwrap();
+        for _ in 0..2 {
+            let entries = listing.by_ref().skip(2).take(2 * count);
+            let renewed = entries.map(|entry| {
+                let path = dir.join(entry.unwrap().file_name().to_str().unwrap());
+                fs::remove_file(&path).and_then(|()| File::create(&path))
+            });
+            assert_eq!(renewed.flatten().count(), count);
+            listing.rewind();
+        }
+        drop(listing);
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), count);
+    }
+}

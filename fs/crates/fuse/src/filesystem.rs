@@ -576,12 +576,12 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
-    fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
+    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
         self.serve(
             CallKind::Lookup,
             req,
             reply,
-            |vfs| async move { vfs.read_dir(ino.0, cookie, DIR_ENTRIES_MAX).await },
+            |vfs| async move { vfs.read_dir(ino.0, fh.0, cookie, DIR_ENTRIES_MAX).await },
             |mut reply, entries| {
                 for entry in entries {
                     let name = OsStr::from_bytes(&entry.name);
@@ -599,7 +599,7 @@ impl Filesystem for BrambleFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         cookie: u64,
         reply: ReplyDirectoryPlus,
     ) {
@@ -608,7 +608,7 @@ impl Filesystem for BrambleFilesystem {
             CallKind::Lookup,
             req,
             reply,
-            |vfs| async move { vfs.answer_listing(ino.0, cookie, entries_max).await },
+            |vfs| async move { vfs.answer_listing(ino.0, fh.0, cookie, entries_max).await },
             |mut reply, entries| {
                 for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);

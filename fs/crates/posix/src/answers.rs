@@ -93,11 +93,12 @@ impl Vfs {
     pub async fn answer_listing(
         &self,
         ino: Ino,
+        handle: u64,
         cookie: u64,
         entries_max: usize,
     ) -> Result<Vec<(DirEntry, Option<(Inode, CachePermit)>)>, FsError> {
         let stamp = self.stamp();
-        let entries = self.read_dir(ino, cookie, entries_max).await?;
+        let entries = self.read_dir(ino, handle, cookie, entries_max).await?;
         // For the first page, the kernel always asks for attributes, and a plain listing must not take leases from
         // nodes that write the files. For later pages it asks only if the program calls stat.
         if cookie != 0 {

@@ -1,7 +1,8 @@
 //! Listing directories.
 //!
 //! A name keeps its cookie while it exists in the directory, and new names get higher cookies. So a listing
-//! needs no snapshot: a name that exists during the whole listing is returned exactly once.
+//! needs no snapshot: a name that exists during the whole listing is returned exactly once. A listing leaves out newer
+//! names, because it would never end for a program that creates a name for each one that it reads.
 
 use bramble_backend::ReadSet;
 use bytes::Bytes;
@@ -32,13 +33,14 @@ impl Vfs {
     pub async fn read_dir(
         &self,
         ino: Ino,
+        handle: u64,
         cookie: u64,
         entries_max: usize,
     ) -> Result<Vec<DirEntry>, FsError> {
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let dir = directory(&reader, ino)?;
-        self.listings.read(&dir, cookie);
+        let end = self.listings.read(&dir, handle, cookie);
         let mut entries = Vec::new();
         if dir.nlink == 0 {
             return Ok(entries);
@@ -58,7 +60,8 @@ impl Vfs {
         }
         let after = cookie.max(FIRST_COOKIE - 1);
         let room = entries_max.saturating_sub(entries.len()).max(1);
-        for item in reader.list(ino, after, room)? {
+        let items = reader.list(ino, after, room)?.into_iter();
+        for item in items.take_while(|item| item.entry.cookie < end) {
             entries.push(DirEntry {
                 name: item.name,
                 ino: item.entry.ino,

@@ -1,9 +1,9 @@
-//! Which version of each directory's listing the kernel has cached.
+//! Which version of each directory's listing the kernel has cached, and where each listing ends.
 //!
 //! The kernel itself compares only mtime, and programs can set that. So the node compares versions, under the
 //! directory's lease: at each opendir, and for an open directory whenever the kernel asks for its attributes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
 use raftstore::clock::Timestamp;
@@ -49,6 +49,8 @@ struct ListingTable {
     directories: HashMap<Ino, CachedListing>,
     /// Directories that were open when the closed ones were last forgotten.
     kept: usize,
+    /// By directory and handle: the first cookie that its listing leaves out.
+    ends: BTreeMap<(Ino, u64), u64>,
 }
 
 #[derive(Debug, Default)]
@@ -101,14 +103,29 @@ impl Listings {
     }
 
     pub(super) fn closed(&self, ino: Ino, handle: u64) {
-        if let Some(known) = self.0.lock().directories.get_mut(&ino) {
+        let mut table = self.0.lock();
+        table.ends.remove(&(ino, handle));
+        if let Some(known) = table.directories.get_mut(&ino) {
             known.renewing.take_if(|renewing| *renewing == handle);
         }
     }
 
-    /// The kernel receives the entries after `cookie`.
-    pub(super) fn read(&self, directory: &Inode, cookie: u64) {
-        if let Some(known) = self.0.lock().directories.get_mut(&directory.ino) {
+    /// The kernel receives the entries after `cookie`. Returns the first cookie that is newer than the listing.
+    pub(super) fn read(&self, directory: &Inode, handle: u64, cookie: u64) -> u64 {
+        let (ino, table) = (directory.ino, &mut *self.0.lock());
+        if cookie == 0 {
+            // Handles share the kernel's cache, so an older listing could mark the newer one as complete too early.
+            let is_cached = table.directories.contains_key(&ino);
+            let (first, last) = if is_cached {
+                (0, u64::MAX)
+            } else {
+                (handle, handle)
+            };
+            for (_, end) in table.ends.range_mut((ino, first)..=(ino, last)) {
+                *end = directory.next_cookie;
+            }
+        }
+        if let Some(known) = table.directories.get_mut(&ino) {
             let current = ReceivedEntries::Of(version(directory));
             let is_first = known.received == ReceivedEntries::None && cookie == 0;
             known.received = if is_first || known.received == current {
@@ -117,6 +134,7 @@ impl Listings {
                 ReceivedEntries::Mixed
             };
         }
+        *table.ends.entry((ino, handle)).or_insert(directory.next_cookie)
     }
 
     /// Whether the kernel may have old entries. Then the caller must make it drop them if the directory is open.

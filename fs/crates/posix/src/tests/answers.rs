@@ -89,7 +89,7 @@ async fn a_listing_is_kept_only_while_nothing_has_changed() {
     let (_cluster, one, other) = two_nodes();
     let list = async || {
         let opened = one.open_dir(ROOT_INO).await.unwrap();
-        one.read_dir(ROOT_INO, 0, 10).await.unwrap();
+        one.read_dir(ROOT_INO, 0, 0, 10).await.unwrap();
         one.release_dir(ROOT_INO, opened.handle);
         opened.cache
     };

@@ -10,7 +10,7 @@ async fn listing(vfs: &Vfs, dir: Ino, page: usize) -> Vec<String> {
     let mut names = Vec::new();
     let mut cookie = 0;
     loop {
-        let entries = vfs.read_dir(dir, cookie, page).await.unwrap();
+        let entries = vfs.read_dir(dir, 0, cookie, page).await.unwrap();
         let Some(last) = entries.last() else {
             return names;
         };
@@ -152,7 +152,7 @@ async fn a_listing_sees_each_lasting_name_once_while_others_come_and_go() {
     let mut cookie = 0;
     let mut turn = 0;
     loop {
-        let entries = one.read_dir(dir, cookie, 7).await.unwrap();
+        let entries = one.read_dir(dir, 0, cookie, 7).await.unwrap();
         let Some(last) = entries.last() else {
             break;
         };
@@ -182,14 +182,14 @@ async fn a_cookie_leads_back_to_the_same_place() {
         let kind = new(FileKind::Regular, 0o644);
         one.make(dir, format!("f{i}").as_bytes(), kind).await.unwrap();
     }
-    let all = one.read_dir(dir, 0, 100).await.unwrap();
+    let all = one.read_dir(dir, 0, 0, 100).await.unwrap();
     assert_eq!(all.len(), 22);
     for (place, entry) in all.iter().enumerate() {
-        let rest = one.read_dir(dir, entry.cookie, 100).await.unwrap();
+        let rest = one.read_dir(dir, 0, entry.cookie, 100).await.unwrap();
         assert_eq!(rest, all[place + 1..]);
     }
     assert_eq!(listing(&one, dir, 1).await, listing(&one, dir, 100).await);
-    let plus = one.answer_listing(dir, 0, 100).await.unwrap();
+    let plus = one.answer_listing(dir, 0, 0, 100).await.unwrap();
     assert!(plus.iter().map(|(entry, _)| entry).eq(&all));
 }
 

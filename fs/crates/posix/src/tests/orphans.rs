@@ -52,7 +52,7 @@ async fn a_removed_directory_can_still_be_listed_by_who_has_it_open() {
     let opened = one.open_dir(dir).await.unwrap();
     other.rmdir(ROOT_INO, b"d").await.unwrap();
     assert!(reap(&cluster, &[&one, &other]).is_empty());
-    assert!(one.read_dir(dir, 0, 10).await.unwrap().is_empty());
+    assert!(one.read_dir(dir, 0, 0, 10).await.unwrap().is_empty());
     let kind = new(FileKind::Regular, 0o644);
     refused(one.make(dir, b"f", kind).await, libc::ENOENT);
     assert_eq!(opened.inode.ino, dir);

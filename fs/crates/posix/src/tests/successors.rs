@@ -135,7 +135,7 @@ async fn tree(vfs: &Vfs) -> Tree {
     let mut found = Vec::new();
     let mut directories = vec![(String::new(), ROOT_INO)];
     while let Some((path, directory)) = directories.pop() {
-        for entry in vfs.read_dir(directory, 0, 10_000).await.unwrap() {
+        for entry in vfs.read_dir(directory, 0, 0, 10_000).await.unwrap() {
             let inode = stat(vfs, entry.ino).await;
             let name = String::from_utf8(entry.name.to_vec()).unwrap();
             if name == "." || name == ".." {
