@@ -6,7 +6,7 @@ use raftstore::meta::{AttrChange, Fallocate, FileKind, Ino, Inode, Op, Refusal, 
 
 use super::lock_table::Changer;
 use super::vfs::present;
-use super::{Caller, FsError, Vfs};
+use super::{Caller, FsError, Vfs, WriteRequest};
 
 /// Largest range that one copy op shares, bytes. The copy of a huge file must not block all other ops.
 const COPY_BYTES_MAX: u64 = 64 << 20;
@@ -112,7 +112,7 @@ impl Vfs {
         }
     }
 
-    /// Copies a range by sharing its chunks, to another file or to another place in the same file. Returns
+    /// Copies a range to another file or to another place in the same file. A large one shares its chunks. Returns
     /// the number of bytes, which is less than `len` at the end of the source.
     pub async fn copy_range(
         &self,
@@ -131,6 +131,27 @@ impl Vfs {
         }
         let fence = self.fence(target_ino, Changer::through(caller.handle))?;
         self.refresh(ReadSet::whole(&[source_ino])).await?;
+        let original = present(&self.backend.reader(), source_ino)?;
+        // `cp` asks for a huge length, and then once more at the end of the file.
+        let left_bytes = len.min(original.size.saturating_sub(source_offset));
+        let has_holes = left_bytes > 0 && original.allocated_bytes < original.size;
+        if let Ok(left_bytes) = u32::try_from(left_bytes)
+            && left_bytes <= self.limits.small_copy_bytes_max
+            && !has_holes
+        {
+            let request = WriteRequest {
+                ino: target_ino,
+                handle: caller.handle.unwrap_or_default(),
+                owner: None,
+                offset: target_offset,
+                data: self.read(source_ino, source_offset, left_bytes).await?,
+                append: false,
+                from_mapping: false,
+                is_cached: false,
+                kill_suid_sgid: !caller.is_root(),
+            };
+            return Ok(self.write_bytes(fence, request).await?.len as u64);
+        }
         let mut done = 0;
         while done < len {
             let step = (len - done).min(COPY_BYTES_MAX);

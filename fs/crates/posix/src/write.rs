@@ -60,7 +60,7 @@ impl Vfs {
         })
     }
 
-    async fn write_bytes(&self, fence: Fence, request: WriteRequest) -> Result<Written, FsError> {
+    pub(super) async fn write_bytes(&self, fence: Fence, request: WriteRequest) -> Result<Written, FsError> {
         let nothing = Written {
             len: 0,
             offset: request.offset,

@@ -54,6 +54,7 @@ fn small_limits() -> PosixLimits {
     PosixLimits {
         inline_bytes_max: 64,
         piece_bytes_max: 256,
+        small_copy_bytes_max: 100,
         extents_max: 4,
         lock_poll_ms: 60_000,
         lock_handoff_ms: 1,
