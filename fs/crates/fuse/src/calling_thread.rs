@@ -1,5 +1,6 @@
 //! What /proc says about the thread that waits for a request. FUSE itself sends only the thread's id.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 /// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
@@ -39,6 +40,12 @@ impl CallingThread {
     /// Whether a pending signal ends the thread's process. `None` if /proc does not show the thread.
     pub(super) fn is_killed(self) -> Option<bool> {
         has_fatal_signal(&self.read("status")?)
+    }
+
+    /// The effective uid and gid.
+    pub(super) fn ids(self) -> Option<(u32, u32)> {
+        let directory = std::fs::metadata(format!("/proc/{}", self.0)).ok()?;
+        Some((directory.uid(), directory.gid()))
     }
 
     /// Whether the thread certainly waits in a rename.

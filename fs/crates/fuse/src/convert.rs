@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bramble_posix::{LockRange, OpenCache, OpenFlags};
-use fuser::{FileAttr, FileType, FopenFlags, INodeNo, RenameFlags, TimeOrNow};
+use fuser::{FileAttr, FileType, FopenFlags, INodeNo, RenameFlags, StatxAttr, TimeOrNow};
 use raftstore::clock::Timestamp;
 use raftstore::meta::{Fallocate, FileKind, Inode, RenameMode, SetTime, XattrMode};
 
@@ -29,6 +29,13 @@ pub(super) fn attributes(inode: &Inode) -> FileAttr {
         rdev: inode.rdev,
         blksize: PREFERRED_IO_BYTES,
         flags: 0,
+    }
+}
+
+pub(super) fn with_birth_time(inode: &Inode) -> StatxAttr {
+    StatxAttr {
+        btime: Some(system_time(inode.btime)),
+        ..attributes(inode).into()
     }
 }
 
@@ -137,6 +144,7 @@ pub(super) fn open_flags(flags: i32, kill_suid_sgid: bool) -> OpenFlags {
         truncate: flags & libc::O_TRUNC != 0,
         exclusive: flags & libc::O_EXCL != 0,
         kill_suid_sgid,
+        is_mapped_root: false,
     }
 }
 

@@ -46,7 +46,7 @@ const DIR_ENTRIES_MAX: usize = 512;
 const PLUS_ENTRY_BYTES_MIN: usize = 160;
 
 /// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 17] = [
+const CAPABILITIES: [InitFlags; 18] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
@@ -64,6 +64,7 @@ const CAPABILITIES: [InitFlags; 17] = [
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
     InitFlags::FUSE_SETXATTR_EXT,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
+    InitFlags::FUSE_ALLOW_IDMAP,
 ];
 
 /// Whether files that bypass the kernel's page cache can still be mapped.
@@ -143,10 +144,15 @@ fn owned(name: &OsStr) -> Bytes {
 }
 
 fn caller(req: &Request) -> Caller {
-    // The kernel leaves the ids out only on idmapped mounts, which it refuses for this filesystem.
+    // A kernel that allows mounts with mapped ids sends no ids, on any mount.
+    let ids = req
+        .uid()
+        .zip(req.gid())
+        .or_else(|| CallingThread(req.pid()).ids());
+    let (uid, gid) = ids.unwrap_or((u32::MAX, u32::MAX));
     Caller {
-        uid: req.uid().unwrap_or(u32::MAX),
-        gid: req.gid().unwrap_or(u32::MAX),
+        uid,
+        gid,
         handle: None,
     }
 }
@@ -235,17 +241,24 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
-    /// The kernel then asks with `getattr`, and not again with `statx`.
+    /// The kernel asks this once for each inode, if a program wants the birth time.
     fn statx(
         &self,
-        _req: &Request,
-        _ino: INodeNo,
+        req: &Request,
+        ino: INodeNo,
         _fh: Option<FileHandle>,
         _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        reply.error(Errno::ENOSYS);
+        let thread = req.pid();
+        self.serve(
+            CallKind::Lookup,
+            req,
+            reply,
+            |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
+            |reply, (inode, permit)| reply.statx(&permit.time, &convert::with_birth_time(&inode)),
+        );
     }
 
     fn setattr(
@@ -425,7 +438,8 @@ impl Filesystem for BrambleFilesystem {
     ) {
         let name = owned(name);
         let new = new_inode(owner, FileKind::Regular, mode, umask);
-        let open_flags = convert::open_flags(flags, kill_suid_sgid);
+        let mut open_flags = convert::open_flags(flags, kill_suid_sgid);
+        open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
         let fopen_flags = convert::fopen_flags(flags, self.direct);
         self.serve(
             CallKind::Change,

@@ -29,6 +29,7 @@ refuse!(
     ReplyLseek,
     ReplyOpen,
     ReplyStatfs,
+    ReplyStatx,
     ReplyWrite,
     ReplyXattr,
 );

@@ -211,7 +211,7 @@ fn may_surely_open(inode: &Inode, caller: Caller, flags: OpenFlags) -> bool {
     if inode.kind != FileKind::Regular {
         return false;
     }
-    if caller.is_root() {
+    if caller.is_root() && !flags.is_mapped_root {
         return true;
     }
     let mut wanted = 0;

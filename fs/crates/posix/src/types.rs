@@ -34,6 +34,8 @@ pub struct OpenFlags {
     pub exclusive: bool,
     /// Clear setuid and setgid if the file is truncated.
     pub kill_suid_sgid: bool,
+    /// New files of the caller belong to root only because its mount maps the ids.
+    pub is_mapped_root: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -153,6 +153,7 @@ const READ_WRITE: OpenFlags = OpenFlags {
     truncate: false,
     exclusive: false,
     kill_suid_sgid: false,
+    is_mapped_root: false,
 };
 
 const READ: OpenFlags = OpenFlags {
