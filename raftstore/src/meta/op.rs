@@ -186,7 +186,7 @@ pub enum Op {
     Create {
         /// Directory of the new entry.
         parent: Ino,
-        /// Name of the new entry.
+        /// Name of the new entry. From feature level 10 on, an empty name makes a regular file that is an orphan.
         name: Bytes,
         /// Properties of the inode.
         new: NewInode,

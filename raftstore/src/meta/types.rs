@@ -28,8 +28,11 @@ pub const ROOT_INO: Ino = 1;
 /// - 4: the rules of each constant below that has this value.
 /// - 5: shared records.
 /// - 6: snapshots that copy nothing, and copies in steps.
-/// - 7 to 9: the rules of each constant below that has this value.
-pub const FEATURE_LEVEL: u32 = 9;
+/// - 7 to 10: the rules of each constant below that has this value.
+pub const FEATURE_LEVEL: u32 = 10;
+
+/// From this feature level on, a file can begin without a name, and get one later.
+pub const UNNAMED_FILES_LEVEL: u32 = 10;
 
 /// From this feature level on, a large directory becomes a project in steps.
 pub const ADOPTIONS_LEVEL: u32 = 9;
@@ -202,7 +205,7 @@ pub struct Inode {
     /// Parent of a directory. The root is its own parent. 0 for other inodes and for removed directories.
     pub parent: Ino,
     pub target: Bytes,
-    /// For a directory: the cookie of the next new entry.
+    /// For a directory: the cookie of the next new entry. 0 for a file that has never had a name.
     pub next_cookie: u64,
     /// Whether any extended attribute is set.
     pub has_xattrs: bool,
@@ -215,6 +218,14 @@ pub struct Inode {
     /// Exceptions are the root of a project, and files that had names in several directories when one of
     /// these became a project.
     pub project: super::ProjectId,
+}
+
+impl Inode {
+    /// Whether the file has never had a name, as after O_TMPFILE. No other orphan can get a name.
+    #[must_use]
+    pub fn awaits_name(&self) -> bool {
+        self.next_cookie == 0
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -458,6 +458,31 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        kill_suid_sgid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let name = OsStr::new("");
+        self.create(
+            req,
+            parent,
+            name,
+            mode,
+            umask,
+            flags,
+            kill_suid_sgid,
+            owner,
+            reply,
+        );
+    }
+
     fn read(
         &self,
         req: &Request,

@@ -1,7 +1,9 @@
 //! Opening, creating and closing files.
 
 use bramble_backend::ReadSet;
-use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply};
+use raftstore::meta::{
+    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, UNNAMED_FILES_LEVEL,
+};
 
 use super::free_space::ENTRY_BYTES;
 use super::lock_table::Changer;
@@ -67,7 +69,7 @@ impl Vfs {
     }
 
     /// Creates a regular file and opens it. Without `flags.exclusive`, opens the file that has the name
-    /// already.
+    /// already. With an empty name, the file has none.
     pub async fn create(
         &self,
         parent: Ino,
@@ -76,6 +78,9 @@ impl Vfs {
         flags: OpenFlags,
     ) -> Result<OpenedFile, FsError> {
         check_name_length(name)?;
+        if name.is_empty() && self.backend.reader().feature_level()? < UNNAMED_FILES_LEVEL {
+            return Err(Refusal::NotSupported.into());
+        }
         self.check_space(ENTRY_BYTES).await?;
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {

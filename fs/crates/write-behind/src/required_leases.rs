@@ -55,7 +55,12 @@ pub(super) fn of(
         Op::Link { ino, parent, .. } => {
             leases.add_exclusive(*parent);
             leases.add_exclusive(*ino);
-            Route::Queue
+            // Until the name has committed, only the open file keeps the leader from freeing this orphan.
+            if reader.inode(*ino)?.is_some_and(|inode| inode.awaits_name()) {
+                Route::Direct
+            } else {
+                Route::Queue
+            }
         }
         Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
             leases.add_entry(reader, *parent, name)?;

@@ -175,7 +175,11 @@ pub(super) fn create(
     exclusive: bool,
     reserved: Option<Ino>,
 ) -> Result<Reply, Fail> {
-    check_name(name)?;
+    let is_unnamed =
+        name.is_empty() && new.kind == FileKind::Regular && step.context.level >= UNNAMED_FILES_LEVEL;
+    if !is_unnamed {
+        check_name(name)?;
+    }
     let directory = step.directory(parent)?;
     if let Some(entry) = step.entry(parent, name)? {
         return match exclusive {
@@ -197,7 +201,13 @@ pub(super) fn create(
     step.charge_metadata(&inode, signed(new.target.len()))?;
     step.add_inode(inode);
     xattr::inherit_acls(step, &directory, ino, new.umask)?;
-    step.add_entry(parent, name, ino, new.kind)?;
+    if is_unnamed {
+        let inode = step.edit(ino)?;
+        (inode.nlink, inode.next_cookie) = (0, 0);
+        step.orphan(ino)?;
+    } else {
+        step.add_entry(parent, name, ino, new.kind)?;
+    }
     if new.kind == FileKind::Directory {
         step.count_link(parent, 1)?;
     }
@@ -279,7 +289,10 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
     if inode.kind == FileKind::Directory {
         return Err(Refusal::NotPermitted.into());
     }
-    if inode.nlink == 0 {
+    if inode.awaits_name() {
+        step.edit(ino)?.next_cookie = FIRST_COOKIE;
+        step.txn.delete(keys::orphan(ino).into());
+    } else if inode.nlink == 0 {
         return Err(Refusal::NotFound.into());
     }
     if inode.nlink >= LINKS_MAX {

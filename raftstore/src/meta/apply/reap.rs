@@ -15,7 +15,14 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
         if !step.has_budget() {
             break;
         }
-        if tables::is_orphan(step.txn, *ino)? && step.free_extents(*ino)? && step.free_xattrs(*ino)? {
+        if !tables::is_orphan(step.txn, *ino)? {
+            continue;
+        }
+        // A large file takes several entries. It must not get a name with a part of its bytes.
+        if step.find(*ino)?.is_some_and(|inode| inode.awaits_name()) {
+            step.edit(*ino)?.next_cookie = FIRST_COOKIE;
+        }
+        if step.free_extents(*ino)? && step.free_xattrs(*ino)? {
             if may_have_locks {
                 step.drop_locks(*ino, None)?;
             }

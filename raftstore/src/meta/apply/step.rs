@@ -230,7 +230,7 @@ impl<'a, 'b> Step<'a, 'b> {
             self.inodes.insert(
                 ino,
                 LoadedInode {
-                    was_orphan: inode.nlink == 0,
+                    was_orphan: inode.nlink == 0 && !inode.awaits_name(),
                     inode,
                     changed: ChangedPart::None,
                 },

@@ -62,7 +62,7 @@ fn creates_links_renames_and_removes() {
 fn refuses_names_that_cannot_be() {
     let bench = Bench::new();
     for name in ["", ".", "..", "a/b", "a\0b"] {
-        let answer = bench.try_make(ROOT_INO, name, FileKind::Regular);
+        let answer = bench.try_make(ROOT_INO, name, FileKind::Fifo);
         assert!(
             matches!(answer, Err(MetaError::Malformed(_))),
             "{name:?}: {answer:?}"
@@ -440,4 +440,33 @@ fn tells_what_happened() {
         Event::Attr { ino: file, by },
     ];
     assert_eq!(events, last);
+}
+
+#[test]
+fn a_file_that_begins_without_a_name_gets_one_once() {
+    let bench = Bench::at_level(UNNAMED_FILES_LEVEL - 1);
+    assert!(bench.try_make(ROOT_INO, "", FileKind::Regular).is_err());
+    bench.upgrade();
+    let root = bench.mkvolume("web", crate::meta::ProjectLimits::default()).root;
+    let [named, dropped] = [(); 2].map(|()| bench.mkfile(root, ""));
+    bench.write(named, WriteAt::Append, b"x").1.unwrap();
+    let before = bench.snapshot("web", "before");
+    assert_eq!(inode_of(bench.link(named, root, "file")).nlink, 1);
+    let reap = || {
+        bench
+            .submit(Op::Reap {
+                inodes: vec![named, dropped],
+            })
+            .unwrap()
+    };
+    reap();
+    assert_eq!(bench.reader().inode(dropped).unwrap(), None);
+    bench.check();
+    let after = bench.snapshot("web", "after");
+    bench.unlink(root, "file").unwrap();
+    assert_eq!(bench.link(named, root, "again"), refused(Refusal::NotFound));
+    reap();
+    assert!(bench.names(before.root).is_empty());
+    assert_eq!(bench.extents(bench.lookup(after.root, "file").unwrap()).len(), 1);
+    bench.check();
 }
