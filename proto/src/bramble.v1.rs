@@ -127,6 +127,27 @@ pub struct OpenInodesResponse {
     pub open: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UncommittedInodesRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UncommittedInodesResponse {
+    #[prost(uint64, repeated, tag = "1")]
+    pub inodes: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnfinishedFilesRequest {
+    #[prost(uint64, repeated, tag = "1")]
+    pub inodes: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnfinishedFilesResponse {
+    /// These are open for writing, or have uncommitted changes.
+    #[prost(uint64, repeated, tag = "1")]
+    pub inodes: ::prost::alloc::vec::Vec<u64>,
+    /// The log has all changes of the other files up to this index.
+    #[prost(uint64, tag = "2")]
+    pub log_index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lease {
     #[prost(uint64, tag = "1")]
     pub ino: u64,
@@ -1922,6 +1943,56 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "OpenInodes"));
             self.inner.unary(req, path, codec).await
         }
+        /// For a node with watchers: waits some seconds for changes that the callee has not committed.
+        pub async fn uncommitted_inodes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UncommittedInodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UncommittedInodesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/UncommittedInodes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "UncommittedInodes"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// For a node with watchers: which of these files has the callee not finished?
+        pub async fn unfinished_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnfinishedFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnfinishedFilesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/UnfinishedFiles",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "UnfinishedFiles"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries a session's lease requests, and the leader's grants and recalls. Begins with the caller's hello.
         pub async fn leases(
             &mut self,
@@ -1987,6 +2058,22 @@ pub mod meta_server {
             request: tonic::Request<super::OpenInodesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::OpenInodesResponse>,
+            tonic::Status,
+        >;
+        /// For a node with watchers: waits some seconds for changes that the callee has not committed.
+        async fn uncommitted_inodes(
+            &self,
+            request: tonic::Request<super::UncommittedInodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UncommittedInodesResponse>,
+            tonic::Status,
+        >;
+        /// For a node with watchers: which of these files has the callee not finished?
+        async fn unfinished_files(
+            &self,
+            request: tonic::Request<super::UnfinishedFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnfinishedFilesResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the Leases method.
@@ -2235,6 +2322,96 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenInodesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/UncommittedInodes" => {
+                    #[allow(non_camel_case_types)]
+                    struct UncommittedInodesSvc<T: Meta>(pub Arc<T>);
+                    impl<
+                        T: Meta,
+                    > tonic::server::UnaryService<super::UncommittedInodesRequest>
+                    for UncommittedInodesSvc<T> {
+                        type Response = super::UncommittedInodesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UncommittedInodesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::uncommitted_inodes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UncommittedInodesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/UnfinishedFiles" => {
+                    #[allow(non_camel_case_types)]
+                    struct UnfinishedFilesSvc<T: Meta>(pub Arc<T>);
+                    impl<
+                        T: Meta,
+                    > tonic::server::UnaryService<super::UnfinishedFilesRequest>
+                    for UnfinishedFilesSvc<T> {
+                        type Response = super::UnfinishedFilesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UnfinishedFilesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::unfinished_files(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UnfinishedFilesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -38,6 +38,7 @@ pub mod run;
 pub mod seed;
 pub mod status;
 pub mod sys;
+pub mod watcher;
 
 pub use cluster::{Cluster, Options, OwnCluster, SharedCluster};
 pub use failure::{wait_for, wait_for_ok, wait_for_value};

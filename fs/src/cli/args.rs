@@ -241,6 +241,12 @@ pub(super) enum Command {
     /// Send notifications to the kernel. The daemon starts this command.
     #[command(hide = true)]
     NotifyKernel,
+    /// Replay the calls of other nodes for inotify. The daemon starts this command.
+    #[command(hide = true)]
+    ReplayCalls {
+        /// Mount point.
+        mount: PathBuf,
+    },
     /// Check whether the mount answers. The daemon starts this command to check its own mount.
     #[command(hide = true)]
     ProbeMount {

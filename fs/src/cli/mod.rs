@@ -28,7 +28,7 @@ use bramble_daemon as daemon;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_docker::{PluginSocket, describe};
-use bramble_fuse::notify_process;
+use bramble_fuse::{notify_process, replay_process};
 use bramble_status::Urgency;
 use clap::Parser;
 use raftstore::disk::RealDisk;
@@ -121,6 +121,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Upgrade { store } => upgrade::upgrade(&store),
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
+        Command::ReplayCalls { mount } => replay_process::serve(&mount).map_err(text),
         Command::NotifyKernel => {
             // Recalls wait for this process. If the lock fails, the daemon has reported that already.
             let _ = daemon::process::memory_lock::lock();

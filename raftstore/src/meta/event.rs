@@ -19,10 +19,13 @@ pub enum Event {
         /// The session that made the change.
         by: SessionId,
     },
-    /// A name was added or removed, or refers to another inode.
+    /// A name was added or removed, or refers to another inode. A rename removes the old name directly before it adds
+    /// the new one.
     Entry {
         parent: Ino,
         name: Bytes,
+        entry: Dirent,
+        is_removed: bool,
         /// The session that made the change.
         by: SessionId,
     },

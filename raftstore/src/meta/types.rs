@@ -31,6 +31,9 @@ pub const ROOT_INO: Ino = 1;
 /// - 7 to 10: the rules of each constant below that has this value.
 pub const FEATURE_LEVEL: u32 = 10;
 
+/// From this feature level on, all nodes report their writes, and no daemon takes a replayed call for a real one.
+pub const REPLAYS_LEVEL: u32 = 10;
+
 /// From this feature level on, a file can begin without a name, and get one later.
 pub const UNNAMED_FILES_LEVEL: u32 = 10;
 

@@ -12,6 +12,7 @@ use super::explain::{Summary, explain};
 use super::faults::{Fault, FaultInjector};
 use super::history::{Call, now_us};
 use super::programs::{Job, Part, ProcessJob, VARIABLE};
+use crate::watcher::Watcher;
 use crate::{Cluster, wait_for};
 
 /// Longest wait for something that should happen sooner.
@@ -180,6 +181,12 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
         notes: cluster.local_dir(&format!("notes-{}", plan.seed)),
     };
     programs.end(vec![programs.start(0, Part::Prepare)]);
+    // With watchers, each daemon replays the changes of the other nodes while the programs run.
+    let watch = |node: &crate::Node| {
+        let script = format!("find \"$PWD\" -type d -path '*{}*'", plan.seed);
+        Watcher::of(crate::sh(&node.mount, &script).lines())
+    };
+    let watchers: Vec<_> = cluster.nodes().iter().map(watch).collect();
     let mut injector = FaultInjector::new(cluster);
     let mut children: Vec<_> = (0..3).map(|node| programs.start(node, Part::Work)).collect();
     (0..3).for_each(|node| programs.wait_calls(node, &mut children[node], CALLS_BEFORE / 3));
@@ -203,6 +210,7 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
     programs.end(children);
     programs.end((0..3).map(|node| programs.start(node, Part::Look)).collect());
 
+    assert!(watchers.iter().all(|watcher| !watcher.events().is_empty()));
     let calls = programs.calls();
     let elsewhere = calls
         .iter()

@@ -74,6 +74,11 @@ impl CachedAnswer {
         }
     }
 
+    #[must_use]
+    pub fn is_of_name(&self, directory: Ino, name: &[u8]) -> bool {
+        self.directory == Some(directory) && self.name == name
+    }
+
     /// The inodes that were read for this answer.
     #[must_use]
     pub fn read_set(&self) -> ReadSet<'_> {

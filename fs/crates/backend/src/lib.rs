@@ -10,6 +10,7 @@ mod losses;
 pub mod mount_log;
 mod unflushed;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -200,6 +201,11 @@ pub trait Backend: Propose {
     /// `is_open` returns whether the file is open on this node, or may soon be opened through a name that it
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
+
+    /// The inodes whose bytes, names or attributes have uncommitted changes.
+    fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
+        BTreeSet::new()
+    }
 
     /// How much this node's uncommitted changes can add to a project's usage, at most.
     fn pending(&self, _project: ProjectId) -> Usage {

@@ -12,8 +12,8 @@ use bramble_base::task::{self, SpawnBoxed as _};
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
 use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
-use bramble_fuse::{self as fuse, MountHandle, MountOptions};
-use bramble_posix::{OpenInodes, PosixLimits, Vfs};
+use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
+use bramble_posix::{PosixLimits, Vfs};
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
@@ -34,16 +34,24 @@ const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
 /// Interval between checks whether the mount still exists.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tells the leader which files are open on this node.
-struct LocalOpenFiles(Arc<OpenInodes>);
+/// Tells other nodes which files are open on this node.
+struct LocalOpenFiles(Arc<Vfs>);
 
 impl OpenFiles for LocalOpenFiles {
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
-        self.0.open_among(inodes)
+        self.0.used_among(inodes)
     }
 
     fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
-        self.0.surely_open_among(inodes)
+        self.0.open_inodes().surely_open_among(inodes)
+    }
+
+    fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.0.unfinished_among(inodes)
+    }
+
+    fn uncommitted(&self) -> Vec<Ino> {
+        self.0.uncommitted_inodes()
     }
 }
 
@@ -115,7 +123,7 @@ impl MountedFilesystem {
         *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(
             write_behind::holder(&backend),
-            Arc::new(LocalOpenFiles(Arc::clone(vfs.open_inodes()))),
+            Arc::new(LocalOpenFiles(Arc::clone(&vfs))),
             Arc::clone(&volumes),
         );
         let docker = plugin.docker();
@@ -123,18 +131,25 @@ impl MountedFilesystem {
             Some(docker) if earlier.is_none() => cut_off::find(docker, mount).await,
             _ => Vec::new(),
         };
-        let (runtime, path) = (tokio::runtime::Handle::current(), mount.to_owned());
-        let options = mount_options(&node.store().config);
-        let own_log = Arc::clone(&log);
+        let config = &node.store().config;
+        let (path, options) = (mount.to_owned(), mount_options(config));
+        let parts = MountParts {
+            vfs: Arc::clone(&vfs),
+            runtime: tokio::runtime::Handle::current(),
+            log: Arc::clone(&log),
+            changes: Arc::clone(&node.changes),
+            writers: (!config.mount_options.contains(&MountOption::Noinotify))
+                .then(|| Arc::clone(&node.writers)),
+        };
         let mounting = move || match earlier {
-            None => fuse::mount(vfs, runtime, &path, options, log),
+            None => fuse::mount(parts, &path, options),
             Some(Predecessor {
                 log: earlier,
                 connection,
             }) => {
                 let kernel = earlier.mount.connection.unwrap_or_default();
                 let kept = (connection, kernel);
-                let handle = fuse::continue_mount(Arc::clone(&vfs), runtime, &path, options, log, kept)?;
+                let handle = fuse::continue_mount(parts, &path, options, kept)?;
                 vfs.drop_earlier_pages(&earlier.mount);
                 Ok(handle)
             }
@@ -156,7 +171,7 @@ impl MountedFilesystem {
             plugin,
             handle,
             backend,
-            log: own_log,
+            log,
             scheduler,
             flusher,
         })

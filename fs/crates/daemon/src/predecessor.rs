@@ -105,7 +105,12 @@ pub(super) fn keep_session(
 pub(super) struct EarlierOpenFiles(BTreeSet<Ino>);
 
 impl OpenFiles for EarlierOpenFiles {
+    /// The kernel may use any of them without a handle.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        inodes.to_vec()
+    }
+
+    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         inodes
             .iter()
             .copied()
@@ -113,8 +118,12 @@ impl OpenFiles for EarlierOpenFiles {
             .collect()
     }
 
-    fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
-        self.open_of(inodes)
+    fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        inodes.to_vec()
+    }
+
+    fn uncommitted(&self) -> Vec<Ino> {
+        Vec::new()
     }
 }
 

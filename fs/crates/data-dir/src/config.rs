@@ -21,7 +21,7 @@ pub enum OnQuorumLoss {
     Error,
 }
 
-/// Special files and bits that the kernel ignores in the mounted filesystem.
+/// Features that the mounted filesystem can do without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum MountOption {
@@ -29,6 +29,8 @@ pub enum MountOption {
     Nosuid,
     /// Device files.
     Nodev,
+    /// inotify events for the changes of other nodes.
+    Noinotify,
 }
 
 /// Limits of memory and of the device's space.

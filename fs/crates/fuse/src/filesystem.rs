@@ -28,6 +28,7 @@ use super::calling_thread::CallingThread;
 use super::convert;
 use super::lock_processes::LockProcesses;
 use super::readers::{Readers, has_request};
+use super::replay::{REFUSAL, ReplayCallers, ReplayRequest};
 use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks, WriteKind};
@@ -35,7 +36,7 @@ use super::tasks::{InterruptPolicy, Tasks, WriteKind};
 /// The kernel must not cache attributes that a change returns.
 const TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
-const GENERATION: Generation = Generation(0);
+pub(super) const GENERATION: Generation = Generation(0);
 /// Largest write that the kernel sends in one request, bytes.
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 /// Requests in progress that no thread waits for: read-ahead, direct I/O, write-back of mapped pages.
@@ -77,21 +78,38 @@ pub(super) struct BrambleFilesystem {
     vfs: Arc<Vfs>,
     readers: Readers,
     tasks: Tasks,
+    replayers: Arc<ReplayCallers>,
     lock_processes: Arc<LockProcesses>,
     /// Whether files that are opened for writing bypass the kernel's page cache.
     direct: bool,
 }
 
 impl BrambleFilesystem {
-    pub(super) fn new(vfs: Arc<Vfs>, runtime: Handle, log: Arc<MountLog>, direct: bool) -> Self {
+    pub(super) fn new(
+        vfs: Arc<Vfs>,
+        runtime: Handle,
+        log: Arc<MountLog>,
+        replayers: Arc<ReplayCallers>,
+        direct: bool,
+    ) -> Self {
         let _context = runtime.enter();
         Self {
             lock_processes: LockProcesses::new(vfs.clone()),
             vfs,
             readers: Readers::default(),
             tasks: Tasks::new(runtime.clone(), log),
+            replayers,
             direct,
         }
+    }
+
+    fn as_replay(&self, req: &Request) -> Option<ReplayRequest<'_>> {
+        self.replayers.is_own(req.pid()).then(|| ReplayRequest {
+            vfs: self.vfs.clone(),
+            tasks: &self.tasks,
+            unique: req.unique().0,
+            policy: InterruptPolicy::IfKilled(CallingThread(req.pid())),
+        })
     }
 
     /// Serves a request that only a fatal signal ends.
@@ -108,6 +126,11 @@ impl BrambleFilesystem {
         F: Future<Output = Result<T, FsError>> + Send + 'static,
     {
         let (vfs, thread) = (self.vfs.clone(), req.pid());
+        // Every change passes here, and no replayed call may make one.
+        let is_change = matches!(call, CallKind::Change | CallKind::Write);
+        if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
+            return reply.refuse(REFUSAL);
+        }
         let count = call.start();
         let work = work(self.vfs.clone()).inspect(|_| count());
         let work = work.inspect_err(move |error| vfs.note_failure(thread, error));
@@ -130,6 +153,9 @@ impl BrambleFilesystem {
     }
 
     fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, new: NewInode, reply: ReplyEntry) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.make(new.kind, reply);
+        }
         let name = owned(name);
         self.serve_entry(
             req,
@@ -216,6 +242,9 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.lookup(parent.0, owned(name), reply);
+        }
         let (name, thread) = (owned(name), req.pid());
         let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
@@ -230,7 +259,14 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
+    fn forget(&self, _req: &Request, ino: INodeNo, _lookups: u64) {
+        self.vfs.forget_unreadable(ino.0);
+    }
+
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.getattr(ino.0, reply);
+        }
         let thread = req.pid();
         self.serve(
             CallKind::Lookup,
@@ -280,6 +316,9 @@ impl Filesystem for BrambleFilesystem {
         kill_suid_sgid: bool,
         reply: ReplyAttr,
     ) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.setattr(ino.0, reply);
+        }
         let change = AttrChange {
             mode: mode.map(|mode| mode & 0o7777),
             uid,
@@ -360,12 +399,18 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.change_name(reply);
+        }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.unlink(parent.0, &name).await };
         self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.change_name(reply);
+        }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.rmdir(parent.0, &name).await };
         self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
@@ -382,6 +427,9 @@ impl Filesystem for BrambleFilesystem {
         _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.change_name(reply);
+        }
         let Some(mode) = convert::rename_mode(flags) else {
             return reply.error(Errno::EINVAL);
         };
@@ -402,6 +450,9 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, kill_suid_sgid: bool, reply: ReplyOpen) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.open(reply);
+        }
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         let fopen_flags = convert::fopen_flags(flags.0, self.direct);
         let thread = req.pid();
@@ -715,6 +766,9 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.getxattr(name, reply);
+        }
         if name == bramble_base::mount::ALIVE_XATTR {
             return answer_xattr(reply, b"yes", size);
         }
@@ -746,6 +800,9 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if self.replayers.is_own(req.pid()) {
+            return reply.ok();
+        }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.remove_xattr(ino.0, &name).await };
         self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());

@@ -12,11 +12,13 @@ mod mount;
 mod notifier;
 pub mod notify_process;
 mod readers;
+mod replay;
 mod reply;
 mod request_times;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use mount::{MountError, MountHandle, MountOptions, can_be_continued, continue_mount, mount};
+pub use mount::{MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount};
+pub use replay::calls as replay_process;
 pub use request_times::request_times;

@@ -8,12 +8,14 @@ use std::thread::JoinHandle;
 
 use bramble_backend::mount_log::{Connection, MountLog};
 use bramble_base::mount::mount_point::{self, MountPointError, UnmountAttempt};
-use bramble_posix::Vfs;
+use bramble_posix::watches::RemoteWriters;
+use bramble_posix::{Announcer, RemoteChanges, Vfs};
 use fuser::{BackgroundSession, Config, InitFlags, MountOption, Negotiated, Session, SessionACL, Version};
 use tokio::runtime::Handle;
 
 use super::filesystem::{BrambleFilesystem, may_bypass_cache};
-use super::notifier::{self, FuseNotifier};
+use super::notifier::{self, FuseNotifier, InodeProbe};
+use super::replay::{ReplayCallers, ThisMachine};
 
 /// The name that `mount` and `df` show.
 const NAME: &str = "bramble";
@@ -43,6 +45,29 @@ impl Default for MountOptions {
             nosuid: false,
             nodev: false,
         }
+    }
+}
+
+/// The parts of a node that serve its mount.
+pub struct MountParts {
+    pub vfs: Arc<Vfs>,
+    /// Requests run as its tasks. It must not be single-threaded.
+    pub runtime: Handle,
+    pub log: Arc<MountLog>,
+    pub changes: Arc<RemoteChanges>,
+    /// `None` gives inotify no events from other nodes.
+    pub writers: Option<Arc<dyn RemoteWriters>>,
+}
+
+impl MountParts {
+    fn filesystem(&self, replayers: &Arc<ReplayCallers>, direct: bool) -> BrambleFilesystem {
+        BrambleFilesystem::new(
+            self.vfs.clone(),
+            self.runtime.clone(),
+            self.log.clone(),
+            replayers.clone(),
+            direct,
+        )
     }
 }
 
@@ -80,35 +105,31 @@ pub struct MountHandle {
     connection: OwnedFd,
     session: Option<BackgroundSession>,
     notifiers: Vec<JoinHandle<()>>,
+    changes: Arc<RemoteChanges>,
+    replayers: Arc<ReplayCallers>,
 }
 
-/// Mounts `vfs` on the directory `path`, and blocks until the kernel can use the mount point. Requests run as
-/// tasks of `runtime`, which must not be single-threaded.
+/// Mounts the filesystem on the directory `path`, and blocks until the kernel can use the mount point.
 ///
 /// # Errors
 /// After an error, nothing is left mounted.
-pub fn mount(
-    vfs: Arc<Vfs>,
-    runtime: Handle,
-    path: &Path,
-    options: MountOptions,
-    log: Arc<MountLog>,
-) -> Result<MountHandle, MountError> {
+pub fn mount(parts: MountParts, path: &Path, options: MountOptions) -> Result<MountHandle, MountError> {
     if let Err(error) = std::fs::metadata(DEVICE) {
         return Err(MountError::NoFuse(error.to_string()));
     }
     let path = mount_point::prepare(path)?;
-    let filesystem = BrambleFilesystem::new(vfs.clone(), runtime, Arc::clone(&log), options.direct_writes);
+    let replayers = Arc::default();
+    let filesystem = parts.filesystem(&replayers, options.direct_writes);
     let session =
         Session::new(filesystem, &path, &config(options)).map_err(|error| explain(&path, &error))?;
     if let Some(negotiated) = session.negotiated() {
-        log.connection(Connection {
+        parts.log.connection(Connection {
             version: (negotiated.version.0, negotiated.version.1),
             flags: negotiated.flags.bits(),
             kernel_capabilities: negotiated.kernel_capabilities.bits(),
         });
     }
-    serve(vfs, path, session)
+    serve(parts, replayers, path, session)
 }
 
 /// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this one.
@@ -130,11 +151,9 @@ fn kernel_release() -> String {
 /// # Errors
 /// If the kernel does not repeat its requests.
 pub fn continue_mount(
-    vfs: Arc<Vfs>,
-    runtime: Handle,
+    parts: MountParts,
     path: &Path,
     options: MountOptions,
-    log: Arc<MountLog>,
     (device, connection): (OwnedFd, Connection),
 ) -> Result<MountHandle, MountError> {
     if let Err(error) = mount_point::set_restrictions(path, options.nosuid, options.nodev) {
@@ -146,17 +165,25 @@ pub fn continue_mount(
         kernel_capabilities: InitFlags::from_bits_retain(connection.kernel_capabilities),
     };
     let direct = options.direct_writes && may_bypass_cache(negotiated.kernel_capabilities);
-    vfs.invalidations().attach();
-    let filesystem = BrambleFilesystem::new(vfs.clone(), runtime, log, direct);
+    parts.vfs.invalidations().attach();
+    let replayers = Arc::new(ReplayCallers::with_earlier());
+    let filesystem = parts.filesystem(&replayers, direct);
     // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
     nix::unistd::write(&device, &notifier::repeat_requests())
         .map_err(|error| explain(path, &error.into()))?;
     let session = Session::resume(filesystem, device, negotiated, &config(options));
-    serve(vfs, path.to_owned(), session)
+    serve(parts, replayers, path.to_owned(), session)
 }
 
 fn serve(
-    vfs: Arc<Vfs>,
+    MountParts {
+        vfs,
+        runtime,
+        log,
+        changes,
+        writers,
+    }: MountParts,
+    replayers: Arc<ReplayCallers>,
     path: PathBuf,
     session: Session<BrambleFilesystem>,
 ) -> Result<MountHandle, MountError> {
@@ -173,6 +200,15 @@ fn serve(
     ));
     let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;
     vfs.set_notifier(kernel);
+    let probe = InodeProbe(connection.try_clone().map_err(|error| explain(&path, &error))?);
+    vfs.set_kernel_inodes(Arc::new(probe), changes.clone());
+    let device = mount_point::device(&path).ok().flatten().unwrap_or_default();
+    let machine = Box::new(ThisMachine::new(path.clone(), device, replayers.clone()));
+    let announcer = Announcer::new(vfs.clone(), changes.clone(), writers, machine, log, runtime);
+    let thread = std::thread::Builder::new().name("fuse-announce".into());
+    thread
+        .spawn(|| announcer.run())
+        .map_err(|error| explain(&path, &error))?;
     let session = session.spawn().map_err(|error| explain(&path, &error))?;
     if let Err(error) = mount_point::set_read_ahead(&path, READ_AHEAD_BYTES) {
         tracing::debug!(%error, "cannot change the kernel's read-ahead");
@@ -183,6 +219,8 @@ fn serve(
         connection,
         session: Some(session),
         notifiers,
+        changes,
+        replayers,
     })
 }
 
@@ -252,6 +290,8 @@ impl MountHandle {
         let Some(session) = self.session.take() else {
             return Ok(Unmounted::Clean);
         };
+        self.changes.close();
+        self.replayers.end();
         // In the last two cases, the session's threads continue until this process ends. `umount_and_join` would
         // wait for programs for seconds, or unmount another filesystem.
         let outcome = match mount_point::unmount_unused(&self.path) {

@@ -1,12 +1,12 @@
 //! Tells the kernel what to drop from its cache.
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use bramble_backend::{AnswerKind, KernelEntry, KernelNotifier};
-use bramble_posix::Invalidations;
+use bramble_posix::{Invalidations, KernelInodes};
 use fuser::{INodeNo, InitFlags, Notifier};
 use raftstore::meta::Ino;
 
@@ -98,6 +98,17 @@ impl KernelNotifier for FuseNotifier {
                 process.is_some_and(|process| process.notify(&expire_name(*directory, name)))
             }
         }
+    }
+}
+
+/// Asks the kernel through its FUSE connection.
+pub(super) struct InodeProbe(pub(super) OwnedFd);
+
+impl KernelInodes for InodeProbe {
+    fn has(&self, ino: Ino) -> bool {
+        // FUSE_NOTIFY_STORE of no bytes. An invalidation would make the kernel discard replies that are on their way.
+        let stored = nix::unistd::write(&self.0, &notification(4, &[&ino.to_ne_bytes(), &[0; 16]]));
+        !matches!(stored, Err(nix::errno::Errno::ENOENT | nix::errno::Errno::ENODEV))
     }
 }
 

@@ -17,9 +17,9 @@ use rustix::io::Errno;
 use tokio::runtime::Runtime;
 
 use super::mount::Unmounted;
-use super::{MountHandle, MountOptions, mount};
-use bramble_posix::PosixLimits;
+use super::{MountHandle, MountOptions, MountParts, mount};
 use bramble_posix::testing::LocalCluster;
+use bramble_posix::{PosixLimits, RemoteChanges};
 
 /// One cluster, mounted twice as on two nodes.
 struct Mounts {
@@ -57,8 +57,14 @@ impl Mounts {
             let path = dir.path().join(name);
             fs::create_dir(&path).unwrap();
             let vfs = cluster.vfs(PosixLimits::default()).unwrap();
-            let handle = runtime.handle().clone();
-            mount(vfs, handle, &path, options, Arc::default()).unwrap()
+            let parts = MountParts {
+                vfs,
+                runtime: runtime.handle().clone(),
+                log: Arc::default(),
+                changes: Arc::new(RemoteChanges::after(0)),
+                writers: None,
+            };
+            mount(parts, &path, options).unwrap()
         };
         Some(Self {
             one: mount_one("one"),

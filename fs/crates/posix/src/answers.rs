@@ -23,6 +23,7 @@ impl Vfs {
         name: Bytes,
         is_renaming: impl Future<Output = bool>,
     ) -> Result<(Option<Inode>, CachePermit), FsError> {
+        self.replay.note_path_walk();
         let (last, is_repeated) = self.walks.next_request(thread, Some((parent, &name)));
         // If the kernel knew the name, it discards an error and asks again at once.
         match last
@@ -34,7 +35,7 @@ impl Vfs {
             Some(LookupOutcome::Hidden) => return Ok((None, CachePermit::none())),
             _ => {}
         }
-        let note = |outcome, kept| {
+        let note = |outcome| {
             let name = name.clone();
             self.walks.answered(
                 thread,
@@ -43,14 +44,11 @@ impl Vfs {
                     name,
                     outcome,
                 },
-                kept,
             );
         };
         let stamp = self.stamp();
-        // In a second attempt, the open must succeed even if another node replaces the file again.
-        let Some(FoundName { inode, is_new, kept }) = self.find_name(parent, &name, is_repeated).await?
-        else {
-            note(LookupOutcome::Missing, None);
+        let Some(FoundName { inode, is_new }) = self.find_name(parent, &name).await? else {
+            note(LookupOutcome::Missing);
             return Ok((
                 None,
                 self.cache_permit(CachedAnswer::missing(parent, name), stamp),
@@ -66,22 +64,23 @@ impl Vfs {
         });
         if (has_moved || (is_new && !is_repeated)) && is_renaming.await {
             if is_repeated {
-                note(LookupOutcome::Hidden, None);
+                note(LookupOutcome::Hidden);
                 return Ok((None, CachePermit::none()));
             }
             // The second attempt then asks for the directory first. So it differs from a kernel that asks again.
             *self.uncached_until.lock() = self.clock.monotonic() + UNCACHED_TIME;
             self.forget(vec![KernelEntry::Attributes(parent)]).await;
-            note(LookupOutcome::Refused, None);
+            note(LookupOutcome::Refused);
             return Err(Refusal::Stale.into());
         }
-        note(LookupOutcome::Found(inode.ino), kept);
+        note(LookupOutcome::Found(inode.ino));
         let inode = self.for_kernel(inode).await;
         let permit = self.permit_for(&inode, CachedAnswer::name(parent, name, inode.ino), stamp);
         Ok((Some(inode), permit))
     }
 
     pub async fn answer_getattr(&self, thread: u32, ino: Ino) -> Result<(Inode, CachePermit), FsError> {
+        self.replay.note_path_walk();
         self.walks.next_request(thread, None);
         let stamp = self.stamp();
         let inode = self.for_kernel(self.getattr(ino).await?).await;
@@ -145,6 +144,7 @@ impl Vfs {
             inode.allocated_bytes = inode.size.min(1);
         }
         self.invalidations().wait_delivered(ino).await;
+        self.replay.wait_for_size(ino).await;
         inode
     }
 

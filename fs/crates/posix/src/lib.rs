@@ -10,6 +10,7 @@ mod error;
 mod execution;
 mod free_space;
 mod invalidate;
+mod kernel_inodes;
 mod listings;
 mod lock;
 mod lock_table;
@@ -41,12 +42,14 @@ mod tests_leased;
 mod types;
 mod vfs;
 mod wal_index;
+pub mod watches;
 mod write;
 mod xattr;
 
 pub use dir::DirEntry;
 pub use error::FsError;
 pub use invalidate::Invalidations;
+pub use kernel_inodes::KernelInodes;
 pub use lock::LockRequest;
 pub use open_inodes::OpenInodes;
 pub use space::Seek;
@@ -54,3 +57,4 @@ pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
 };
 pub use vfs::{PosixLimits, Vfs};
+pub use watches::{Announcer, RemoteChanges};

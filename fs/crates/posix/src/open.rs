@@ -40,11 +40,12 @@ impl Vfs {
             // In a box, because few opens need this large future.
             Box::pin(self.mark_running(ino, handle, token)).await?;
         }
+        self.add_handle(ino, handle, flags.write, opened_after);
         opening.succeed();
         // Pages that this daemon does not know come from an earlier one. No lease covers them.
         let is_known = self.invalidations().is_cached(ino);
         Ok(OpenedFile {
-            handle: self.add_handle(ino, handle, flags.write, opened_after),
+            handle,
             inode,
             cache: if is_known {
                 OpenCache::Keep
@@ -118,10 +119,11 @@ impl Vfs {
         match reply {
             Reply::Inode(inode) => {
                 self.open.record_ino(inode.ino);
+                let handle = self.new_handle(inode.ino, flags.write, opened_after);
                 self.open.begin_open(inode.ino).succeed();
                 drop(creating);
                 Ok(Some(OpenedFile {
-                    handle: self.new_handle(inode.ino, flags.write, opened_after),
+                    handle,
                     inode,
                     cache: OpenCache::Keep,
                 }))
@@ -149,10 +151,20 @@ impl Vfs {
         unlocked
     }
 
-    /// Bytes that nobody can read any more need not be committed.
-    pub(super) fn forget_unreadable(&self, ino: Ino) {
-        let is_open = || !self.open.open_among(&[ino]).is_empty();
-        self.backend.forget_unreadable(ino, &is_open);
+    /// Returns the files that may be open for writing on this node, or have uncommitted changes.
+    #[must_use]
+    pub fn unfinished_among(&self, inodes: &[Ino]) -> Vec<Ino> {
+        // A file passes these states in this order, so it cannot slip between two checks.
+        let is_written = |ino: &Ino| self.open.is_opening(*ino) || self.locks.is_written(*ino);
+        let (mut unfinished, closed): (Vec<_>, Vec<_>) = inodes.iter().copied().partition(is_written);
+        let uncommitted = self.backend.uncommitted_inodes();
+        unfinished.extend(closed.into_iter().filter(|ino| uncommitted.contains(ino)));
+        unfinished
+    }
+
+    #[must_use]
+    pub fn uncommitted_inodes(&self) -> Vec<Ino> {
+        self.backend.uncommitted_inodes().into_iter().collect()
     }
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {
@@ -167,12 +179,11 @@ impl Vfs {
         }
     }
 
-    /// Returns the inode. ESTALE if it has no name and this node did not have it open: it may be freed at any
-    /// moment.
+    /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
         self.refresh(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
-        if inode.nlink == 0 && !opening.was_open {
+        if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {
             return Err(Refusal::Stale.into());
         }
         Ok(inode)

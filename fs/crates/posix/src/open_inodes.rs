@@ -1,9 +1,8 @@
 //! Which inodes are open on this node.
 //!
-//! An unlinked inode must stay while a node has it open. After the unlink was applied, the leader asks every
-//! node ([`OpenInodes::open_among`]), and frees the inodes that no node reports. There is no race: an open is
-//! registered *before* it refreshes the state and checks that the inode still has a name. Either the leader's
-//! question sees the registration, or the open sees the unlink and fails with ESTALE.
+//! After an unlink was applied, the leader asks every node ([`super::Vfs::used_among`]), and frees the inodes that no
+//! node reports. There is no race: an open is registered *before* it checks the inode. Either the leader's question
+//! sees the registration, or the open sees the node's answer and fails with ESTALE.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -54,6 +53,17 @@ impl OpenInodes {
         let inner = self.lock();
         let is_open = |ino: &Ino| inner.inodes.get(ino).is_some_and(|count| count.open > 0);
         inodes.iter().copied().filter(is_open).collect()
+    }
+
+    /// As [`OpenInodes::open_among`], for one inode.
+    pub(super) fn is_open(&self, ino: Ino) -> bool {
+        !self.open_among(&[ino]).is_empty()
+    }
+
+    /// Whether an open or a creation of the inode may be in progress.
+    pub(super) fn is_opening(&self, ino: Ino) -> bool {
+        let count = self.lock().inodes.get(&ino).copied();
+        count.map_or_else(|| self.is_open(ino), |count| count.opening > 0)
     }
 
     #[cfg(test)]
@@ -125,25 +135,6 @@ impl Opening {
     /// The open succeeded. It counts until [`OpenInodes::close`].
     pub(super) fn succeed(self) {
         self.table.change(self.ino, |count| count.open += 1);
-    }
-
-    /// As [`Opening::succeed`], for an inode that a program is about to open.
-    pub(super) fn keep(self) -> KeptInode {
-        let (ino, table) = (self.ino, self.table.clone());
-        self.succeed();
-        KeptInode { ino, table }
-    }
-}
-
-/// An inode that counts as open until this is dropped.
-pub(super) struct KeptInode {
-    ino: Ino,
-    table: Arc<OpenInodes>,
-}
-
-impl Drop for KeptInode {
-    fn drop(&mut self) {
-        self.table.close(self.ino);
     }
 }
 

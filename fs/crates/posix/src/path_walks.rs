@@ -1,19 +1,15 @@
 //! What each calling thread has just looked up.
 //!
-//! The kernel splits one call into several requests, and another node can change names between them. After ESTALE,
+//! The kernel splits a rename into several requests, and another node can change names between them. After ESTALE,
 //! the kernel repeats the call once, and looks all its names up again. That second attempt must succeed.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::task;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::meta::Ino;
-use tokio_util::task::AbortOnDropHandle;
-
-use super::open_inodes::KeptInode;
+use tokio::time::Instant;
 
 /// Threads that are remembered. Those with the latest requests stay.
 const THREADS_MAX: u64 = 2048;
@@ -43,18 +39,12 @@ impl AnsweredLookup {
     }
 }
 
-/// The second attempt of a call.
-struct RepeatedCall {
-    /// The last inode that it has found.
-    kept: Option<KeptInode>,
-    _expiry: AbortOnDropHandle<()>,
-}
-
 #[derive(Default)]
 struct PathWalk {
     /// Set if the thread's last request for a name or for attributes was a lookup.
     last: Option<AnsweredLookup>,
-    repeated: Option<RepeatedCall>,
+    /// When the second attempt of its call began.
+    repeated: Option<Instant>,
     /// Value of [`PathWalkTable::uses`] at its last request.
     used: u64,
 }
@@ -79,7 +69,7 @@ impl PathWalkTable {
 }
 
 #[derive(Default)]
-pub(super) struct PathWalks(Arc<Mutex<PathWalkTable>>);
+pub(super) struct PathWalks(Mutex<PathWalkTable>);
 
 impl PathWalks {
     /// The thread asks for this name, or for attributes. Returns its lookup directly before, and whether its call
@@ -99,32 +89,23 @@ impl PathWalks {
         {
             walk.repeated = None;
         }
-        (last, walk.repeated.is_some())
+        (
+            last,
+            walk.repeated
+                .is_some_and(|began| began.elapsed() < REPEAT_TIME_MAX),
+        )
     }
 
-    pub(super) fn answered(&self, thread: u32, lookup: AnsweredLookup, kept: Option<KeptInode>) {
-        let mut table = self.0.lock();
-        let walk = table.of(thread);
-        walk.last = Some(lookup);
-        if let Some(repeated) = &mut walk.repeated {
-            repeated.kept = kept;
-        }
+    pub(super) fn answered(&self, thread: u32, lookup: AnsweredLookup) {
+        self.0.lock().of(thread).last = Some(lookup);
     }
 
     /// The thread gets ESTALE.
     pub(super) fn begin_repeat(&self, thread: u32) {
-        let walks = Self(Arc::clone(&self.0));
-        let expiry = task::spawn(async move {
-            tokio::time::sleep(REPEAT_TIME_MAX).await;
-            walks.0.lock().of(thread).repeated = None;
-        });
         let mut table = self.0.lock();
         let walk = table.of(thread);
         walk.last.take_if(|last| last.outcome != LookupOutcome::Refused);
-        walk.repeated = Some(RepeatedCall {
-            kept: None,
-            _expiry: AbortOnDropHandle::new(expiry),
-        });
+        walk.repeated = Some(Instant::now());
     }
 
     pub(super) fn end(&self, thread: u32) {

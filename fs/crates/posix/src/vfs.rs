@@ -19,15 +19,16 @@ use raftstore::meta::{
 };
 
 use super::free_space::SpaceAccount;
+use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
-use super::open_inodes::KeptInode;
 use super::path_walks::PathWalks;
 use super::read_ahead::ReadAhead;
 use super::removals::Removals;
 use super::wal_index::WalIndexes;
+use super::watches::ReplayState;
 use super::{FsError, Invalidations, OpenInodes};
 
 /// How often a lookup is repeated because the inode was freed meanwhile.
@@ -57,7 +58,6 @@ pub(super) struct FoundName {
     pub(super) inode: Inode,
     /// When the lookup began, this node did not know the inode by this name.
     pub(super) is_new: bool,
-    pub(super) kept: Option<KeptInode>,
 }
 
 /// How much memory and concurrency the POSIX layer may use.
@@ -130,6 +130,8 @@ pub struct Vfs {
     pub(super) mapped_pages: MappedPages,
     pub(super) read_ahead: ReadAhead,
     pub(super) listings: Listings,
+    pub(super) orphans: KernelOrphans,
+    pub(super) replay: ReplayState,
     pub(super) walks: PathWalks,
     pub(super) wal_indexes: WalIndexes,
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
@@ -155,6 +157,8 @@ impl Vfs {
             mapped_pages: MappedPages::default(),
             read_ahead: ReadAhead::default(),
             listings: Listings::default(),
+            orphans: KernelOrphans::default(),
+            replay: ReplayState::default(),
             walks: PathWalks::default(),
             wal_indexes: WalIndexes::default(),
             uncached_until: Mutex::default(),
@@ -246,17 +250,11 @@ impl Vfs {
 
     /// Returns the inode with this name in `parent`. Also knows `.` and `..`.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Inode, FsError> {
-        let found = self.find_name(parent, name, false).await?;
+        let found = self.find_name(parent, name).await?;
         Ok(found.ok_or(Refusal::NotFound)?.inode)
     }
 
-    /// As [`Vfs::lookup`]. With `keep`, the inode can be opened even after it has lost its name.
-    pub(super) async fn find_name(
-        &self,
-        parent: Ino,
-        name: &[u8],
-        keep: bool,
-    ) -> Result<Option<FoundName>, FsError> {
+    pub(super) async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<Option<FoundName>, FsError> {
         check_name_length(name)?;
         for attempt in 0..LOOKUP_TRIES {
             let was_fresh = self.backend.is_fresh(ReadSet::whole(&[parent]));
@@ -270,24 +268,16 @@ impl Vfs {
             let Some(ino) = self.lookup_local(parent, name)? else {
                 return Ok(None);
             };
-            let mut kept = None;
-            if keep {
-                // Registered before the check, as for an open: see `open_inodes`.
-                let opening = self.open.begin_open(ino);
-                if self.lookup_local(parent, name)? != Some(ino) {
-                    continue;
-                }
-                // `.` is found in a removed directory too.
-                kept = (ino != parent).then(|| opening.keep());
-            }
             if known != Some(ino) {
+                // The kernel does not have the inode yet. A name that is replaced often must not lose it in this wait.
+                let _opening = self.open.begin_open(ino);
                 self.refresh(ReadSet::attributes(&[ino])).await?;
             }
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
                 self.wal_indexes.note_name(parent, name, ino);
                 let is_new = attempt > 0 || known != Some(ino);
-                return Ok(Some(FoundName { inode, is_new, kept }));
+                return Ok(Some(FoundName { inode, is_new }));
             }
             // The inode was unlinked and freed between the two reads.
         }
@@ -333,7 +323,7 @@ impl Vfs {
         // An asynchronous write makes the kernel drop attributes when it begins, not when it ends. If the
         // kernel cached attributes that it requested in between, other programs would not see the write.
         let mut attributes = answer.read_set().attributes.iter();
-        if attributes.any(|ino| self.locks.is_written(*ino)) {
+        if attributes.any(|ino| self.locks.is_written(*ino)) || self.replay.needs_lookup(&answer) {
             return CachePermit::none();
         }
         self.backend.cache_permit(answer, stamp)
@@ -441,6 +431,9 @@ impl Vfs {
 impl Observer for Vfs {
     fn applied(&self, _index: u64, events: &[Event]) {
         let session = self.backend.session();
+        if let Some(changes) = self.remote_changes() {
+            changes.set_own_session(session);
+        }
         for event in events {
             match event {
                 Event::Data { ino, by } if *by != session => self.invalidations.push(*ino),
@@ -481,7 +474,7 @@ impl KernelCache for Vfs {
     }
 
     fn may_be_mapped(&self, ino: Ino) -> bool {
-        self.invalidations.is_cached(ino) && !self.open.open_among(&[ino]).is_empty()
+        self.invalidations.is_cached(ino) && self.open.is_open(ino)
     }
 
     async fn drop_pages(&self, ino: Ino) {

@@ -593,6 +593,10 @@ impl Backend for LeasedBackend {
         self.shared.state().pending.project_usage(project)
     }
 
+    fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
+        self.shared.state().pending.uncommitted_inodes()
+    }
+
     fn losses(&self) -> Option<&Losses> {
         Some(&self.shared.losses)
     }

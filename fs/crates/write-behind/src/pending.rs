@@ -482,6 +482,10 @@ impl Pending {
         self.dirty.keys().copied().collect()
     }
 
+    pub(super) fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
+        self.dirty.keys().chain(self.touched.keys()).copied().collect()
+    }
+
     /// Whether the file has uncommitted bytes.
     pub(super) fn is_dirty(&self, ino: Ino) -> bool {
         self.dirty.contains_key(&ino)

@@ -72,6 +72,8 @@ impl Step<'_, '_> {
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),
+            entry,
+            is_removed: false,
             by: self.context.session,
         });
         self.contents_changed(parent)
@@ -127,6 +129,8 @@ impl Step<'_, '_> {
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),
+            entry,
+            is_removed: true,
             by: self.context.session,
         });
         self.contents_changed(parent)

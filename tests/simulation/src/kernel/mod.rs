@@ -94,6 +94,8 @@ impl Kernel {
     fn notify(&self, notification: Notification) {
         tracing::debug!(?notification, "the daemon notifies the kernel");
         match notification {
+            // The model never forgets an inode.
+            Notification::Store => {}
             Notification::Resend => self.connection.resend(),
             Notification::Attributes(ino) => self.caches.lock().outdate_attributes(ino),
             Notification::Pages(ino) => {

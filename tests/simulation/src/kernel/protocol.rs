@@ -175,6 +175,8 @@ pub enum Notification {
     /// Also covers the attributes.
     Pages(u64),
     Name(u64, String),
+    /// The daemon asks whether the kernel has an inode.
+    Store,
     Resend,
 }
 
@@ -189,6 +191,7 @@ impl Notification {
                 let (dir, len, _flags) = (fields.u64(), fields.u32(), fields.u32());
                 Self::Name(dir, fields.name(len as usize))
             }
+            4 => Self::Store,
             7 => Self::Resend,
             _ => panic!("the model of the kernel lacks notification {code}"),
         }

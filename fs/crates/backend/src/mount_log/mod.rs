@@ -33,6 +33,7 @@ use raftstore::meta::{Ino, Op, Reply, SessionId};
 pub use self::earlier_leases::EarlierLeases;
 pub use self::kept::{EarlierAnswers, KeptMount};
 pub use self::losses::{KeptLoss, KeptLosses, LossRecord, LossSubject};
+pub use self::memory_file::Announced;
 use self::memory_file::MemoryFile;
 pub use self::origin::{for_batch, for_request, number_of};
 pub use self::record::{Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner};
@@ -220,6 +221,16 @@ impl MountLog {
 
     pub fn closed(&self, ino: Ino, handle: u64) {
         self.append(Record::Closed(ino, handle));
+    }
+
+    /// The value that this daemon or an earlier one has set.
+    #[must_use]
+    pub fn announced(&self) -> Option<Announced> {
+        self.writer.lock().as_ref()?.file.announced()
+    }
+
+    pub fn set_announced(&self, announced: Announced) {
+        self.write(|writer| writer.file.set_announced(announced));
     }
 
     pub fn loss(&self, record: LossRecord) {

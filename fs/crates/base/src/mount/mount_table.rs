@@ -9,6 +9,9 @@ pub const OWN_PATH: &str = "/proc/self/mountinfo";
 /// One line of the table.
 #[derive(Debug, Clone, Copy)]
 pub struct MountEntry<'t> {
+    pub id: &'t str,
+    /// The mount that has this one's mount point.
+    pub parent_id: &'t str,
     /// As sysfs writes it: `0:42`.
     pub device: &'t str,
     escaped_root: &'t str,
@@ -23,8 +26,10 @@ pub struct MountEntry<'t> {
 impl<'t> MountEntry<'t> {
     fn parse(line: &'t str) -> Option<Self> {
         let (mount, filesystem) = line.split_once(" - ")?;
-        let (mut mount, mut filesystem) = (mount.split(' ').skip(2), filesystem.split(' '));
+        let (mut mount, mut filesystem) = (mount.split(' '), filesystem.split(' '));
         Some(Self {
+            id: mount.next()?,
+            parent_id: mount.next()?,
             device: mount.next()?,
             escaped_root: mount.next()?,
             escaped_point: mount.next()?,

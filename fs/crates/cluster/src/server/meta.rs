@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::task;
 use bramble_proto::meta_server::Meta;
 use bramble_proto::{
     KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, OpenInodesRequest, OpenInodesResponse,
-    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse,
+    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, UncommittedInodesRequest,
+    UncommittedInodesResponse, UnfinishedFilesRequest, UnfinishedFilesResponse,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -26,14 +28,24 @@ use crate::leader::lease_server;
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Inodes in one request.
 pub const OPEN_INODES_MAX: usize = 4096;
+/// A watcher on another node makes this node commit at most once in this time.
+const UNCOMMITTED_INTERVAL: Duration = Duration::from_millis(500);
+/// A request for uncommitted inodes gets an empty answer after this time.
+pub const UNCOMMITTED_WAIT: Duration = Duration::from_secs(10);
 
 /// Knows which inodes are open on this node.
 pub trait OpenFiles: Send + Sync + 'static {
-    /// Returns those of `inodes` that are open, or that a call in progress may be about to open.
+    /// Returns those of `inodes` that the leader must not free: they are open, or a program can still open them.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
     /// Returns those of `inodes` that are open.
     fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
+
+    /// Returns those of `inodes` that may be open for writing, or have uncommitted changes.
+    fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino>;
+
+    /// The inodes with changes that this node could commit.
+    fn uncommitted(&self) -> Vec<Ino>;
 }
 
 pub struct MetaService {
@@ -163,14 +175,39 @@ impl Meta for MetaService {
         Ok(Response::new(self.leadership.keep_alive(&request).await?))
     }
 
+    async fn uncommitted_inodes(
+        &self,
+        _request: Request<UncommittedInodesRequest>,
+    ) -> Result<Response<UncommittedInodesResponse>, Status> {
+        let mut inodes = Vec::new();
+        let found = async {
+            while inodes.is_empty() {
+                task::next_round(UNCOMMITTED_INTERVAL).await;
+                inodes = self.open_files.uncommitted();
+            }
+        };
+        let _ = tokio::time::timeout(UNCOMMITTED_WAIT, found).await;
+        // With more changes, this node commits without being asked.
+        inodes.truncate(OPEN_INODES_MAX);
+        Ok(Response::new(UncommittedInodesResponse { inodes }))
+    }
+
+    async fn unfinished_files(
+        &self,
+        request: Request<UnfinishedFilesRequest>,
+    ) -> Result<Response<UnfinishedFilesResponse>, Status> {
+        check_inode_count(&request.get_ref().inodes)?;
+        let inodes = self.open_files.unfinished_of(&request.get_ref().inodes);
+        let log_index = self.meta.applied_state().index();
+        Ok(Response::new(UnfinishedFilesResponse { inodes, log_index }))
+    }
+
     async fn open_inodes(
         &self,
         request: Request<OpenInodesRequest>,
     ) -> Result<Response<OpenInodesResponse>, Status> {
         let request = request.into_inner();
-        if request.inodes.len() > OPEN_INODES_MAX {
-            return Err(WireError::Malformed("too many inodes in one request".into()).into());
-        }
+        check_inode_count(&request.inodes)?;
         let mut applied = self.meta.applied();
         let reached = applied.wait_for(|applied| *applied >= request.log_index);
         match tokio::time::timeout(OPEN_INODES_TIMEOUT, reached).await {
@@ -189,4 +226,11 @@ impl Meta for MetaService {
             },
         }))
     }
+}
+
+fn check_inode_count(inodes: &[Ino]) -> Result<(), WireError> {
+    if inodes.len() > OPEN_INODES_MAX {
+        return Err(WireError::Malformed("too many inodes in one request".into()));
+    }
+    Ok(())
 }

@@ -14,6 +14,7 @@ pub mod serving;
 pub mod start_error;
 pub mod swarm_host;
 pub mod volume_host;
+mod writers;
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ use bramble_cluster::session::{Outcomes, SessionKeeper, SessionState};
 use bramble_data_dir::cipher;
 use bramble_data_dir::layout::Store;
 use bramble_data_dir::tls::Credentials;
+use bramble_posix::watches::{RemoteChanges, RemoteWriters};
 use bramble_status::Inspector;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::meta::{MetaStore, NodeId};
@@ -45,6 +47,7 @@ use self::serving::ServerParts;
 use self::start_error::StartError;
 use self::swarm_host::SwarmHost;
 use self::volume_host::VolumeHost;
+use self::writers::PeerWriters;
 use super::control::commands::AdminCommands;
 use super::offline::recovery;
 use super::upkeep::storage::{Storage, StorageError};
@@ -63,6 +66,8 @@ pub struct RunningNode {
     mount: MountSlots,
     device: Option<DeviceSpeed>,
     volume_host: Arc<VolumeHost>,
+    pub(super) changes: Arc<RemoteChanges>,
+    pub(super) writers: Arc<dyn RemoteWriters>,
     monitoring: Monitoring,
     commands: Arc<AdminCommands>,
     failure: watch::Sender<Option<DaemonFailure>>,
@@ -97,6 +102,8 @@ impl RunningNode {
         recovery::append_takeover(&store, &storage.journal)
             .await
             .map_err(|error| StartError::Takeover(error.to_string()))?;
+        let changes = Arc::new(RemoteChanges::after(storage.meta.applied_state().index()));
+        storage.meta.observe(changes.clone());
         let (raft, directory, peers, handles) =
             parts::start_raft(&store, &storage, &credentials, &environment).await?;
         let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
@@ -125,6 +132,11 @@ impl RunningNode {
             directory: Arc::clone(&shared.directory),
             peers: Arc::clone(&shared.peers),
             open_files: Arc::clone(&mount.open_files) as Arc<dyn OpenFiles>,
+        });
+        let writers = Arc::new(PeerWriters {
+            meta: Arc::clone(&shared.meta),
+            directory: Arc::clone(&shared.directory),
+            peers: Arc::clone(&shared.peers),
         });
         let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
         let (stop, _) = watch::channel(false);
@@ -196,6 +208,8 @@ impl RunningNode {
             mount,
             device,
             volume_host,
+            changes,
+            writers,
             monitoring,
             commands,
             failure,

@@ -65,18 +65,27 @@ impl OpenFilesSlot {
     pub fn set(&self, files: Arc<dyn OpenFiles>) {
         *self.0.lock() = Some(files);
     }
+
+    fn ask(&self, question: impl FnOnce(&dyn OpenFiles) -> Vec<Ino>) -> Vec<Ino> {
+        let files = self.0.lock().clone();
+        files.map(|files| question(&*files)).unwrap_or_default()
+    }
 }
 
 impl OpenFiles for OpenFilesSlot {
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
-        let files = self.0.lock().clone();
-        files.map(|files| files.open_of(inodes)).unwrap_or_default()
+        self.ask(|files| files.open_of(inodes))
     }
 
     fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
-        let files = self.0.lock().clone();
-        files
-            .map(|files| files.surely_open_of(inodes))
-            .unwrap_or_default()
+        self.ask(|files| files.surely_open_of(inodes))
+    }
+
+    fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
+        self.ask(|files| files.unfinished_of(inodes))
+    }
+
+    fn uncommitted(&self) -> Vec<Ino> {
+        self.ask(OpenFiles::uncommitted)
     }
 }

@@ -1,12 +1,10 @@
 //! The requests into which the kernel splits a call, with changes of another node between them.
 
 use std::future::ready;
-use std::time::Duration;
 
 use raftstore::meta::RenameMode;
 
 use super::super::OpenCache;
-use super::orphans::reap;
 use super::*;
 
 const THREAD: u32 = 7;
@@ -29,29 +27,6 @@ async fn rename(vfs: &Vfs, from: &str, to: &str) {
     )
     .await
     .unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_second_attempt_of_an_open_gets_the_file_that_it_found() {
-    let (cluster, one, other) = two_nodes();
-    for opens in [true, false] {
-        let ino = file(&other, "f").await;
-        write(&other, ino, 0, b"found").await;
-        one.note_failure(THREAD, &raftstore::meta::Refusal::Stale.into());
-        assert_eq!(ask(&one, "f", false).await.unwrap(), Some(ino));
-        other.unlink(ROOT_INO, b"f").await.unwrap();
-        commit_all(&other).await;
-        assert!(reap(&cluster, &[&one, &other]).is_empty());
-        if opens {
-            let opened = one.open(ino, READ).await.unwrap();
-            one.end_path_walk(THREAD);
-            assert_eq!(&read_all(&one, ino).await[..], b"found");
-            one.release(ino, opened.handle).await.unwrap();
-        } else {
-            tokio::time::sleep(Duration::from_secs(11)).await;
-        }
-        assert_eq!(reap(&cluster, &[&one, &other]), [ino]);
-    }
 }
 
 #[tokio::test]

@@ -21,6 +21,7 @@ mod sessions;
 mod successors;
 mod volume_commands;
 mod wal_index;
+mod watches;
 mod xattrs;
 
 use std::sync::Arc;

@@ -404,13 +404,19 @@ fn tells_what_happened() {
     let bench = Bench::new();
     let by = bench.local.session();
     let (file, events) = bench.listen(|| bench.mkfile(ROOT_INO, "file"));
-    let entry = |name: &'static str| Event::Entry {
+    let entry = |name: &'static str, cookie, is_removed| Event::Entry {
         parent: ROOT_INO,
         name: name.into(),
+        entry: Dirent {
+            ino: file,
+            kind: FileKind::Regular,
+            cookie,
+        },
+        is_removed,
         by,
     };
     let root = Event::Attr { ino: ROOT_INO, by };
-    assert_eq!(events, [entry("file"), root.clone()]);
+    assert_eq!(events, [entry("file", 3, false), root.clone()]);
     let (_, events) = bench.listen(|| bench.write(file, WriteAt::Append, b"x"));
     assert_eq!(events, [Event::Data { ino: file, by }]);
     let change = AttrChange {
@@ -426,15 +432,15 @@ fn tells_what_happened() {
     assert_eq!(
         events,
         [
-            entry("file"),
-            entry("moved"),
+            entry("file", 3, true),
+            entry("moved", 4, false),
             root.clone(),
             Event::Attr { ino: file, by }
         ]
     );
     let (_, events) = bench.listen(|| bench.unlink(ROOT_INO, "moved"));
     let last = [
-        entry("moved"),
+        entry("moved", 4, true),
         Event::Orphaned { ino: file },
         root,
         Event::Attr { ino: file, by },

@@ -1,0 +1,54 @@
+//! Connects the announcer of [`bramble_posix::watches`] with this machine.
+
+pub mod calls;
+mod process;
+mod programs;
+mod requests;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_posix::watches::{MountHost, Replay, ReplayError, WatchMasks};
+use rustix::time::{ClockId, clock_gettime};
+
+pub(super) use self::process::ReplayCallers;
+use self::process::ReplayProcess;
+use self::programs::Programs;
+pub(super) use self::requests::{REFUSAL, ReplayRequest};
+
+pub(super) struct ThisMachine {
+    programs: Programs,
+    process: ReplayProcess,
+}
+
+impl ThisMachine {
+    pub(super) fn new(mount: PathBuf, device: u64, callers: Arc<ReplayCallers>) -> Self {
+        Self {
+            programs: Programs::new(device),
+            process: ReplayProcess::new(mount, callers),
+        }
+    }
+}
+
+impl MountHost for ThisMachine {
+    fn find_watches(&mut self) -> (Option<WatchMasks>, Duration) {
+        let Some(processes) = programs::process_ids() else {
+            return (None, Duration::ZERO);
+        };
+        let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        let before = used();
+        (
+            self.programs.changed_watches(processes),
+            used().saturating_sub(before),
+        )
+    }
+
+    fn is_anchor(&mut self, name: &[u8]) -> bool {
+        self.programs.is_anchor(name)
+    }
+
+    fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
+        self.process.call(replay)
+    }
+}

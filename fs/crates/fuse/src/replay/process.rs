@@ -1,0 +1,155 @@
+//! The daemon's end of the process that replays calls.
+//!
+//! A thread of the daemon must not wait for the mount: see [`crate::notify_process`].
+
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_posix::watches::{Replay, ReplayError};
+use parking_lot::Mutex;
+use raftstore::clock::{Clock as _, SystemClock};
+
+use super::calls::{COMMAND, PROCESS_NAME};
+use super::programs::process_ids;
+
+const RESTART_PAUSE: Duration = Duration::from_secs(5);
+const EXIT_CHECKS_MAX: u32 = 100;
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Tells the requests of replayed calls from those of programs.
+#[derive(Default)]
+pub(crate) struct ReplayCallers {
+    /// The id of this daemon's process, or 0.
+    own: AtomicU32,
+    /// The processes of earlier daemons. Each may still be in its last call.
+    earlier: Vec<u32>,
+    child: Mutex<ReplayChild>,
+}
+
+#[derive(Default)]
+struct ReplayChild {
+    process: Option<Child>,
+    is_unmounting: bool,
+}
+
+impl ReplayCallers {
+    /// For a daemon that continues a mount. Must be called before it reads a request.
+    pub(crate) fn with_earlier() -> Self {
+        let ids = process_ids().into_iter().flatten().map(i32::cast_unsigned);
+        Self {
+            earlier: ids.filter(|id| has_replay_name(*id)).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_own(&self, thread: u32) -> bool {
+        thread != 0 && thread == self.own.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_earlier(&self, thread: u32) -> bool {
+        // Another program may have got the id since.
+        self.earlier.contains(&thread) && !self.is_own(thread) && has_replay_name(thread)
+    }
+
+    /// Ends the process for good, because its copy of the mount would keep the filesystem in use.
+    pub(crate) fn end(&self) {
+        self.child.lock().is_unmounting = true;
+        self.kill();
+    }
+
+    /// Returns false if the process still waits in a call.
+    fn kill(&self) -> bool {
+        let mut child = self.child.lock();
+        let Some(process) = &mut child.process else {
+            return true;
+        };
+        let _ = process.kill();
+        for _ in 0..EXIT_CHECKS_MAX {
+            if !matches!(process.try_wait(), Ok(None)) {
+                self.own.store(0, Ordering::Release);
+                child.process = None;
+                return true;
+            }
+            std::thread::sleep(EXIT_CHECK_INTERVAL);
+        }
+        false
+    }
+}
+
+fn has_replay_name(process: u32) -> bool {
+    std::fs::read(format!("/proc/{process}/comm"))
+        .is_ok_and(|name| name.trim_ascii_end() == PROCESS_NAME.to_bytes())
+}
+
+/// Starts the process at the first call, and again after it has ended.
+pub(super) struct ReplayProcess {
+    mount: PathBuf,
+    callers: Arc<ReplayCallers>,
+    socket: Option<UnixStream>,
+    next_start: Duration,
+}
+
+impl ReplayProcess {
+    pub(super) fn new(mount: PathBuf, callers: Arc<ReplayCallers>) -> Self {
+        Self {
+            mount,
+            callers,
+            socket: None,
+            next_start: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
+        // Somebody may have killed the process since the last call.
+        let was_running = self.socket.is_some();
+        let answer = self.exchange(replay).or_else(|error| {
+            if was_running {
+                self.exchange(replay)
+            } else {
+                Err(error)
+            }
+        });
+        match answer.map_err(ReplayError::Unavailable)? {
+            0 => Ok(()),
+            errno @ 1.. => Err(ReplayError::Failed(io::Error::from_raw_os_error(errno))),
+            errno => Err(ReplayError::Unavailable(io::Error::from_raw_os_error(-errno))),
+        }
+    }
+
+    fn exchange(&mut self, replay: &Replay) -> io::Result<i32> {
+        let mut socket = self.socket.take().map_or_else(|| self.start(), Ok)?;
+        let message = postcard::to_stdvec(replay).map_err(io::Error::other)?;
+        let len = u16::try_from(message.len()).map_err(io::Error::other)?;
+        socket.write_all(&[&len.to_le_bytes()[..], &message].concat())?;
+        let mut errno = [0; 4];
+        socket.read_exact(&mut errno)?;
+        self.socket = Some(socket);
+        Ok(i32::from_le_bytes(errno))
+    }
+
+    fn start(&mut self) -> io::Result<UnixStream> {
+        // In unit tests, this program is the test harness, which does not know the command.
+        let may_start = !cfg!(test) && SystemClock.monotonic() >= self.next_start && self.callers.kill();
+        let mut child = self.callers.child.lock();
+        if !may_start || child.is_unmounting {
+            return Err(io::Error::other("the process has ended"));
+        }
+        self.next_start = SystemClock.monotonic() + RESTART_PAUSE;
+        let (socket, theirs) = UnixStream::pair()?;
+        let process = Command::new(THIS_PROGRAM)
+            .arg(COMMAND)
+            .arg(&self.mount)
+            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .spawn()?;
+        self.callers.own.store(process.id(), Ordering::Release);
+        child.process = Some(process);
+        Ok(socket)
+    }
+}

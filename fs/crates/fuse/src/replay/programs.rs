@@ -1,0 +1,197 @@
+//! Reads from /proc how programs use the mount, also in containers. This sends the daemon no request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
+use std::path::Path;
+use std::time::Duration;
+
+use bramble_base::mount::mount_table;
+use bramble_posix::watches::WatchMasks;
+use nix::time::ClockId;
+use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::meta::Ino;
+use rustix::fs::{major, minor};
+
+/// Further watches get no events from other nodes.
+const WATCHES_MAX: usize = 262_144;
+/// A burst of events shares one search for anchors.
+const ANCHORS_AGE_MAX: Duration = Duration::from_millis(20);
+
+#[derive(Default)]
+struct ProcessWatches {
+    /// A process that has not run since has the same watches.
+    processor_time: Option<Duration>,
+    watches: Vec<(Ino, u32)>,
+}
+
+pub(super) struct Programs {
+    device: u64,
+    processes: BTreeMap<i32, ProcessWatches>,
+    anchors: BTreeSet<String>,
+    anchors_until: Duration,
+}
+
+/// `None` if /proc is not mounted.
+pub(super) fn process_ids() -> Option<impl Iterator<Item = i32>> {
+    fs::read("/proc/self/comm").ok()?;
+    let entries = fs::read_dir("/proc").ok()?.flatten();
+    Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
+impl Programs {
+    pub(super) fn new(device: u64) -> Self {
+        Self {
+            device,
+            processes: BTreeMap::new(),
+            anchors: BTreeSet::new(),
+            anchors_until: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn changed_watches(&mut self, processes: impl Iterator<Item = i32>) -> Option<WatchMasks> {
+        let mut earlier = std::mem::take(&mut self.processes);
+        let (own, mut has_changed, mut room) = (std::process::id().cast_signed(), false, WATCHES_MAX);
+        for id in processes.filter(|id| *id != own) {
+            let mut process = earlier.remove(&id).unwrap_or_default();
+            let processor_time = processor_time(id);
+            if processor_time.is_none() || processor_time != process.processor_time {
+                let watches = self.watches_of(id, room).unwrap_or_default();
+                has_changed |= watches != process.watches;
+                process = ProcessWatches {
+                    processor_time,
+                    watches,
+                };
+            }
+            room = room.saturating_sub(process.watches.len());
+            self.processes.insert(id, process);
+        }
+        if !has_changed && earlier.values().all(|ended| ended.watches.is_empty()) {
+            return None;
+        }
+        if room == 0 {
+            tracing::warn!(
+                "programs have over {WATCHES_MAX} inotify watches: some miss the changes of other nodes"
+            );
+        }
+        let mut masks = WatchMasks::new();
+        for (ino, mask) in self.processes.values().flat_map(|process| &process.watches) {
+            *masks.entry(*ino).or_default() |= mask;
+        }
+        Some(masks)
+    }
+
+    fn watches_of(&self, process: i32, watches_max: usize) -> io::Result<Vec<(Ino, u32)>> {
+        let mut watches = Vec::new();
+        for entry in fs::read_dir(format!("/proc/{process}/fd"))?.flatten() {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the kernel's state, which can have megabytes"
+            )]
+            if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "anon_inode:inotify")
+                && let Ok(list) =
+                    File::open(format!("/proc/{process}/fdinfo/{}", entry.file_name().display()))
+            {
+                let lines = BufReader::new(list).lines().map_while(Result::ok);
+                let found = lines.filter_map(|line| parse_watch(&line, self.device));
+                watches.extend(found.take(watches_max - watches.len()));
+            }
+        }
+        Ok(watches)
+    }
+
+    pub(super) fn is_anchor(&mut self, name: &[u8]) -> bool {
+        if SystemClock.monotonic() > self.anchors_until {
+            let Some(processes) = process_ids() else {
+                return true;
+            };
+            self.anchors = self.find_anchors(processes);
+            self.anchors_until = SystemClock.monotonic() + ANCHORS_AGE_MAX;
+        }
+        self.anchors.contains(&*String::from_utf8_lossy(name))
+    }
+
+    fn find_anchors(&self, processes: impl Iterator<Item = i32>) -> BTreeSet<String> {
+        let device = format!("{}:{}", major(self.device), minor(self.device));
+        let (mut paths, mut views) = (Vec::new(), BTreeSet::new());
+        for id in processes {
+            let link = |name| {
+                Some(
+                    fs::read_link(format!("/proc/{id}/{name}"))
+                        .ok()?
+                        .to_string_lossy()
+                        .into_owned(),
+                )
+            };
+            // A thread of the kernel has no program.
+            let Some(program) = link("exe") else {
+                continue;
+            };
+            let root = link("root");
+            paths.extend([Some(program), link("cwd"), root.clone()].into_iter().flatten());
+            let view = (link("ns/mnt"), root);
+            if !views.contains(&view)
+                && let Ok(table) = mount_table::read(Path::new(&format!("/proc/{id}/mountinfo")))
+            {
+                views.insert(view);
+                paths.extend(mounted_paths(&table, &device));
+            }
+        }
+        paths
+            .iter()
+            .flat_map(|path| path.split('/'))
+            .map(str::to_owned)
+            .collect()
+    }
+}
+
+/// The paths in the filesystem `device` that are bound elsewhere, or have a mount on them.
+fn mounted_paths(table: &str, device: &str) -> Vec<String> {
+    let own: Vec<_> = mount_table::entries(table)
+        .filter(|mount| mount.device == device)
+        .collect();
+    let below =
+        mount_table::entries(table).filter(|mount| own.iter().any(|parent| parent.id == mount.parent_id));
+    below
+        .map(|mount| mount.point())
+        .chain(own.iter().map(|mount| mount.root()))
+        .collect()
+}
+
+fn processor_time(process: i32) -> Option<Duration> {
+    // Linux derives the number of a process's clock from its id. The 2 selects nanoseconds.
+    ClockId::from_raw(!process << 3 | 2)
+        .now()
+        .ok()
+        .map(Duration::from)
+}
+
+fn parse_watch(line: &str, device: u64) -> Option<(Ino, u32)> {
+    let fields = line.strip_prefix("inotify ")?.split(' ');
+    let number =
+        |name| u64::from_str_radix(fields.clone().find_map(|field| field.strip_prefix(name))?, 16).ok();
+    let is_here = number("sdev:")? == u64::from(major(device)) << 20 | u64::from(minor(device));
+    is_here.then_some((number("ino:")?, u32::try_from(number("mask:")?).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::makedev;
+
+    use super::*;
+
+    #[test]
+    fn only_watches_of_this_filesystem_count() {
+        let line = "inotify wd:1 ino:2a sdev:12c mask:108 ignored_mask:0 fhandle-bytes:c";
+        assert_eq!(parse_watch(line, makedev(0, 300)), Some((42, 0x108)));
+        assert_eq!(parse_watch(line, makedev(1, 44)), None);
+        assert_eq!(parse_watch("ino:\t1057", makedev(0, 300)), None);
+    }
+
+    #[test]
+    fn bound_directories_and_mount_points_are_anchors() {
+        let table = "1 0 8:1 / / rw - ext4 sda rw\n2 1 0:42 /volumes/web /www rw - fuse.bramble bramble rw\n\
+                     3 2 0:50 / /www/cache rw - tmpfs none rw\n4 1 0:51 / /tmp rw - tmpfs none rw\n";
+        assert_eq!(mounted_paths(table, "0:42"), ["/www/cache", "/volumes/web"]);
+    }
+}

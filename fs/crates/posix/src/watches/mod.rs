@@ -1,0 +1,89 @@
+//! Gives inotify watchers on this node the changes of other nodes.
+//!
+//! The kernel makes events only for calls on its own mount. So a process of the daemon *replays* each change there, and
+//! the daemon confirms the call without changing anything. See docs/design/watchers.md.
+
+mod announcer;
+mod changes;
+mod events;
+mod index;
+mod replay;
+mod scan_schedule;
+mod writers;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftstore::meta::Ino;
+use serde::{Deserialize, Serialize};
+
+pub use self::announcer::Announcer;
+pub use self::changes::RemoteChanges;
+pub(super) use self::replay::ReplayState;
+pub use self::writers::RemoteWriters;
+
+/// A name in the root directory that only replayed calls see.
+pub const SCRATCH_NAME: &str = ".bramble-replay";
+
+/// For each watched inode, the events that its watchers want, as inotify's mask.
+pub type WatchMasks = BTreeMap<Ino, u32>;
+
+/// A name in a directory. An empty name means the inode `parent` itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryPath {
+    pub parent: Ino,
+    pub name: Bytes,
+}
+
+impl EntryPath {
+    fn itself(ino: Ino) -> Self {
+        Self {
+            parent: ino,
+            name: Bytes::new(),
+        }
+    }
+}
+
+/// A call on the local mount that changes only the kernel's state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Replay {
+    Create {
+        path: EntryPath,
+        is_directory: bool,
+    },
+    Delete {
+        path: EntryPath,
+        is_directory: bool,
+    },
+    Move {
+        from: EntryPath,
+        to: EntryPath,
+    },
+    Modify(EntryPath),
+    Attrib(EntryPath),
+    CloseWrite(EntryPath),
+    /// Makes the kernel ask for a name that it has cached.
+    Revalidate(EntryPath),
+    /// Makes the kernel drop a cached name of an orphan. The orphan's watchers get IN_DELETE_SELF.
+    Evict(Ino),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReplayError {
+    #[error("the call has failed: {0}")]
+    Failed(std::io::Error),
+    #[error("cannot make calls on the mount: {0}")]
+    Unavailable(std::io::Error),
+}
+
+/// The machine that has the mount. Its methods block.
+pub trait MountHost: Send + 'static {
+    /// Returns the present watches if they have changed, and the processor time of the search.
+    fn find_watches(&mut self) -> (Option<WatchMasks>, Duration);
+
+    /// Whether the path of a mount, a working directory or a running program may contain this name.
+    fn is_anchor(&mut self, name: &[u8]) -> bool;
+
+    fn call(&mut self, replay: &Replay) -> Result<(), ReplayError>;
+}

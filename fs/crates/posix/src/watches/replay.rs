@@ -1,0 +1,172 @@
+//! Answers the requests of replayed calls. No function here changes the filesystem.
+//!
+//! The kernel may cache none of these answers, so every other program asks again and gets the truth.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bramble_backend::CachedAnswer;
+use parking_lot::Mutex;
+use raftstore::meta::{FileKind, Ino, Inode, ROOT_INO, Refusal};
+use tokio::sync::watch;
+
+use super::{EntryPath, Replay, SCRATCH_NAME};
+use crate::vfs::present;
+use crate::{FsError, Vfs};
+
+/// A phantom is an inode that only replayed calls see. All files share this one.
+pub(super) const PHANTOM_FILE: Ino = Ino::MAX - 1;
+/// The kernel allows a directory only one name, so each gets its own number from here on.
+pub(super) const FIRST_PHANTOM: Ino = 0xffff << 48;
+
+/// The replay in progress.
+#[derive(Debug, Clone)]
+pub(super) struct ReplayStage {
+    pub(super) replay: Replay,
+    /// The inode that the call moves, creates or removes: a phantom, or the real one.
+    pub(super) subject: Ino,
+    /// No program depends on the names that the kernel has cached of these inodes.
+    pub(super) unanchored: Vec<Ino>,
+    pub(super) unanchored_until: Duration,
+    /// The names for which this call has got an invented answer.
+    pub(super) invented: Vec<EntryPath>,
+}
+
+impl Replay {
+    /// The names that the call removes, and adds.
+    pub(super) fn changed_paths(&self) -> [Option<&EntryPath>; 2] {
+        match self {
+            Self::Create { path, .. } => [None, Some(path)],
+            Self::Delete { path, .. } => [Some(path), None],
+            Self::Move { from, to } => [Some(from), Some(to)],
+            _ => [None, None],
+        }
+    }
+
+    fn touched_path(&self) -> Option<&EntryPath> {
+        match self {
+            Self::Modify(path) | Self::Attrib(path) | Self::CloseWrite(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = &EntryPath> {
+        let paths = self.changed_paths().into_iter().chain([self.touched_path()]);
+        paths.flatten().filter(|path| !path.name.is_empty())
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ReplayState {
+    pub(super) stage: Mutex<Option<ReplayStage>>,
+    /// The file whose size a replayed call is giving to the kernel.
+    pub(super) sized: watch::Sender<Option<Ino>>,
+    /// The kernel finds no path to this directory, so it appears once under [`SCRATCH_NAME`].
+    removed_directory: Mutex<Option<Ino>>,
+    pub(super) has_path_walk: AtomicBool,
+}
+
+impl ReplayState {
+    pub(crate) fn note_path_walk(&self) {
+        self.has_path_walk.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the replay in progress would fail if the kernel cached this answer.
+    pub(crate) fn needs_lookup(&self, answer: &CachedAnswer) -> bool {
+        let stage = self.stage.lock();
+        let mut paths = stage.iter().flat_map(|stage| stage.replay.paths());
+        paths.any(|path| answer.is_of_name(path.parent, &path.name))
+    }
+
+    /// The kernel takes the size from the reply to a setattr even if it knows a newer one. So newer ones wait.
+    pub(crate) async fn wait_for_size(&self, ino: Ino) {
+        if *self.sized.borrow() == Some(ino) {
+            let _ = self.sized.subscribe().wait_for(|sized| *sized != Some(ino)).await;
+        }
+    }
+}
+
+impl Vfs {
+    /// `None` calls the name missing. After an error, the kernel must keep the name that it has cached.
+    pub async fn replay_lookup(&self, path: EntryPath) -> Result<Option<Inode>, FsError> {
+        match self.replayed_ino(path)? {
+            Some(ino) => self.replay_getattr(ino).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn replayed_ino(&self, path: EntryPath) -> Result<Option<Ino>, FsError> {
+        let reader = self.backend.reader();
+        let removed = self.replay.removed_directory.lock().take();
+        match &path.name[..] {
+            b"." => return Ok(Some(path.parent)),
+            b".." => {
+                let parent = present(&reader, path.parent)?.parent;
+                *self.replay.removed_directory.lock() = (parent == 0).then_some(path.parent);
+                return Ok(Some(parent).filter(|parent| *parent != 0));
+            }
+            name if name == SCRATCH_NAME.as_bytes() && removed.is_some() => return Ok(removed),
+            _ => {}
+        }
+        let entry = reader.lookup(path.parent, &path.name)?;
+        let cached = entry.map(|entry| entry.ino).filter(|ino| self.kernel_has(*ino));
+        let mut stage = self.replay.stage.lock();
+        let stage = stage.as_mut().ok_or(Refusal::Busy)?;
+        let [is_removed, is_added] = stage.replay.changed_paths().map(|changed| changed == Some(&path));
+        if is_removed || is_added {
+            // An invented answer makes the kernel drop the real name, with all mounts below it.
+            let is_checked = self.clock.monotonic() <= stage.unanchored_until;
+            if cached.is_some_and(|ino| !is_checked || !stage.unanchored.contains(&ino)) {
+                return Err(Refusal::Busy.into());
+            }
+            stage.invented.push(path);
+            return Ok(is_removed.then_some(stage.subject));
+        }
+        if stage.replay.touched_path() == Some(&path) {
+            return Ok(cached.or(Some(stage.subject)));
+        }
+        // The call passes through directories. Another file would only cost a lease.
+        let directory = entry.filter(|entry| entry.kind == FileKind::Directory);
+        Ok(cached.or(directory.map(|entry| entry.ino)))
+    }
+
+    pub async fn replay_getattr(&self, ino: Ino) -> Result<Inode, FsError> {
+        let reader = self.backend.reader();
+        if ino >= FIRST_PHANTOM {
+            let kind = if ino == PHANTOM_FILE {
+                FileKind::Regular
+            } else {
+                FileKind::Directory
+            };
+            return Ok(Inode {
+                ino,
+                kind,
+                mode: 0o600,
+                uid: 0,
+                size: 0,
+                ..present(&reader, ROOT_INO)?
+            });
+        }
+        let mut inode = present(&reader, ino)?;
+        // An old size would cut the reads of other programs. A directory's lease would cost its writer a commit for
+        // each event, and a removed file that is not open has no readers.
+        if inode.kind == FileKind::Regular && (inode.nlink > 0 || self.open.is_open(ino)) {
+            inode = self.getattr(ino).await?;
+        }
+        Ok(self.for_kernel(inode).await)
+    }
+
+    pub async fn replay_setattr(&self, ino: Ino) -> Result<Inode, FsError> {
+        let inode = self.replay_getattr(ino).await?;
+        self.replay.sized.send_replace(Some(ino));
+        Ok(self.backend.reader().inode(ino)?.unwrap_or(inode))
+    }
+
+    /// Confirms a change of names, and returns its inode. Fails if the kernel would act on a name from its cache.
+    pub fn replay_name_change(&self) -> Result<Ino, FsError> {
+        let stage = self.replay.stage.lock();
+        let is_invented =
+            |stage: &&ReplayStage| stage.replay.paths().all(|path| stage.invented.contains(path));
+        Ok(stage.as_ref().filter(is_invented).ok_or(Refusal::Busy)?.subject)
+    }
+}
