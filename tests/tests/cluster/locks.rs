@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::sys::{RangeLock, lock_range, try_lock_range};
-use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::run::try_sh;
+use bramble_tests::sys::{MappedFile, RangeLock, lock_range, try_lock_range};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, wait_for, wait_for_value};
 use rustix::fs::{FlockOperation, flock};
 
 /// Adds one to the number in a file. Without a lock, concurrent increments would be lost.
@@ -198,4 +199,88 @@ fn a_waiting_lock_can_be_interrupted() {
     flock(&held, FlockOperation::Unlock).unwrap();
     let next = cluster.node(1).open("interrupt/file");
     flock(&next, FlockOperation::NonBlockingLockExclusive).expect("no lock is left of the interrupted one");
+}
+
+#[test]
+fn a_lock_is_free_after_its_close_while_mapped_pages_are_written() {
+    const MAPPED_BYTES: usize = 8 << 20;
+    let cluster = Cluster::shared("closed_lock");
+    let (dir, mapped) = (cluster.dir(0), cluster.node(0).open("closed_lock/mapped"));
+    mapped.set_len(MAPPED_BYTES as u64).unwrap();
+    fs::write(dir.join("job"), "").unwrap();
+    let try_here = |writes| {
+        let file = File::options()
+            .read(true)
+            .write(writes)
+            .open(dir.join("job"))
+            .unwrap();
+        flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()
+    };
+    let mut pages = MappedFile::new(&mapped, MAPPED_BYTES, true).unwrap();
+    let jobs: [&dyn Fn() -> bool; 3] = [
+        &|| try_sh(&dir, "flock -n job true").status.success(),
+        &|| try_here(false),
+        &|| try_here(true),
+    ];
+    let mut refusals = [0; 3];
+    for job in (0..3).cycle().take(brief_or_full(6, 60)) {
+        // With gaps, so that each page is a request.
+        (0..MAPPED_BYTES)
+            .step_by(8192)
+            .for_each(|at| pages.write(at, &[1]));
+        thread::scope(|scope| {
+            let sync = scope.spawn(|| mapped.sync_data().unwrap());
+            while !sync.is_finished() {
+                refusals[job] += u32::from(!jobs[job]());
+            }
+        });
+    }
+    assert_eq!(
+        refusals, [0; 3],
+        "after an exit, a reader's close, and a writer's close"
+    );
+
+    // The process that took this lock has ended, but the shell has the file open.
+    let start = Instant::now();
+    sh(&dir, "exec 9>job; flock 9; if flock -n job true; then exit 1; fi");
+    let took = start.elapsed();
+    assert_in_time!(took < Duration::from_secs(4), "the refusal took {took:?}");
+}
+
+#[test]
+fn status_names_a_directory_that_two_nodes_have_locked() {
+    let cluster = Cluster::own(
+        "directory_locks",
+        Options {
+            parents: true,
+            ..Options::default()
+        },
+    );
+    let lock = |node: usize, name: &str, operation| {
+        let path = cluster.node(node).path(name);
+        fs::create_dir_all(&path).unwrap();
+        let directory = File::open(path).unwrap();
+        flock(&directory, operation).unwrap();
+        directory
+    };
+    let expect_warnings = |expected: [usize; 4]| {
+        wait_for_value("the warnings", Duration::from_secs(60), expected, || {
+            let status = cluster.node(2).status_text();
+            ["both", "mixed", "shared", "alone"].map(|name| status.matches(&format!("\"/{name}/\"")).count())
+        });
+    };
+    let _alone = lock(0, "alone", FlockOperation::LockExclusive);
+    let _shared = [0, 1].map(|node| lock(node, "shared", FlockOperation::LockShared));
+    let [closed, _second] = [0, 1].map(|node| lock(node, "both", FlockOperation::LockExclusive));
+    let unlocked = lock(0, "mixed", FlockOperation::LockShared);
+    let _writer = lock(1, "mixed", FlockOperation::LockExclusive);
+    expect_warnings([2, 2, 0, 0]);
+
+    // The next daemon must withdraw one lock of its predecessor, and find the other.
+    drop(closed);
+    cluster.node(0).crash();
+    cluster.wait_healthy();
+    expect_warnings([0, 2, 0, 0]);
+    flock(&unlocked, FlockOperation::Unlock).unwrap();
+    expect_warnings([0; 4]);
 }

@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 
 use super::calling_thread::CallingThread;
 use super::convert;
+use super::kernel_locks::KernelLocks;
 use super::lock_processes::LockProcesses;
 use super::readers::{Readers, has_request};
 use super::replay::{REFUSAL, ReplayCallers, ReplayRequest};
@@ -80,6 +81,7 @@ pub(super) struct BrambleFilesystem {
     tasks: Tasks,
     replayers: Arc<ReplayCallers>,
     lock_processes: Arc<LockProcesses>,
+    kernel_locks: Arc<KernelLocks>,
     /// Whether files that are opened for writing bypass the kernel's page cache.
     direct: bool,
 }
@@ -87,6 +89,7 @@ pub(super) struct BrambleFilesystem {
 impl BrambleFilesystem {
     pub(super) fn new(
         vfs: Arc<Vfs>,
+        path: &Path,
         runtime: Handle,
         log: Arc<MountLog>,
         replayers: Arc<ReplayCallers>,
@@ -95,6 +98,7 @@ impl BrambleFilesystem {
         let _context = runtime.enter();
         Self {
             lock_processes: LockProcesses::new(vfs.clone()),
+            kernel_locks: KernelLocks::new(vfs.clone(), path),
             vfs,
             readers: Readers::default(),
             tasks: Tasks::new(runtime.clone(), log),
@@ -848,11 +852,15 @@ impl Filesystem for BrambleFilesystem {
             exclusive: typ == libc::F_WRLCK,
             range: convert::lock_range(start, end),
         };
+        let (kernel_locks, thread) = (self.kernel_locks.clone(), req.pid());
         self.serve(
             CallKind::Lock,
             req,
             reply,
-            |vfs| async move { vfs.get_lock(&request).await },
+            |vfs| async move {
+                kernel_locks.await_release(&request, thread).await?;
+                vfs.get_lock(&request).await
+            },
             move |reply, found| match found {
                 None => reply.locked(start, end, libc::F_UNLCK, 0),
                 Some(lock) => {
@@ -900,6 +908,7 @@ impl Filesystem for BrambleFilesystem {
             range: convert::lock_range(start, end),
         };
         let (vfs, processes) = (self.vfs.clone(), self.lock_processes.clone());
+        let kernel_locks = self.kernel_locks.clone();
         let (thread, interrupt) = (CallingThread(req.pid()), Arc::new(Notify::new()));
         let policy = InterruptPolicy::Notify(thread, interrupt.clone());
         let work = async move {
@@ -910,6 +919,7 @@ impl Filesystem for BrambleFilesystem {
             if sleep {
                 vfs.lock_until(request, interrupt.notified()).await
             } else {
+                kernel_locks.await_release(&request, thread.0).await?;
                 vfs.lock(request, false).await
             }
         };

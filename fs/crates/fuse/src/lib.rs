@@ -7,6 +7,7 @@
 mod calling_thread;
 mod convert;
 mod filesystem;
+mod kernel_locks;
 mod lock_processes;
 mod mount;
 mod notifier;

@@ -60,9 +60,10 @@ pub struct MountParts {
 }
 
 impl MountParts {
-    fn filesystem(&self, replayers: &Arc<ReplayCallers>, direct: bool) -> BrambleFilesystem {
+    fn filesystem(&self, path: &Path, replayers: &Arc<ReplayCallers>, direct: bool) -> BrambleFilesystem {
         BrambleFilesystem::new(
             self.vfs.clone(),
+            path,
             self.runtime.clone(),
             self.log.clone(),
             replayers.clone(),
@@ -119,7 +120,7 @@ pub fn mount(parts: MountParts, path: &Path, options: MountOptions) -> Result<Mo
     }
     let path = mount_point::prepare(path)?;
     let replayers = Arc::default();
-    let filesystem = parts.filesystem(&replayers, options.direct_writes);
+    let filesystem = parts.filesystem(&path, &replayers, options.direct_writes);
     let session =
         Session::new(filesystem, &path, &config(options)).map_err(|error| explain(&path, &error))?;
     if let Some(negotiated) = session.negotiated() {
@@ -167,7 +168,7 @@ pub fn continue_mount(
     let direct = options.direct_writes && may_bypass_cache(negotiated.kernel_capabilities);
     parts.vfs.invalidations().attach();
     let replayers = Arc::new(ReplayCallers::with_earlier());
-    let filesystem = parts.filesystem(&replayers, direct);
+    let filesystem = parts.filesystem(path, &replayers, direct);
     // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
     nix::unistd::write(&device, &notifier::repeat_requests())
         .map_err(|error| explain(path, &error.into()))?;

@@ -13,6 +13,7 @@ mod invalidate;
 mod kernel_inodes;
 mod listings;
 mod lock;
+mod lock_directories;
 mod lock_table;
 mod mapped_pages;
 mod name_search;
@@ -51,6 +52,7 @@ pub use error::FsError;
 pub use invalidate::Invalidations;
 pub use kernel_inodes::KernelInodes;
 pub use lock::LockRequest;
+pub use lock_directories::DirectoryLock;
 pub use open_inodes::OpenInodes;
 pub use space::Seek;
 pub use types::{

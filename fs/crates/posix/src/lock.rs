@@ -179,6 +179,21 @@ impl Vfs {
         }
     }
 
+    /// Returns the lock that blocks `request`, if a program on this node holds it and may have closed its file.
+    pub fn closing_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        let lock = self.lock_of(request);
+        Ok(self.conflicting(request.ino, &lock)?.filter(|held| {
+            held.owner.session == lock.owner.session
+                && self.locks.may_be_closed(LockHolder::of(request.ino, held.owner))
+        }))
+    }
+
+    /// Whether a lock or an unlock of this owner on this node is in progress.
+    #[must_use]
+    pub fn is_changing_locks(&self, ino: Ino, owner: LockOwner) -> bool {
+        self.locks.is_active(LockHolder::of(ino, owner))
+    }
+
     /// Releases the owner's locks on the range. Continues in the background if the future is dropped.
     pub async fn unlock(&self, request: &LockRequest) -> Result<(), FsError> {
         self.release_locks(request.holder(), request.range).await
@@ -309,15 +324,23 @@ impl Vfs {
         .await
     }
 
-    fn lock_of(&self, request: &LockRequest) -> Lock {
+    pub(super) fn lock_of(&self, request: &LockRequest) -> Lock {
         request.lock(self.backend.session())
+    }
+
+    /// `status` has its own warning for metadata that cannot be read, so this returns no error.
+    pub(super) fn node_name_of(&self, owner: LockOwner) -> Option<String> {
+        let reader = self.backend.reader();
+        let id = reader.session(owner.session).ok()??.node;
+        let node = reader.nodes().ok()?.into_iter().find(|node| node.id == id)?;
+        Some(node.owner().unwrap_or(&node.name).to_owned())
     }
 
     fn conflicting(&self, ino: Ino, lock: &Lock) -> Result<Option<Lock>, FsError> {
         Ok(self.backend.reader().file_locks(ino)?.blocker(lock))
     }
 
-    fn holds(&self, ino: Ino, owner: LockOwner) -> Result<bool, FsError> {
+    pub(super) fn holds(&self, ino: Ino, owner: LockOwner) -> Result<bool, FsError> {
         Ok(self.backend.reader().file_locks(ino)?.has_owner(owner))
     }
 }

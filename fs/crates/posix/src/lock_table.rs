@@ -5,6 +5,7 @@
 //! conflicting waiters on this node, only the first one asks the cluster.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bramble_backend::LossMark;
@@ -20,6 +21,8 @@ use super::{FsError, LockRange};
 const DEADLOCK_DEPTH_MAX: usize = 64;
 /// Inodes on which other nodes are known to want a lock. Forgetting one costs only fairness.
 const WANTED_MAX: usize = 1024;
+/// The handle of locks that the node takes for itself. No program relies on them.
+pub(super) const NO_HANDLE: u64 = u64::MAX;
 
 /// An owner of locks on this node, for one inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,12 +43,13 @@ impl LockHolder {
         (self.ino, self.kind, self.token)
     }
 
-    fn first(ino: Ino) -> Self {
-        Self {
+    fn all_of(ino: Ino) -> Range<Self> {
+        let first = |ino| Self {
             ino,
             kind: LockKind::Posix,
             token: 0,
-        }
+        };
+        first(ino)..first(ino.saturating_add(1))
     }
 }
 
@@ -57,6 +61,8 @@ struct LockHolderState {
     logged_handle: u64,
     /// The session under which it may hold locks. `None` if it holds none.
     session: Option<SessionId>,
+    /// A process has closed a descriptor of the file since its last lock request.
+    saw_close: bool,
     /// Its requests in progress.
     users: u32,
     turn: Arc<Turn<()>>,
@@ -110,8 +116,7 @@ struct LockTableState {
 
 impl LockTableState {
     fn of_inode(&self, ino: Ino) -> impl Iterator<Item = (&LockHolder, &LockHolderState)> {
-        self.held
-            .range(LockHolder::first(ino)..LockHolder::first(ino.saturating_add(1)))
+        self.held.range(LockHolder::all_of(ino))
     }
 
     fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
@@ -161,10 +166,12 @@ impl LockTable {
             handle,
             logged_handle: handle,
             session: None,
+            saw_close: false,
             users: 0,
             turn: Arc::default(),
         });
         held.handle = handle;
+        held.saw_close = false;
         held.users += 1;
         Some(ActiveHolder {
             holder,
@@ -193,6 +200,28 @@ impl LockTable {
             .filter(|(_, held)| held.handle == handle)
             .map(|(holder, _)| *holder)
             .collect()
+    }
+
+    pub(super) fn holders_without_handle(&self) -> Vec<LockHolder> {
+        let inner = self.lock();
+        let found = inner.held.iter().filter(|(_, held)| held.handle == NO_HANDLE);
+        found.map(|(holder, _)| *holder).collect()
+    }
+
+    /// Whether the holder's file may have no descriptor. The kernel reports only the close of a writable one at once.
+    pub(super) fn may_be_closed(&self, holder: LockHolder) -> bool {
+        let inner = self.lock();
+        inner.held.get(&holder).is_some_and(|held| {
+            held.saw_close
+                || inner
+                    .open
+                    .get(holder.ino, held.handle)
+                    .is_some_and(|open| !open.writes)
+        })
+    }
+
+    pub(super) fn is_active(&self, holder: LockHolder) -> bool {
+        self.lock().held.get(&holder).is_some_and(|held| held.users > 0)
     }
 
     /// Whether `holder` takes fcntl locks, and `handle` is open for reading only.
@@ -253,6 +282,7 @@ impl LockTable {
                 handle: *handle,
                 logged_handle: *handle,
                 session: earlier.session,
+                saw_close: true,
                 users: 0,
                 turn: Arc::default(),
             };
@@ -318,7 +348,11 @@ impl LockTable {
     /// A process closed a descriptor of the file. POSIX releases its locks then, so it relies on none of
     /// them.
     pub(super) fn owner_closed(&self, ino: Ino, token: u64) {
-        if let Some(lost) = self.lock().lost.get_mut(&ino) {
+        let mut inner = self.lock();
+        for (_, held) in inner.held.range_mut(LockHolder::all_of(ino)) {
+            held.saw_close = true;
+        }
+        if let Some(lost) = inner.lost.get_mut(&ino) {
             lost.owners.remove(&token);
         }
     }
@@ -333,7 +367,7 @@ impl LockTable {
                 continue;
             }
             held.session = None;
-            if inner.open.of_inode(holder.ino).next().is_some() {
+            if held.handle != NO_HANDLE && inner.open.of_inode(holder.ino).next().is_some() {
                 let lost = inner.lost.entry(holder.ino).or_default();
                 lost.session = session;
                 lost.owners.insert(holder.token);

@@ -63,6 +63,7 @@ impl Vfs {
         }
         opening.succeed();
         let handle = self.new_handle(ino, false, self.locks.last_ended_session());
+        self.directory_locks.opened(ino, handle);
         let cache = self
             .listings
             .opened(&inode, handle, |ino| self.locks.handles_of(ino));
@@ -169,6 +170,7 @@ impl Vfs {
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {
         self.listings.closed(ino, handle);
+        self.directory_locks.closed(handle);
         self.close(ino, handle);
     }
 

@@ -21,6 +21,7 @@ use raftstore::meta::{
 use super::free_space::SpaceAccount;
 use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
+use super::lock_directories::DirectoryLocks;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
 use super::open_handles::OpenHandle;
@@ -125,6 +126,7 @@ pub struct Vfs {
     pub(super) limits: PosixLimits,
     pub(super) open: Arc<OpenInodes>,
     pub(super) locks: Arc<LockTable>,
+    pub(super) directory_locks: DirectoryLocks,
     invalidations: Arc<Invalidations>,
     notifier: OnceLock<Arc<dyn KernelNotifier>>,
     pub(super) mapped_pages: MappedPages,
@@ -153,6 +155,7 @@ impl Vfs {
         Arc::new(Self {
             locks: Arc::new(LockTable::new(limits.lock_owners_max, log)),
             invalidations: Arc::new(Invalidations::new(limits.cached_inodes_max)),
+            directory_locks: DirectoryLocks::default(),
             notifier: OnceLock::new(),
             mapped_pages: MappedPages::default(),
             read_ahead: ReadAhead::default(),
@@ -180,6 +183,7 @@ impl Vfs {
             self.open.begin_open(*ino).succeed();
             if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
                 self.listings.take_over(*ino);
+                self.directory_locks.opened(*ino, *handle);
             }
             let open = OpenHandle {
                 writes: open.writes,

@@ -98,17 +98,15 @@ impl Vfs {
     #[must_use]
     pub fn wal_warnings(&self) -> Vec<String> {
         let files = self.wal_indexes.0.lock().clone();
-        let (reader, now) = (self.backend.reader(), self.clock.monotonic());
+        let now = self.clock.monotonic();
         // `status` has another warning for metadata that cannot be read.
         let warning = |file: IndexCandidate| {
             let (_, database) = file.refusal.filter(|(at, _)| now < *at + WARNING_TIME)?;
             let held = self.foreign_in_use_lock(file.ino).ok()??;
-            let holder = reader.session(held.owner.session).ok()??.node;
-            let node = reader.nodes().ok()?.into_iter().find(|node| node.id == holder)?;
             Some(format!(
                 "a program cannot use the SQLite database {database}, because {} uses it in WAL mode. Run all its \
                  programs on one node, or use `PRAGMA journal_mode=DELETE`",
-                node.owner().unwrap_or(&node.name)
+                self.node_name_of(held.owner)?
             ))
         };
         let mut warnings: Vec<_> = files

@@ -61,6 +61,7 @@ impl DaemonState for ThisDaemon {
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
+        warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
         warnings
     }
 }
