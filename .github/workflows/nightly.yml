@@ -28,6 +28,7 @@ jobs:
           - full aged
           - full monitoring
           - full sites
+          - full traefik
           - full backups
           - full spare-card
           - full upgrade
@@ -47,8 +48,8 @@ jobs:
       - name: Choose the small WordPress, because the large one needs 35 GB
         if: matrix.command == 'full sites'
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
-      - name: Install micromamba, which fetches the S3 server
-        if: matrix.command == 'full backups'
+      - name: Install micromamba, which fetches the S3 server and Traefik
+        if: matrix.command == 'full backups' || matrix.command == 'full traefik'
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

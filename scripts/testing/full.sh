@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites backups spare-card upgrade arm64 guests install"
+FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites traefik backups spare-card upgrade arm64 guests install"
 
 # Goes on after a failed part, because a run takes hours.
 full() {
@@ -55,6 +55,7 @@ full_cluster() {
         measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
         sites) install_sites ;;
+        traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)
             [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
             [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
@@ -77,9 +78,20 @@ install_sites() {
     (cd "$BRAMBLE_TEST_WORDPRESS" && apt-get -qq download wordpress wordpress-theme-twentytwentythree)
 }
 
+# install_from_conda PACKAGE DIRECTORY
+install_from_conda() {
+    command -v micromamba >/dev/null || die "$1 comes from conda-forge: install micromamba"
+    micromamba create --yes --quiet --prefix "$2" --channel conda-forge "$1"
+}
+
+install_traefik() {
+    export BRAMBLE_TEST_TRAEFIK="$CARGO_TARGET_DIR/traefik/bin/traefik"
+    rm -rf "$CARGO_TARGET_DIR/traefik"
+    install_from_conda traefik "$CARGO_TARGET_DIR/traefik"
+}
+
 # Only unpacks the packages: two versions of restic cannot be installed, and an installed sshd would start at each boot.
 unpack_backup_tools() {
-    command -v micromamba >/dev/null || die "the S3 server comes from conda-forge: install micromamba"
     want_packages debian-archive-keyring libwrap0 openssh-client
     tools=$CARGO_TARGET_DIR/backup-tools
     export BRAMBLE_TEST_BACKUP_TOOLS="$tools"
@@ -96,7 +108,7 @@ unpack_backup_tools() {
         apt-get "$@" download restic
         dpkg -x ./*.deb .
     ); done
-    micromamba create --yes --quiet --prefix "$tools/conda" --channel conda-forge rclone
+    install_from_conda rclone "$tools/conda"
 }
 
 # Builds the newest release in CHANGELOG.md that has another version. Its heading names its commit, or it has a tag.

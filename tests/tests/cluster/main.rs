@@ -69,5 +69,6 @@ mod upgrades;
 mod vip;
 mod volumes;
 mod watchers;
+mod watchers_traefik;
 mod web;
 mod wordpress;

@@ -90,11 +90,11 @@ fn wait_for_text(node: &Node, path: &str, text: &str) -> String {
 }
 
 /// A program that runs until this value is dropped.
-struct Background(Child);
+pub(super) struct Background(Child);
 
 impl Background {
     /// The janitor ends the program only if an argument names a directory of the cluster.
-    fn start(cluster: &Cluster, command: &mut Command) -> Self {
+    pub(super) fn start(cluster: &Cluster, command: &mut Command) -> Self {
         let child = command.spawn().unwrap();
         cluster.janitor().add_pid(child.id());
         Self(child)
