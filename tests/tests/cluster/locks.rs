@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::run::try_sh;
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range, try_lock_range};
 use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, wait_for, wait_for_value};
 use rustix::fs::{FlockOperation, flock};
@@ -204,37 +203,49 @@ fn a_waiting_lock_can_be_interrupted() {
 #[test]
 fn a_lock_is_free_after_its_close_while_mapped_pages_are_written() {
     const MAPPED_BYTES: usize = 8 << 20;
+    const JOBS: u32 = 30;
     let cluster = Cluster::shared("closed_lock");
     let (dir, mapped) = (cluster.dir(0), cluster.node(0).open("closed_lock/mapped"));
     mapped.set_len(MAPPED_BYTES as u64).unwrap();
     fs::write(dir.join("job"), "").unwrap();
-    let try_here = |writes| {
-        let file = File::options()
-            .read(true)
-            .write(writes)
-            .open(dir.join("job"))
-            .unwrap();
-        flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()
-    };
-    let mut pages = MappedFile::new(&mapped, MAPPED_BYTES, true).unwrap();
-    let jobs: [&dyn Fn() -> bool; 3] = [
-        &|| try_sh(&dir, "flock -n job true").status.success(),
-        &|| try_here(false),
-        &|| try_here(true),
-    ];
-    let mut refusals = [0; 3];
-    for job in (0..3).cycle().take(brief_or_full(6, 60)) {
-        // With gaps, so that each page is a request.
-        (0..MAPPED_BYTES)
-            .step_by(8192)
-            .for_each(|at| pages.write(at, &[1]));
-        thread::scope(|scope| {
-            let sync = scope.spawn(|| mapped.sync_data().unwrap());
-            while !sync.is_finished() {
-                refusals[job] += u32::from(!jobs[job]());
-            }
+    let count_here = |writes| {
+        let open = || {
+            File::options()
+                .read(true)
+                .write(writes)
+                .open(dir.join("job"))
+                .unwrap()
+        };
+        let mut file = open();
+        let refused = (0..JOBS).filter(|_| {
+            thread::sleep(Duration::from_millis(10));
+            // Opens before it closes. Otherwise the kernel reuses the owner's token, and the locks do not conflict.
+            file = open();
+            flock(&file, FlockOperation::NonBlockingLockExclusive).is_err()
         });
-    }
+        refused.count()
+    };
+    let refusals = thread::scope(|scope| {
+        let jobs = scope.spawn(|| {
+            // One shell for all jobs, because each child of this process waits for the pages when it closes their file.
+            let script =
+                format!("for i in $(seq {JOBS}); do sleep 0.01; flock -n job true || echo refused; done");
+            [
+                sh(&dir, &script).lines().count(),
+                count_here(false),
+                count_here(true),
+            ]
+        });
+        let mut pages = MappedFile::new(&mapped, MAPPED_BYTES, true).unwrap();
+        while !jobs.is_finished() {
+            // With gaps, so that each page is a request.
+            (0..MAPPED_BYTES)
+                .step_by(8192)
+                .for_each(|at| pages.write(at, &[1]));
+            pages.sync().unwrap();
+        }
+        jobs.join().unwrap()
+    });
     assert_eq!(
         refusals, [0; 3],
         "after an exit, a reader's close, and a writer's close"
