@@ -1,7 +1,7 @@
 //! Decides which thread reads the kernel's next request.
 //!
-//! Waking a thread on another core costs more than most requests. So only one thread waits for requests, and it polls
-//! briefly before it sleeps. The other threads join when requests wait for it.
+//! Waking a thread on another core costs more than most requests. So only one thread waits for requests, and in a long
+//! burst it polls briefly before it sleeps. The other threads join when requests wait for it.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -30,6 +30,7 @@ struct ReadersState {
     has_watcher: bool,
     /// A request was read since the last such check.
     is_active: bool,
+    burst: RequestBurst,
     polls: PollBudget,
 }
 
@@ -50,16 +51,21 @@ impl Readers {
             // Under the lock. Otherwise two threads could see the request, and one would sleep in the kernel.
             read()
         } else {
-            let polls = may_poll && state.polls.allows();
+            let polls = may_poll && state.burst.is_long() && state.polls.allows();
+            let start = Instant::now();
             state.has_waiter = true;
             let (found, request) =
                 MutexGuard::unlocked(&mut state, || (polls.then(|| poll_briefly(has_request)), read()));
             state.has_waiter = false;
+            if may_poll {
+                state.burst.note_wait(start.elapsed());
+            }
             if let Some(found) = found {
                 state.polls.note(found);
             }
             request
         };
+        state.burst.note_request();
         state.is_active = true;
         if !state.has_watcher {
             self.needs_watcher.notify_one();
@@ -98,6 +104,34 @@ fn poll_briefly(has_request: &dyn Fn() -> bool) -> bool {
         }
     }
     false
+}
+
+/// Counts requests that follow each other closely. Polling speeds up a program that does little else. A web page makes a
+/// few dozen calls at a time, and spends most of its time between these bursts.
+#[derive(Default)]
+struct RequestBurst {
+    requests: u32,
+}
+
+impl RequestBurst {
+    const LONG_REQUESTS_MIN: u32 = 256;
+    const REQUESTS_MAX: u32 = 4 * Self::LONG_REQUESTS_MIN;
+    const PAUSE_MIN: Duration = Duration::from_millis(1);
+
+    fn is_long(&self) -> bool {
+        self.requests >= Self::LONG_REQUESTS_MIN
+    }
+
+    fn note_request(&mut self) {
+        self.requests = Self::REQUESTS_MAX.min(self.requests + 1);
+    }
+
+    fn note_wait(&mut self, time: Duration) {
+        // One pause does not end a long burst, because the program may only have waited for a core.
+        if time >= Self::PAUSE_MIN {
+            self.requests /= 2;
+        }
+    }
 }
 
 /// Stops the polling if it often finds nothing. A program that computes between its calls then costs no more processor
@@ -206,6 +240,25 @@ mod tests {
                 .collect();
             assert_eq!(threads.len(), 1);
         });
+    }
+
+    #[test]
+    fn only_a_program_that_seldom_pauses_is_polled_for() {
+        let polls_of_10_000 = |pause_interval: usize| {
+            let mut burst = RequestBurst::default();
+            let polls = (1..=10_000).filter(|request| {
+                burst.note_wait(Duration::from_micros(if request % pause_interval == 0 {
+                    5000
+                } else {
+                    50
+                }));
+                burst.note_request();
+                burst.is_long()
+            });
+            polls.count()
+        };
+        assert_eq!(polls_of_10_000(100), 0);
+        assert!(polls_of_10_000(500) > 9500);
     }
 
     #[test]
