@@ -71,4 +71,5 @@ mod volumes;
 mod watchers;
 mod watchers_traefik;
 mod web;
+mod whole_trees;
 mod wordpress;

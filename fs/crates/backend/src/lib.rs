@@ -17,7 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use raftstore::kv::KvError;
-use raftstore::meta::{ChunkId, Ino, MetaError, Op, ProjectId, Reader, Reply, SessionId, Usage};
+use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Reply, SessionId, Usage};
 
 pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
 pub use self::losses::{LossMark, Losses};
@@ -122,6 +122,9 @@ pub trait Backend: Propose {
     fn is_fresh(&self, _read_set: ReadSet<'_>) -> bool {
         false
     }
+
+    /// A program has found this entry. The backend can then prepare for calls about the entries after it.
+    fn note_entry(&self, _directory: Ino, _entry: Dirent) {}
 
     /// This node's own copy of the metadata.
     fn reader(&self) -> Reader;

@@ -62,6 +62,7 @@ impl Vfs {
         let room = entries_max.saturating_sub(entries.len()).max(1);
         let items = reader.list(ino, after, room)?.into_iter();
         for item in items.take_while(|item| item.entry.cookie < end) {
+            self.backend.note_entry(ino, item.entry);
             entries.push(DirEntry {
                 name: item.name,
                 ino: item.entry.ino,

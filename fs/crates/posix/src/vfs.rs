@@ -295,7 +295,10 @@ impl Vfs {
             b"." => Ok(Some(parent)),
             b".." => Ok(Some(directory(&reader, parent)?.parent)),
             _ => match reader.lookup(parent, name)? {
-                Some(entry) => Ok(Some(entry.ino)),
+                Some(entry) => {
+                    self.backend.note_entry(parent, entry);
+                    Ok(Some(entry.ino))
+                }
                 None => directory(&reader, parent).map(|_| None),
             },
         }

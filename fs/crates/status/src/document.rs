@@ -472,6 +472,9 @@ pub struct LeasesStatus {
     pub shared: u64,
     /// Inodes that it may also change without asking.
     pub exclusive: u64,
+    /// Requests to the leader since the daemon started.
+    #[serde(default)]
+    pub requests: u64,
 }
 
 /// What this node has not committed yet.

@@ -159,6 +159,7 @@ impl Inspector {
             leases: LeasesStatus {
                 shared: count(held.shared),
                 exclusive: count(held.exclusive),
+                requests: held.requests,
             },
             pending: PendingStatus {
                 bytes: count(held.pending_bytes),

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use raftstore::blocking;
 use raftstore::clock::Clock;
 use raftstore::meta::{
-    ChunkId, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
+    ChunkId, Dirent, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
 };
 use tokio::sync::{Notify, watch};
 
@@ -516,6 +516,10 @@ impl Backend for LeasedBackend {
     fn is_fresh(&self, read_set: ReadSet<'_>) -> bool {
         let (now, applied) = (self.shared.now(), self.shared.applied());
         self.shared.state().is_fresh(read_set, now, applied)
+    }
+
+    fn note_entry(&self, directory: Ino, entry: Dirent) {
+        self.shared.state().runs.entries.note(directory, entry);
     }
 
     fn reader(&self) -> Reader {

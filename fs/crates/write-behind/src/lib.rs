@@ -18,6 +18,7 @@
 mod backend;
 mod dirty;
 mod dirty_file;
+mod file_runs;
 mod flush_requests;
 mod flusher;
 mod freed_space;
@@ -32,10 +33,10 @@ mod queue_limit;
 mod quota;
 mod recall;
 mod refusals;
-mod removal_runs;
 mod required_leases;
 mod schedule;
 mod state;
+mod tree_walk;
 
 pub use self::backend::LeasedBackend;
 pub use self::options::WriteBehindOptions;

@@ -18,13 +18,13 @@ use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, RenameMode, Reply, SessionId};
 
 use super::WriteBehindOptions;
+use super::file_runs::FileRuns;
 use super::flush_requests::FlushRequests;
 use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
 use super::preallocation;
 use super::queue_limit::QueueLimit;
 use super::refusals;
-use super::removal_runs::RemovalRun;
 use super::required_leases::{self, Route};
 
 /// Inodes that are remembered because other nodes wait for their locks. If this node forgets one, the other
@@ -92,7 +92,7 @@ pub(super) struct WriteBehindState {
     pub(super) options: WriteBehindOptions,
     pub(super) budget: MemoryBudget,
     pub(super) queue_limit: QueueLimit,
-    removal_run: RemovalRun,
+    pub(super) runs: FileRuns,
     /// When this node last searched for unused leases, and how many leases were left.
     last_eviction: (Duration, usize),
     pub(super) session: Option<SessionId>,
@@ -132,7 +132,7 @@ impl WriteBehindState {
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
-            removal_run: RemovalRun::default(),
+            runs: FileRuns::default(),
             last_eviction: (Duration::ZERO, 0),
             options,
             session: None,
@@ -219,7 +219,9 @@ impl WriteBehindState {
         }
         let pending = &self.pending;
         let keep = leases_max - leases_max / EVICTED_SHARE;
-        let is_needed = |ino, last_change| pending.has_uncommitted(ino, last_change) || is_mapped(ino);
+        let is_needed = |ino, last_change| {
+            pending.has_uncommitted(ino, last_change) || is_mapped(ino) || self.runs.expects(ino)
+        };
         if let Some(release) = self.leases.evict(keep, now, is_needed) {
             self.send_to_leader(release);
         }
@@ -379,12 +381,16 @@ impl WriteBehindState {
 
     /// Whether [`WriteBehindState::check_read`] would allow the read. Requests nothing.
     pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> bool {
-        self.failure().is_ok()
+        let is_fresh = self.failure().is_ok()
             && self.is_valid(now)
             && self
                 .leases
                 .usable(shared(self.leases.covering(read_set)), &[])
-                .is_some_and(|since| since <= applied)
+                .is_some_and(|since| since <= applied);
+        if is_fresh {
+            shared(read_set.inodes()).for_each(|lease| self.runs.note_use(lease));
+        }
+        is_fresh
     }
 
     /// Whether this node may answer a read of the `read_set` now.
@@ -392,8 +398,10 @@ impl WriteBehindState {
         if !self.is_valid(now) {
             return Attempt::Wait;
         }
+        shared(read_set.inodes()).for_each(|lease| self.runs.note_use(lease));
         match self.leases.usable(shared(self.leases.covering(read_set)), &[]) {
             None => {
+                self.request_ahead(shared(self.leases.covering(read_set)).last());
                 if let Some(range) = self.leases.note_misses(read_set.attributes) {
                     self.send_to_leader(range);
                 }
@@ -446,12 +454,18 @@ impl WriteBehindState {
         }
         let all = required.leases.iter().copied().chain(required.project);
         let mut inodes: Vec<Ino> = required.leases.iter().map(|lease| lease.ino).collect();
+        // Nodes that share files take turns with locks and writes, so these form no run.
+        let visited = match requested.op {
+            Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => &[],
+            _ => &required.leases[..],
+        };
+        visited.iter().for_each(|lease| self.runs.note_use(*lease));
         match self.leases.usable(all, requested.pinned) {
             None if requested.writes_back && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, inodes));
             }
             None => {
-                self.request_ahead(requested.op)?;
+                self.request_ahead(visited.iter().copied());
                 // A repeated grant of the project's lease would make all changes in the project wait for the log.
                 let groups = [&required.leases[..], required.project.as_slice()].into_iter();
                 let missing = groups.filter(|group| self.leases.usable(group.iter().copied(), &[]).is_none());
@@ -480,18 +494,22 @@ impl WriteBehindState {
         Ok(self.change(session, requested, &inodes)?)
     }
 
-    /// Requests the leases that the calls after `op` will probably need. No call waits for this request.
-    fn request_ahead(&mut self, op: &Op) -> Result<(), KvError> {
-        if let Op::Unlink { parent, name } = op {
-            let leases =
-                self.removal_run
-                    .leases_ahead(&self.reader, (*parent, name), self.options.leases_max / 4)?;
-            if !leases.is_empty() {
+    /// A call needs these leases. Requests those that the next calls will probably need. No call waits for them.
+    fn request_ahead(&mut self, needed: impl IntoIterator<Item = Lease>) {
+        for lease in needed {
+            if self.leases.usable([lease], &[]).is_some() {
+                continue;
+            }
+            let entries_max = self.options.leases_max / 4;
+            let requests = self
+                .runs
+                .requests_ahead(lease, &self.reader, &self.leases, entries_max);
+            // The call itself does not need the directories that cannot be read.
+            for leases in requests.unwrap_or_default() {
                 let (message, _) = self.leases.request(leases);
                 self.send_to_leader(message);
             }
         }
-        Ok(())
     }
 
     fn is_lock_contended(&self, op: &Op) -> bool {
@@ -748,6 +766,7 @@ impl WriteBehindState {
         HolderStatus {
             shared,
             exclusive,
+            requests: self.leases.request_count(),
             pending_bytes: self.pending.written_bytes(),
             pending_changes: self.pending.queued(),
             oldest: oldest.map(|at| now.saturating_sub(at)),

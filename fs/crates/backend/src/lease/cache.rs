@@ -481,6 +481,16 @@ impl LeaseCache {
         (ToLeader::Acquire { id, leases }, answer)
     }
 
+    /// The leases of all unanswered requests.
+    pub fn requested(&self) -> impl Iterator<Item = &Lease> {
+        self.requests.values().flat_map(|request| &request.leases)
+    }
+
+    /// How many requests this node has made so far.
+    pub fn request_count(&self) -> u64 {
+        self.next_request
+    }
+
     /// The leader has granted a request. The waiting call gets the leases pinned. If no call waits any more,
     /// this node holds them all the same.
     pub fn granted(&mut self, id: u64, since: u64, now: Duration) {

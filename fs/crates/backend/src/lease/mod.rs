@@ -115,6 +115,8 @@ pub struct HolderStatus {
     pub shared: usize,
     /// Number of exclusive leases.
     pub exclusive: usize,
+    /// Requests for leases since the daemon started.
+    pub requests: u64,
     /// Written bytes that are not committed.
     pub pending_bytes: usize,
     /// Changes of names and attributes that are not committed.

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bramble_backend::lease::LeaseHolder as _;
 use bramble_write_behind as write_behind;
 use parking_lot::Mutex;
-use raftstore::meta::XattrMode;
+use raftstore::meta::{AttrChange, XattrMode};
 
-use super::leases::{LocalLeader, leased_pair, leased_vfs, opened};
+use super::leases::{LocalLeader, leased_node, leased_pair, leased_vfs, opened};
 use super::*;
 
 /// More than the limit of leases.
@@ -114,11 +114,12 @@ async fn a_range_covers_extended_attributes_until_another_node_sets_one() {
 }
 
 #[tokio::test]
-async fn only_a_program_that_empties_a_directory_gets_leases_ahead() {
+async fn only_a_program_that_skips_no_files_gets_leases_ahead() {
     let cluster = cluster();
     let leader = LocalLeader::new(cluster.store());
     let [one, other] = [(); 2].map(|()| leased_vfs(&cluster, &leader, small_limits()));
     many_files(&other).await;
+    one.read_dir(ROOT_INO, 0, 0, FILES).await.unwrap();
     let requests_to_remove = async |indexes: Vec<usize>| {
         let before = leader.requests.load(Ordering::Relaxed);
         for index in indexes {
@@ -131,4 +132,36 @@ async fn only_a_program_that_empties_a_directory_gets_leases_ahead() {
     assert_eq!(requests_to_remove((0..20).step_by(2).collect()).await, 10);
     let asked = requests_to_remove((20..300).collect()).await;
     assert!(asked < 70, "{asked} requests for 280 files");
+}
+
+#[tokio::test]
+async fn a_run_gets_leases_across_directories_but_none_outside_of_its_tree() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let options = write_behind::WriteBehindOptions::default();
+    let [one, other] = [(); 2].map(|()| leased_node(&cluster, &leader, small_limits(), options).1);
+    let make = async |parent, name: &str, kind| {
+        let made = other.make(parent, name.as_bytes(), new(kind, 0o755)).await;
+        (parent, name.to_owned(), made.unwrap().ino)
+    };
+    let mut entries = vec![make(ROOT_INO, "site", FileKind::Directory).await];
+    for directory in 0..40 {
+        let made = make(entries[0].2, &directory.to_string(), FileKind::Directory).await;
+        entries.push(made.clone());
+        for file in 0..9 {
+            entries.push(make(made.2, &file.to_string(), FileKind::Regular).await);
+        }
+    }
+    let (.., neighbour) = make(ROOT_INO, "database", FileKind::Regular).await;
+    other.sync(ROOT_INO, None).await.unwrap();
+    let requests = || leader.requests.load(Ordering::Relaxed);
+    let before = requests();
+    for (parent, name, ino) in &entries {
+        one.lookup(*parent, name.as_bytes()).await.unwrap();
+        one.setattr(*ino, AttrChange::default()).await.unwrap();
+    }
+    let asked = requests() - before;
+    assert!(asked < 60, "{asked} requests for {} entries", entries.len());
+    write(&other, neighbour, 0, b"row").await;
+    assert_eq!(requests() - before, asked, "the other node has kept its lease");
 }

@@ -1,0 +1,194 @@
+//! Requests leases ahead for a program that reads or changes one file after the other, such as `cp -a`, `chown -R` or
+//! `rm -r`. Otherwise it would wait for the leader at each file.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bramble_backend::lease::cache::LeaseCache;
+use bramble_backend::lease::{Lease, LeaseMode};
+use raftstore::kv::KvError;
+use raftstore::meta::{FileKind, Ino, Reader};
+
+use super::tree_walk::{RecentEntries, TreeWalk};
+
+const RUNS_MAX: usize = 8;
+/// A shorter run gets no leases ahead. An SQLite database has three files.
+const RUN_FILES_MIN: usize = 4;
+/// A run gets this many leases for each file that it has used, so a wrong guess takes few from other nodes.
+const AHEAD_FACTOR: usize = 4;
+/// A recall can take 120 ms, for one lease or for many.
+const AHEAD_LEASES_MAX: usize = 1024;
+/// A skipped file cancels this many used ones. A cleanup of old files must not take the leases of the others.
+const SKIP_COST: usize = 4;
+/// A run may continue at one of this many entries after the requested ones.
+const FOLLOWING_ENTRIES: usize = 32;
+/// The leader grants a request as a whole, and checks all its leases after each release.
+const GROUP_LEASES: usize = 64;
+/// With more unanswered leases, the leader or a holder is too slow for guesses.
+const REQUESTED_LEASES_MAX: usize = 2 * AHEAD_LEASES_MAX;
+
+/// Files that were used in the order of a [`TreeWalk`].
+struct FileRun {
+    mode: LeaseMode,
+    /// The length up to the last missing lease.
+    files: usize,
+    /// The directories that contain all these files, the highest first.
+    common_path: Vec<Ino>,
+    is_recursive: bool,
+    /// The files after the last missing lease.
+    expected: BTreeMap<Ino, ExpectedFile>,
+}
+
+struct ExpectedFile {
+    distance: usize,
+    /// A run may skip such files. A program that replaces files does not visit the new ones at the listing's end.
+    was_leased: bool,
+    is_used: bool,
+}
+
+impl FileRun {
+    /// The length of the run if it continues with this lease.
+    fn length_with(&self, lease: Lease) -> Option<usize> {
+        let next = self
+            .expected
+            .get(&lease.ino)
+            .filter(|_| lease.mode == self.mode)?;
+        let passed = || {
+            self.expected
+                .values()
+                .filter(|file| file.distance < next.distance)
+        };
+        let used = passed().filter(|file| file.is_used).count();
+        let skipped = passed().filter(|file| !file.is_used && !file.was_leased).count();
+        (self.files + used + 1).checked_sub(SKIP_COST * skipped)
+    }
+
+    /// Whether the walk is in a part of the tree that the program is known to visit.
+    fn covers(&self, walk: &TreeWalk) -> bool {
+        let levels = if self.is_recursive { usize::MAX } else { 1 };
+        let mut directories = walk.path().rev().take(levels);
+        directories.any(|directory| self.common_path.last() == Some(&directory))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct FileRuns {
+    pub(super) entries: RecentEntries,
+    /// The most recent one is first.
+    runs: VecDeque<FileRun>,
+}
+
+impl FileRuns {
+    /// A call needs this lease, whether this node holds it or not.
+    pub(super) fn note_use(&mut self, lease: Lease) {
+        for run in &mut self.runs {
+            if run.mode == lease.mode
+                && let Some(file) = run.expected.get_mut(&lease.ino)
+            {
+                file.is_used = true;
+            }
+        }
+    }
+
+    /// Whether the most recent run has yet to use this file.
+    pub(super) fn expects(&self, ino: Ino) -> bool {
+        let run = self.runs.front().filter(|run| run.files >= RUN_FILES_MIN);
+        run.and_then(|run| run.expected.get(&ino))
+            .is_some_and(|file| !file.is_used)
+    }
+
+    /// A call lacks a lease. Returns requests for those of the next `entries_max` entries that it will probably need.
+    pub(super) fn requests_ahead(
+        &mut self,
+        missing: Lease,
+        reader: &Reader,
+        cache: &LeaseCache,
+        entries_max: usize,
+    ) -> Result<Vec<Vec<Lease>>, KvError> {
+        let mut requests: Vec<Vec<Lease>> = Vec::new();
+        let mode = missing.mode;
+        let requested = || {
+            cache
+                .requested()
+                .filter(|lease| lease.mode >= mode)
+                .map(|lease| lease.ino)
+        };
+        if cache.requested().nth(REQUESTED_LEASES_MAX).is_some() || requested().any(|ino| ino == missing.ino)
+        {
+            return Ok(requests);
+        }
+        let Some(mut walk) = self.entries.walk_after(missing.ino) else {
+            return Ok(requests);
+        };
+        let mut run = self.take_run(missing, walk.path().collect());
+        let mut ahead = match run.files {
+            ..RUN_FILES_MIN => 0,
+            files => entries_max.min(AHEAD_FACTOR * files),
+        };
+        let requested: BTreeSet<Ino> = requested().collect();
+        let is_missing = |lease: &Lease| cache.usable([*lease], &[]).is_none();
+        let mut following = 0;
+        let mut group = BTreeSet::new();
+        while following < FOLLOWING_ENTRIES
+            && let Some(entry) = walk.next_entry(reader)?
+        {
+            let ino = entry.ino;
+            let was_leased = !is_missing(&Lease { ino, mode });
+            if entry.kind != FileKind::Directory {
+                let distance = run.expected.len();
+                run.expected.entry(ino).or_insert(ExpectedFile {
+                    distance,
+                    was_leased,
+                    is_used: false,
+                });
+            }
+            if ahead == 0 || !run.covers(&walk) {
+                following += 1;
+                continue;
+            }
+            ahead -= 1;
+            if !was_leased && !requested.contains(&ino) {
+                group.insert(Lease { ino, mode });
+                // Another node may have created the file and not claimed it yet. It does so before it releases the
+                // directory.
+                let path = walk.path().skip_while(|ino| run.common_path.last() != Some(ino));
+                let mode = LeaseMode::Shared;
+                group.extend(path.map(|ino| Lease { ino, mode }).filter(is_missing));
+            }
+            if group.len() >= GROUP_LEASES {
+                requests.push(std::mem::take(&mut group).into_iter().collect());
+            }
+        }
+        if !group.is_empty() {
+            requests.push(group.into_iter().collect());
+        }
+        self.runs.truncate(RUNS_MAX - 1);
+        self.runs.push_front(run);
+        Ok(requests)
+    }
+
+    /// The run that continues with the file at the end of `path`, or a new one. It expects no files yet.
+    fn take_run(&mut self, missing: Lease, path: Vec<Ino>) -> FileRun {
+        let mut run = FileRun {
+            mode: missing.mode,
+            files: 1,
+            common_path: path,
+            is_recursive: false,
+            expected: BTreeMap::new(),
+        };
+        let mut runs = self.runs.iter().enumerate();
+        if let Some((index, files)) = runs.find_map(|(index, run)| Some((index, run.length_with(missing)?)))
+            && let Some(earlier) = self.runs.remove(index)
+        {
+            run.files = files.min(AHEAD_LEASES_MAX / AHEAD_FACTOR);
+            run.is_recursive = earlier.is_recursive || earlier.common_path.last() != run.common_path.last();
+            if let Some(common) = run
+                .common_path
+                .iter()
+                .rposition(|ino| earlier.common_path.contains(ino))
+            {
+                run.common_path.truncate(common + 1);
+            }
+        }
+        run
+    }
+}

@@ -1,0 +1,103 @@
+//! Finds the entries that follow a file in its tree. A call names only an inode, and an inode does not know its name.
+
+use std::collections::VecDeque;
+
+use raftstore::kv::KvError;
+use raftstore::meta::{Dirent, FileKind, Ino, Reader};
+
+/// Slots for files. Directories have as many of their own, because a program stays in one for long.
+const SLOTS: usize = 2048;
+/// Old positions can form a cycle, because directories move.
+const DEPTH_MAX: usize = 32;
+const PAGE_ENTRIES: usize = 32;
+
+#[derive(Debug, Clone, Copy, Default)]
+struct EntryPosition {
+    ino: Ino,
+    directory: Ino,
+    cookie: u64,
+}
+
+/// The places in which programs have recently found inodes. They may be outdated.
+pub(super) struct RecentEntries(Vec<EntryPosition>);
+
+impl Default for RecentEntries {
+    fn default() -> Self {
+        Self(vec![EntryPosition::default(); 2 * SLOTS])
+    }
+}
+
+impl RecentEntries {
+    pub(super) fn note(&mut self, directory: Ino, Dirent { ino, kind, cookie }: Dirent) {
+        if let Some(position) = self.0.get_mut(slot(ino, kind)) {
+            *position = EntryPosition {
+                ino,
+                directory,
+                cookie,
+            };
+        }
+    }
+
+    /// `None` for a directory, and for a file in an unknown place.
+    pub(super) fn walk_after(&self, file: Ino) -> Option<TreeWalk> {
+        let find = |ino, kind| self.0.get(slot(ino, kind)).filter(|position| position.ino == ino);
+        let first = find(file, FileKind::Regular)?;
+        let mut levels: Vec<_> =
+            std::iter::successors(Some(first), |below| find(below.directory, FileKind::Directory))
+                .take(DEPTH_MAX)
+                .map(|position| WalkLevel::after(position.directory, position.cookie))
+                .collect();
+        levels.reverse();
+        Some(TreeWalk(levels))
+    }
+}
+
+fn slot(ino: Ino, kind: FileKind) -> usize {
+    let index = usize::try_from(ino % SLOTS as u64).unwrap_or_default();
+    2 * index + usize::from(kind == FileKind::Directory)
+}
+
+struct WalkLevel {
+    directory: Ino,
+    cookie: u64,
+    page: VecDeque<Dirent>,
+}
+
+impl WalkLevel {
+    fn after(directory: Ino, cookie: u64) -> Self {
+        let page = VecDeque::new();
+        Self {
+            directory,
+            cookie,
+            page,
+        }
+    }
+}
+
+/// Visits entries as `find` does: in listing order, and each directory before its contents.
+pub(super) struct TreeWalk(Vec<WalkLevel>);
+
+impl TreeWalk {
+    /// The directories that the walk has entered and not left, the highest first.
+    pub(super) fn path(&self) -> impl DoubleEndedIterator<Item = Ino> {
+        self.0.iter().map(|level| level.directory)
+    }
+
+    pub(super) fn next_entry(&mut self, reader: &Reader) -> Result<Option<Dirent>, KvError> {
+        while let Some(level) = self.0.last_mut() {
+            if level.page.is_empty() {
+                let items = reader.list(level.directory, level.cookie, PAGE_ENTRIES)?;
+                level.page.extend(items.iter().map(|item| item.entry));
+            }
+            if let Some(entry) = level.page.pop_front() {
+                level.cookie = entry.cookie;
+                if entry.kind == FileKind::Directory && self.0.len() < DEPTH_MAX {
+                    self.0.push(WalkLevel::after(entry.ino, 0));
+                }
+                return Ok(Some(entry));
+            }
+            self.0.pop();
+        }
+        Ok(None)
+    }
+}
