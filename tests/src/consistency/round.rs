@@ -183,7 +183,7 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
     programs.end(vec![programs.start(0, Part::Prepare)]);
     // With watchers, each daemon replays the changes of the other nodes while the programs run.
     let watch = |node: &crate::Node| {
-        let script = format!("find \"$PWD\" -type d -path '*{}*'", plan.seed);
+        let script = format!("find \"$PWD/round-{}\" -type d", plan.seed);
         Watcher::of(crate::sh(&node.mount, &script).lines())
     };
     let watchers: Vec<_> = cluster.nodes().iter().map(watch).collect();

@@ -110,8 +110,14 @@ fn a_listing_brings_attributes_that_are_never_old() {
     }
     let total_bytes = || -> u64 {
         let entries = fs::read_dir(&here).unwrap();
+        // `metadata` would also ask for the birth time, which no listing has.
         entries
-            .map(|entry| entry.unwrap().metadata().unwrap().len())
+            .map(|entry| {
+                rustix::fs::lstat(entry.unwrap().path())
+                    .unwrap()
+                    .st_size
+                    .cast_unsigned()
+            })
             .sum()
     };
     // The kernel may cache an entry for an eighth of this time.
