@@ -444,6 +444,9 @@ pub struct JoinRequest {
     /// The caller knows FinishJoin.
     #[prost(bool, tag = "9")]
     pub can_finish: bool,
+    /// If absent, a node keeps data, unless it replaces one without. Older nodes ignore this: ask Forecast first.
+    #[prost(bool, optional, tag = "10")]
+    pub keeps_data: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
@@ -800,6 +803,40 @@ pub struct RemoveNodeResponse {
     pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForecastRequest {
+    #[prost(enumeration = "NodeChange", tag = "1")]
+    pub change: i32,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// These three are as in JoinRequest.
+    #[prost(bool, optional, tag = "3")]
+    pub keeps_data: ::core::option::Option<bool>,
+    #[prost(string, tag = "4")]
+    pub token_secret: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub room_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForecastResponse {
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+    /// The joining node's device is so small that the cluster could protect far more data without it.
+    #[prost(bool, tag = "2")]
+    pub proposes_witness: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetNodeDataRequest {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub keeps_data: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetNodeDataResponse {
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeepNodeRequest {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
@@ -915,6 +952,9 @@ pub struct NodeStats {
     /// `garbage_bytes` includes the chunks that lost their last reference up to this log entry.
     #[prost(uint64, tag = "12")]
     pub garbage_log_index: u64,
+    /// Size of the packs, with their garbage.
+    #[prost(uint64, optional, tag = "13")]
+    pub pack_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -941,6 +981,35 @@ impl LeaseMode {
             "LEASE_MODE_NONE" => Some(Self::None),
             "LEASE_MODE_SHARED" => Some(Self::Shared),
             "LEASE_MODE_EXCLUSIVE" => Some(Self::Exclusive),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeChange {
+    Join = 0,
+    Remove = 1,
+    SetData = 2,
+}
+impl NodeChange {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Join => "NODE_CHANGE_JOIN",
+            Self::Remove => "NODE_CHANGE_REMOVE",
+            Self::SetData => "NODE_CHANGE_SET_DATA",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_CHANGE_JOIN" => Some(Self::Join),
+            "NODE_CHANGE_REMOVE" => Some(Self::Remove),
+            "NODE_CHANGE_SET_DATA" => Some(Self::SetData),
             _ => None,
         }
     }
@@ -3053,7 +3122,7 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Exchanges a one-time token for a certificate. Only this call and SilentNodes accept a caller without a
+        /// Exchanges a one-time token for a certificate. Only this call, SilentNodes and Forecast accept a caller without a
         /// certificate.
         pub async fn join(
             &mut self,
@@ -3274,6 +3343,56 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Says what a change would do to space and safety. A joining machine shows its token, which stays valid.
+        pub async fn forecast(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForecastRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForecastResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/Forecast",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "Forecast"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Decides whether a node is a home of chunks. Refused below feature level 10.
+        pub async fn set_node_data(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNodeDataRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNodeDataResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/SetNodeData",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "SetNodeData"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Reports the state of the callee's machine in Docker Swarm.
         pub async fn swarm_look(
             &mut self,
@@ -3411,7 +3530,7 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Exchanges a one-time token for a certificate. Only this call and SilentNodes accept a caller without a
+        /// Exchanges a one-time token for a certificate. Only this call, SilentNodes and Forecast accept a caller without a
         /// certificate.
         async fn join(
             &self,
@@ -3478,6 +3597,22 @@ pub mod cluster_server {
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        >;
+        /// Says what a change would do to space and safety. A joining machine shows its token, which stays valid.
+        async fn forecast(
+            &self,
+            request: tonic::Request<super::ForecastRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForecastResponse>,
+            tonic::Status,
+        >;
+        /// Decides whether a node is a home of chunks. Refused below feature level 10.
+        async fn set_node_data(
+            &self,
+            request: tonic::Request<super::SetNodeDataRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNodeDataResponse>,
             tonic::Status,
         >;
         /// Reports the state of the callee's machine in Docker Swarm.
@@ -3995,6 +4130,94 @@ pub mod cluster_server {
                     };
                     Box::pin(fut)
                 }
+                "/bramble.v1.Cluster/Forecast" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForecastSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ForecastRequest>
+                    for ForecastSvc<T> {
+                        type Response = super::ForecastResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForecastRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::forecast(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForecastSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Cluster/SetNodeData" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetNodeDataSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::SetNodeDataRequest>
+                    for SetNodeDataSvc<T> {
+                        type Response = super::SetNodeDataResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetNodeDataRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::set_node_data(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetNodeDataSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/bramble.v1.Cluster/SwarmLook" => {
                     #[allow(non_camel_case_types)]
                     struct SwarmLookSvc<T: Cluster>(pub Arc<T>);
@@ -4462,6 +4685,54 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("bramble.v1.Admin", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// As in Cluster.
+        pub async fn forecast(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForecastRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForecastResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Admin/Forecast",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Forecast"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn set_node_data(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNodeDataRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNodeDataResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Admin/SetNodeData",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Admin", "SetNodeData"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Cancels the removal of a node that is leaving.
         pub async fn keep_node(
             &mut self,
@@ -4694,6 +4965,21 @@ pub mod admin_server {
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        >;
+        /// As in Cluster.
+        async fn forecast(
+            &self,
+            request: tonic::Request<super::ForecastRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForecastResponse>,
+            tonic::Status,
+        >;
+        async fn set_node_data(
+            &self,
+            request: tonic::Request<super::SetNodeDataRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNodeDataResponse>,
             tonic::Status,
         >;
         /// Cancels the removal of a node that is leaving.
@@ -5027,6 +5313,92 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Admin/Forecast" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForecastSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ForecastRequest>
+                    for ForecastSvc<T> {
+                        type Response = super::ForecastResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForecastRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::forecast(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForecastSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Admin/SetNodeData" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetNodeDataSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetNodeDataRequest>
+                    for SetNodeDataSvc<T> {
+                        type Response = super::SetNodeDataResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetNodeDataRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_node_data(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetNodeDataSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -70,7 +70,11 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
         .filter(|node| !node.reachable)
         .map(|node| node.name.clone())
         .collect();
-    let wanted = u64::try_from(voters_wanted(cluster.nodes.len())).unwrap_or(u64::MAX);
+    let wanted = u64::try_from(voters_wanted(
+        cluster.nodes.len(),
+        cluster.nodes.iter().filter(|node| !node.without_data).count(),
+    ))
+    .unwrap_or(u64::MAX);
     if silent.is_empty() && status.raft.voters != wanted {
         return ClusterProgress::Busy(format!("{} nodes vote, and {wanted} should", status.raft.voters));
     }

@@ -16,6 +16,7 @@ use super::undelete::UndeleteArgs;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
 use crate::bootstrap::card::prepare::CardArgs;
+use crate::command::new_node::DataRole;
 use crate::command::new_node::MakeArgs;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::TokenSource;
@@ -331,6 +332,25 @@ pub(super) enum NodeCommand {
         /// Remove the node even if it has the only good copy of some data. That data is then lost.
         #[arg(long)]
         force: bool,
+        /// Only say what this would do to space and safety.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Decide whether a node keeps file data.
+    ///
+    /// A node without data mounts the filesystem like any other. Beside two nodes with data, it is their witness: it
+    /// votes, and keeps new data only while one of them is away.
+    Set {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Name or id of the node.
+        node: String,
+        /// The file data that the node keeps.
+        #[arg(long, ignore_case = true)]
+        data: DataRole,
+        /// Only say what this would do to space and safety.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Cancel the removal of a node while the others still copy its data.
     Keep {

@@ -102,8 +102,23 @@ fn dispatch(command: Command) -> CommandResult {
             command: NodeCommand::Address { store, node, listen },
         } => node::set_address(&store, &node, &listen),
         Command::Node {
-            command: NodeCommand::Rm { store, node, force },
-        } => node::remove(&store, node, force),
+            command:
+                NodeCommand::Rm {
+                    store,
+                    node,
+                    force,
+                    dry_run,
+                },
+        } => node::remove(&store, node, force, dry_run),
+        Command::Node {
+            command:
+                NodeCommand::Set {
+                    store,
+                    node,
+                    data,
+                    dry_run,
+                },
+        } => node::set_data(&store, node, data, dry_run),
         Command::Node {
             command: NodeCommand::Keep { store, node },
         } => node::keep(&store, node),

@@ -8,7 +8,10 @@ use bramble_daemon::offline::set_address::{self, ChangedAddress};
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::layout::{Identity, Layout, StoreError};
 use bramble_data_dir::memory_dir::served_layout;
-use bramble_proto::{KeepNodeRequest, ReloadAddressesRequest, RemoveNodeRequest, ScrubRequest};
+use bramble_proto::{
+    ForecastRequest, KeepNodeRequest, NodeChange, ReloadAddressesRequest, RemoveNodeRequest, ScrubRequest,
+    SetNodeDataRequest,
+};
 use bramble_status::Urgency;
 use raftstore::disk::RealDisk;
 use tokio::time::Instant;
@@ -17,8 +20,12 @@ use crate::command::admin::{
     TIMEOUT, ask, ask_within, check_health, fetch_status, is_healthy, new_token, parsed_status,
 };
 use crate::command::daemon_error::DaemonError;
+use crate::command::new_node::DataRole;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, text};
+
+/// A change goes on without its forecast after this time.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
     println!("{}", fetch_status(store)?);
@@ -46,7 +53,48 @@ pub(super) fn token(store: &Path, valid: Duration) -> CommandResult {
     Ok(())
 }
 
-pub(super) fn remove(store: &Path, node: String, force: bool) -> CommandResult {
+/// Says what a change will do to space and safety.
+fn print_forecast(store: &Path, node: &str, keeps_data: Option<bool>, dry_run: bool) -> CommandResult {
+    let change = keeps_data
+        .map_or(NodeChange::Remove, |_| NodeChange::SetData)
+        .into();
+    let request = ForecastRequest {
+        change,
+        node: node.to_owned(),
+        keeps_data,
+        ..ForecastRequest::default()
+    };
+    let timeout = if dry_run { TIMEOUT } else { FORECAST_TIMEOUT };
+    let forecast = ask(store, timeout, async |mut client| {
+        Ok(client.forecast(request).await?.into_inner().message)
+    });
+    if dry_run {
+        println!("{}", forecast?);
+    } else if let Ok(forecast) = forecast {
+        // Scripts read the command's own answer, which also reports any error.
+        eprintln!("{forecast}");
+    }
+    Ok(())
+}
+
+pub(super) fn set_data(store: &Path, node: String, data: DataRole, dry_run: bool) -> CommandResult {
+    let keeps_data = data == DataRole::All;
+    print_forecast(store, &node, Some(keeps_data), dry_run)?;
+    if !dry_run {
+        let request = SetNodeDataRequest { node, keeps_data };
+        let message = ask(store, TIMEOUT, async |mut client| {
+            Ok(client.set_node_data(request).await?.into_inner().message)
+        })?;
+        println!("{message}");
+    }
+    Ok(())
+}
+
+pub(super) fn remove(store: &Path, node: String, force: bool, dry_run: bool) -> CommandResult {
+    print_forecast(store, &node, None, dry_run)?;
+    if dry_run {
+        return Ok(());
+    }
     let request = RemoveNodeRequest { node, force };
     let message = ask(store, TIMEOUT, async |mut client| {
         Ok(client.remove_node(request).await?.into_inner().message)

@@ -13,6 +13,15 @@ use raftstore::kv::EngineKind;
 use super::store_arg::StoreArg;
 use super::text;
 
+/// The values of `--data`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum DataRole {
+    /// Its share of all files.
+    All,
+    /// Only the metadata and the journal, as a witness or a worker.
+    None,
+}
+
 /// Arguments of `init` and `join` about the new node.
 #[derive(Debug, Args)]
 pub(crate) struct MakeArgs {

@@ -22,6 +22,7 @@ mod rate_limit;
 mod read;
 mod replication;
 mod replicator;
+pub mod roles;
 mod scans;
 mod serve;
 mod silent;

@@ -41,7 +41,10 @@ impl ChunkReplicator {
         } else {
             0
         };
-        Ok(homes.max(voters) / 2 + 1)
+        let majority = homes.max(voters) / 2 + 1;
+        // While a node with data is replaced, a witness has the second copy, even if it has no vote yet.
+        let needs_witness = majority == 1 && !self.view.nodes_without_data()?.is_empty();
+        Ok(majority + usize::from(needs_witness))
     }
 
     pub(super) fn copy_targets(&self, id: ChunkId) -> Result<CopyTargets, KvError> {
@@ -68,6 +71,11 @@ impl ChunkReplicator {
         // Each chunk begins with another node, so that the stand-ins share the load.
         let first = id.seq.checked_rem(nodes.len() as u64).unwrap_or(0);
         nodes.rotate_left(first as usize);
+        if nodes.len() > 1 {
+            // Their devices are small.
+            let without_data = self.view.nodes_without_data()?;
+            nodes.sort_by_key(|node| without_data.contains(node));
+        }
         Ok(nodes)
     }
 }

@@ -1,5 +1,6 @@
 //! The part of the replicated metadata that chunk storage needs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftstore::kv::KvError;
@@ -25,6 +26,7 @@ pub trait StateView: Send + Sync + 'static {
     fn nodes(&self) -> Result<Vec<NodeId>, KvError>;
     /// Nodes that may not stand in: a temporary node has its store in memory, and a leaving one will soon be gone.
     fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError>;
+    fn nodes_without_data(&self) -> Result<BTreeSet<NodeId>, KvError>;
     /// Number of voters. While the voters change, the larger group counts.
     fn voters(&self) -> usize;
     /// Whether any file refers to the chunk or log payload.
@@ -142,7 +144,8 @@ impl StateView for MetaView {
             .reader
             .cluster()?
             .map_or(REPLICAS_DEFAULT, |cluster| cluster.replicas);
-        let mut nodes = self.nodes()?;
+        let (mut nodes, without_data) = (self.nodes()?, self.nodes_without_data()?);
+        nodes.retain(|node| !without_data.contains(node));
         nodes.truncate(replicas.max(1) as usize);
         Ok(nodes)
     }
@@ -155,6 +158,10 @@ impl StateView for MetaView {
         let nodes = self.reader.nodes()?.into_iter();
         let transient = nodes.filter(|node| node.leaving || node.is_temporary());
         Ok(transient.map(|node| node.id).collect())
+    }
+
+    fn nodes_without_data(&self) -> Result<BTreeSet<NodeId>, KvError> {
+        super::roles::nodes_without_data(&self.reader)
     }
 
     fn voters(&self) -> usize {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
-use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
+use bramble_chunk::{ChunkMaintenance, ChunkReplicator, roles};
 use bytes::Bytes;
 use raftstore::disk::Space;
 use raftstore::journal::JournalError;
@@ -22,7 +22,7 @@ use super::pacer::WritePacer;
 use super::proposer::Proposer;
 use super::room::ClusterRoom;
 use super::session::{SessionKeeper, SessionState};
-use super::view::{ClusterView, space_of, space_with_stand_ins};
+use super::view::{ClusterView, space_of, space_with_stand_ins, space_with_witness};
 
 /// A chunk waits for the cleaner for at most this time. Older nodes give the cleaner no room on a full device.
 const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -101,11 +101,14 @@ impl NodeBackend {
                     .room(space, stats.garbage_bytes.saturating_add(freed_bytes)),
             )
         };
+        let needed_copies = self.chunks.durable_copies(replicas as usize)?;
+        if reported.answering(&storing) < needed_copies
+            && !roles::nodes_without_data(&self.meta.reader())?.is_empty()
+        {
+            return Ok(ClusterRoom::without_cleaner());
+        }
         let devices: Vec<_> = storing.iter().map(device).collect();
-        Ok(ClusterRoom::new(
-            &devices,
-            self.chunks.durable_copies(replicas as usize)?,
-        ))
+        Ok(ClusterRoom::new(&devices, needed_copies))
     }
 
     /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
@@ -122,13 +125,14 @@ impl NodeBackend {
         Ok(has_new_garbage || (has_garbage && waited < CLEANER_WAIT_MAX))
     }
 
-    /// The nodes that take new chunks, and the number of homes of a chunk.
+    /// The nodes that are homes of new chunks, and the number of homes of a chunk.
     fn storing_nodes(&self) -> Result<(Vec<NodeId>, u32), KvError> {
         let reader = self.meta.reader();
+        let without_data = roles::nodes_without_data(&reader)?;
         let nodes = reader
             .nodes()?
             .into_iter()
-            .filter(|node| !node.leaving && !node.is_temporary());
+            .filter(|node| !node.leaving && !node.is_temporary() && !without_data.contains(&node.id));
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         Ok((nodes.map(|node| node.id).collect(), replicas))
     }
@@ -136,6 +140,10 @@ impl NodeBackend {
     /// Reports are seconds old, and a program that deletes a file asks at once. So this adds the chunks that have died
     /// since each report. `held` says how many placement groups each node holds.
     fn add_recent_garbage(&self, view: &mut ClusterView, held: &BTreeMap<NodeId, u32>) {
+        // The chunks of a stand-in say nothing about those of the homes.
+        if !held.is_empty() && !held.contains_key(&self.node) {
+            return;
+        }
         let groups = |node| held.get(&node).map_or(1, |groups| u64::from(*groups));
         for report in &mut view.nodes {
             if let Some(stats) = &mut report.stats {
@@ -264,6 +272,15 @@ impl Backend for NodeBackend {
         self.add_recent_garbage(&mut view, &held);
         let (storing, replicas) = self.storing_nodes()?;
         let homes = replicas as usize;
+        let witnesses = Vec::from_iter(roles::nodes_without_data(&self.meta.reader())?);
+        if !witnesses.is_empty() && storing.len() <= roles::DATA_NODES_MIN {
+            return Ok(space_with_witness(
+                &view,
+                &storing,
+                &witnesses,
+                self.reserve_percent,
+            ));
+        }
         if self.chunks.allows_stand_ins()? && storing.len() > homes {
             let copies = self.chunks.durable_copies(homes)?..=homes;
             return Ok(space_with_stand_ins(

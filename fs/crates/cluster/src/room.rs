@@ -32,6 +32,11 @@ impl ClusterRoom {
         }
     }
 
+    /// For the time in which a witness stands in. The cleaner would fill its small device with old data.
+    pub(super) fn without_cleaner() -> Self {
+        Self::new(&[None], 1)
+    }
+
     /// The fullest device that a new chunk cannot do without.
     pub(super) fn deciding(&self) -> Option<DeviceRoom> {
         self.devices.iter().take(self.needed_copies).next_back().copied()

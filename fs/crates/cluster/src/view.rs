@@ -51,6 +51,14 @@ impl ClusterView {
         report.stats.as_ref().filter(|_| !self.is_silent(report))
     }
 
+    /// How many of `nodes` take chunks.
+    pub(super) fn answering(&self, nodes: &[NodeId]) -> usize {
+        self.nodes
+            .iter()
+            .filter(|node| nodes.contains(&node.node_id) && !self.is_silent(node))
+            .count()
+    }
+
     /// Whether the node has been silent for so long that it counts as one that takes no chunks.
     fn is_silent(&self, node: &NodeReport) -> bool {
         self.silence(node) >= Some(SESSION_TIMEOUT)
@@ -154,8 +162,28 @@ pub(super) fn space_with_stand_ins(
     }
 }
 
+/// Returns the space for file data on at most two `homes` beside nodes without data. These count only in place of a home
+/// that is away, because they would keep the chunks of a full one for ever.
+pub(super) fn space_with_witness(
+    view: &ClusterView,
+    homes: &[NodeId],
+    witnesses: &[NodeId],
+    reserve_percent: u8,
+) -> ClusterSpace {
+    let mut space = space_with_stand_ins(view, homes, 2..=2, reserve_percent);
+    if view.answering(homes) < 2 && view.answering(witnesses) > 0 {
+        let lent = space_with_stand_ins(view, witnesses, 1..=1, reserve_percent);
+        // Without any home, programs wait. They do not lack space.
+        if view.answering(homes) == 0 {
+            return lent;
+        }
+        space.available_bytes = space.available_bytes.min(lent.available_bytes);
+    }
+    space
+}
+
 /// How much data fits on devices of these sizes.
-fn fitting_bytes(mut sizes: Vec<u64>, copies: &RangeInclusive<usize>) -> u64 {
+pub(super) fn fitting_bytes(mut sizes: Vec<u64>, copies: &RangeInclusive<usize>) -> u64 {
     sizes.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
     // The largest devices take one copy each. The other copies must fit on the rest.
     let without_largest = |largest: usize| {

@@ -229,6 +229,9 @@ pub struct MemberStatus {
     /// Whether it will be removed once the other nodes have its chunks.
     #[serde(default)]
     pub leaving: bool,
+    /// The node is a witness or a worker.
+    #[serde(default)]
+    pub without_data: bool,
     /// Whether its device is too full for metadata.
     #[serde(default)]
     pub lacks_space: bool,

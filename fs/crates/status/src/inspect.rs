@@ -280,6 +280,7 @@ impl Inspector {
         let table = reader.placement_table().unwrap_or_default();
         let replicas = reader.cluster().ok().flatten();
         let replicas = replicas.map_or(1, |cluster| cluster.replicas as usize);
+        let without_data = bramble_chunk::roles::nodes_without_data(&reader).unwrap_or_default();
         let placed_at = parts.maintenance.placed_at();
         let temporary = |name: &str| {
             let temporary = records.iter().find(|node| node.owner() == Some(name))?;
@@ -307,7 +308,8 @@ impl Inspector {
                 leaving: records.iter().any(|node| node.id == *id && node.leaving),
                 chunks_complete: status.chunks_complete
                     && knows_placement
-                    && !placement::is_needed(&table, *id, replicas),
+                    && (without_data.contains(id) || !placement::is_needed(&table, *id, replicas)),
+                without_data: without_data.contains(id),
                 ..status
             }
         };

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{FinishJoinRequest, JoinRequest, JoinResponse, SilentNodesRequest, SilentNodesResponse};
+use bramble_proto::{
+    FinishJoinRequest, ForecastRequest, ForecastResponse, JoinRequest, JoinResponse, SilentNodesRequest,
+    SilentNodesResponse,
+};
 use tokio::time::Instant;
 use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Response, Status};
@@ -70,6 +73,20 @@ pub async fn silent_nodes(
     token_secret: String,
 ) -> Result<SilentNodesResponse, WireError> {
     answer(connect(peer, tls)?.silent_nodes(SilentNodesRequest { token_secret })).await
+}
+
+/// Asks what a join would change. `None` if the peer or its leader is too old to say.
+pub async fn forecast(
+    peer: SocketAddr,
+    tls: ClientTlsConfig,
+    request: ForecastRequest,
+) -> Result<Option<ForecastResponse>, WireError> {
+    let wants_no_data = request.keeps_data == Some(false);
+    match answer(connect(peer, tls)?.forecast(request)).await {
+        Err(WireError::Malformed(_)) if wants_no_data => Err(WireError::needs_upgrade("--data none")),
+        Err(WireError::Malformed(_)) => Ok(None),
+        outcome => outcome.map(Some),
+    }
 }
 
 fn connect(peer: SocketAddr, tls: ClientTlsConfig) -> Result<ClusterClient<Channel>, WireError> {

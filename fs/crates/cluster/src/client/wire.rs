@@ -75,6 +75,14 @@ impl WireError {
         }
     }
 
+    /// Refuses an option that some node does not know.
+    #[must_use]
+    pub fn needs_upgrade(option: &str) -> Self {
+        Self::Refused(format!(
+            "{option} works once all nodes run this version: upgrade the others first. `bramble status` shows their versions"
+        ))
+    }
+
     /// True if the callee runs, but has another authority of this cluster.
     #[must_use]
     pub fn is_other_authority(&self) -> bool {

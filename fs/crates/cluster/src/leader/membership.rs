@@ -2,8 +2,12 @@
 //! time.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raftstore::meta::NodeId;
+
+/// A voter that is silent for this long gives its vote to a learner. A reboot takes less.
+pub const VOTE_MOVES_AFTER: Duration = Duration::from_secs(300);
 
 /// What the leader knows about the members when it decides.
 #[derive(Debug, Clone, Default)]
@@ -24,8 +28,11 @@ pub struct MembershipView {
     /// new ones.
     pub joint: bool,
     pub learners: BTreeSet<NodeId>,
-    /// Learners that have nearly all of the log.
+    /// Members that have nearly all of the log.
     pub caught_up: BTreeSet<NodeId>,
+    pub without_data: BTreeSet<NodeId>,
+    /// Nodes that have been silent for [`VOTE_MOVES_AFTER`].
+    pub long_silent: BTreeSet<NodeId>,
 }
 
 /// One change of Raft's membership.
@@ -44,9 +51,22 @@ pub enum MembershipChange {
     Promote(BTreeSet<NodeId>),
     /// Turn a voter into a learner.
     Demote(NodeId),
+    /// The two exchange their roles.
+    Swap {
+        voter: NodeId,
+        learner: NodeId,
+    },
 }
 
 impl MembershipView {
+    /// Nodes with a higher value get a vote first, and lose it last.
+    fn claim_to_vote(&self, node: NodeId) -> (bool, bool) {
+        (
+            !self.long_silent.contains(&node),
+            !self.without_data.contains(&node),
+        )
+    }
+
     /// Whether these voters could decide anything: a majority of them must follow the leader.
     fn could_decide(&self, voters: &BTreeSet<NodeId>) -> bool {
         voters.intersection(&self.following).count() > voters.len() / 2
@@ -84,17 +104,17 @@ pub enum NotRemovable {
 }
 
 /// Returns how many of `nodes` members should vote. Above two, an even number only makes the quorum larger.
-/// More than five voters only make it slower.
+/// More than five voters only make it slower. With five, fsync needs three devices, so four nodes must keep data.
 #[must_use]
-pub fn voters_wanted(nodes: usize) -> usize {
-    match nodes {
-        0..=2 => nodes,
-        3 | 4 => 3,
-        _ => 5,
+pub fn voters_wanted(nodes: usize, data_nodes: usize) -> usize {
+    if nodes >= 5 && data_nodes >= 4 {
+        5
+    } else {
+        nodes.min(3)
     }
 }
 
-/// Returns the next change towards the wanted membership, if any. A silent member is never replaced: only an
+/// Returns the next change towards the wanted membership, if any. A silent member is never removed: only an
 /// administrator knows whether it comes back.
 #[must_use]
 pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
@@ -127,17 +147,21 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     {
         return Some(MembershipChange::AddLearner(*newcomer));
     }
-    let wanted = voters_wanted((&members - &view.temporary).len());
+    let lasting = &members - &view.temporary;
+    let wanted = voters_wanted(lasting.len(), (&lasting - &view.without_data).len());
+    let others = view
+        .voters
+        .iter()
+        .rev()
+        .copied()
+        .filter(|voter| *voter != view.leader);
     if view.voters.len() > wanted {
-        let others = || view.voters.iter().rev().filter(|v| **v != view.leader);
-        let candidates = || others().filter(|v| view.could_remove(&BTreeSet::from([**v])));
-        let silent = candidates().find(|v| !view.live.contains(v));
-        return silent
-            .or_else(|| candidates().next())
-            .copied()
-            .map(MembershipChange::Demote);
+        let candidates = others.filter(|voter| view.could_remove(&BTreeSet::from([*voter])));
+        let weakest = candidates.min_by_key(|voter| (view.live.contains(voter), view.claim_to_vote(*voter)));
+        return weakest.map(MembershipChange::Demote);
     }
-    let ready = &(&(&view.learners & &view.caught_up) & &view.live) - &view.temporary;
+    let mut ready = Vec::from_iter(&(&(&view.learners & &view.caught_up) & &view.live) - &view.temporary);
+    ready.sort_by_key(|learner| std::cmp::Reverse(view.claim_to_vote(*learner)));
     let missing = wanted.saturating_sub(view.voters.len());
     // From three voters directly to five: four would tolerate no more failures than three.
     let step = if view.voters.len() >= 3 {
@@ -148,7 +172,13 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     if step > 0 && ready.len() >= step {
         return Some(MembershipChange::Promote(ready.into_iter().take(step).collect()));
     }
-    None
+    let voter = others.min_by_key(|voter| view.claim_to_vote(*voter))?;
+    let learner = ready
+        .into_iter()
+        .find(|learner| view.following.contains(learner))?;
+    let is_better = view.claim_to_vote(learner) > view.claim_to_vote(voter);
+    // The learner follows the leader, so the new voters have a majority if the old ones have.
+    (is_better && view.could_decide(&view.voters)).then_some(MembershipChange::Swap { voter, learner })
 }
 
 /// Checks that the cluster can still decide without `node`.
@@ -202,6 +232,13 @@ mod tests {
                     view.learners = &view.learners - &nodes;
                     view.voters = &view.voters | &nodes;
                 }
+                MembershipChange::Swap { voter, learner } => {
+                    assert!(
+                        view.voters.remove(&voter) && view.learners.remove(&learner) && voter != view.leader
+                    );
+                    view.voters.insert(learner);
+                    view.learners.insert(voter);
+                }
                 MembershipChange::Demote(node) => {
                     assert!(view.voters.remove(&node) && node != view.leader);
                     view.learners.insert(node);
@@ -209,6 +246,42 @@ mod tests {
             }
         }
         panic!("membership does not settle: {view:?}");
+    }
+
+    fn settled(nodes: u64, without_data: BTreeSet<NodeId>) -> MembershipView {
+        let mut view = MembershipView {
+            leader: 1,
+            voters: set([1]),
+            registered: set(1..=nodes),
+            live: set(1..=nodes),
+            without_data,
+            ..MembershipView::default()
+        };
+        settle(&mut view);
+        view
+    }
+
+    #[test]
+    fn nodes_without_data_vote_only_to_make_the_number_odd() {
+        assert_eq!(settled(5, set([2, 3, 4])).voters, set([1, 2, 5]));
+        assert_eq!(settled(6, set([2, 3])).voters, set([1, 2, 4, 5, 6]));
+        let mut view = settled(5, set([2, 3]));
+        assert_eq!(view.voters, set([1, 4, 5]));
+        view.without_data = set([3, 4]);
+        settle(&mut view);
+        assert_eq!(view.voters, set([1, 2, 5]));
+    }
+
+    #[test]
+    fn spare_nodes_take_the_votes_of_nodes_that_stay_silent() {
+        let mut view = settled(7, set([6]));
+        for (dead, voters) in [(2, [1, 3, 4, 5, 7]), (3, [1, 4, 5, 6, 7]), (4, [1, 4, 5, 6, 7])] {
+            view.live.remove(&dead);
+            assert_eq!(settle(&mut view), 0);
+            view.long_silent.insert(dead);
+            settle(&mut view);
+            assert_eq!(view.voters, set(voters));
+        }
     }
 
     #[test]

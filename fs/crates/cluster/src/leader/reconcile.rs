@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
+use bramble_chunk::roles;
 use bramble_proto::OpenInodesRequest;
 use bramble_proto::meta_client::MetaClient;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -25,6 +26,7 @@ use super::orphan_list::{OrphanList, PAGE_ORPHANS};
 use super::placement::{self, StorageNode};
 use super::sessions::SessionWatch;
 use super::temporary;
+use super::transfer::LeadershipTransfer;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
@@ -59,6 +61,9 @@ const RELEASES_PER_ROUND: usize = 16;
 /// A new leader that has not caught up tries again after this time.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A witness leads for this long before it hands over. The last leader may have had a reason to stop.
+const WITNESS_LEADS_MIN: Duration = Duration::from_secs(15);
+
 /// Does the leader's periodic work.
 pub struct Reconciler {
     id: NodeId,
@@ -74,6 +79,7 @@ pub struct Reconciler {
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Duration>,
     orphans: Arc<OrphanList>,
+    hand_over_at: Duration,
     /// State in which the placement table was last found correct: the applied index, and the nodes that get
     /// chunks.
     placed: Option<(u64, Vec<StorageNode>)>,
@@ -97,6 +103,7 @@ impl Reconciler {
             join_timers: JoinTimers::default(),
             temporary_since: BTreeMap::new(),
             orphans,
+            hand_over_at: Duration::ZERO,
             placed: None,
         }
     }
@@ -158,6 +165,7 @@ impl Reconciler {
         self.leadership.liveness().become_leader();
         self.temporary_since.clear();
         self.orphans.reset();
+        self.hand_over_at = self.clock.monotonic() + WITNESS_LEADS_MIN;
         self.leadership.catch_up().await?;
         self.directory.update(&self.meta.reader())?;
         self.sessions.inherit(term).await?;
@@ -314,9 +322,10 @@ impl Reconciler {
         Ok(())
     }
 
-    async fn change_membership(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+    async fn change_membership(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
         let Some(step) = membership::next_change(&view) else {
+            self.hand_over_from_witness(&view).await;
             return Ok(());
         };
         tracing::info!(?step, "changing the membership");
@@ -339,6 +348,10 @@ impl Reconciler {
             }
             MembershipChange::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
             MembershipChange::Demote(id) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), true),
+            MembershipChange::Swap { voter, learner } => (
+                ChangeMembers::ReplaceAllVoters(&view.voters ^ &BTreeSet::from([voter, learner])),
+                true,
+            ),
         };
         let changed = self.raft.change_membership(change, retain).await;
         changed
@@ -346,9 +359,23 @@ impl Reconciler {
             .map_err(|error| RoundError::Membership(error.to_string()))
     }
 
-    /// Assigns placement groups to nodes that Raft has as members.
+    /// A node without data leads only while no other can, because its device is usually the slowest.
+    async fn hand_over_from_witness(&mut self, view: &MembershipView) {
+        let now = self.clock.monotonic();
+        if !view.without_data.contains(&self.id) || now < self.hand_over_at {
+            return;
+        }
+        let transfer = LeadershipTransfer::new(self.id, self.raft.clone(), Arc::clone(&self.leadership));
+        let ready = &(&view.caught_up & &view.following) - &view.without_data;
+        if let Some(target) = transfer.undrained_among(|node| ready.contains(&node)) {
+            self.hand_over_at = now + WITNESS_LEADS_MIN;
+            transfer.transfer_to(target).await;
+        }
+    }
+
+    /// Assigns placement groups to the members of Raft that keep data.
     async fn place(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
-        let members = members_of(&self.raft);
+        let members = &members_of(&self.raft) - &roles::nodes_without_data(&self.meta.reader())?;
         let liveness = self.leadership.liveness();
         let reader = self.meta.reader();
         // An older leader knows only sizes, and would move the groups back.
@@ -503,15 +530,19 @@ pub fn membership_view(
         .map(|(id, _)| *id)
         .collect();
     following.insert(metrics.id);
+    let is_long_silent =
+        |id: &NodeId| !following.contains(id) && liveness.silence(*id) >= membership::VOTE_MOVES_AFTER;
     Ok(MembershipView {
         leader: metrics.id,
+        long_silent: registered.iter().copied().filter(is_long_silent).collect(),
+        without_data: roles::nodes_without_data(&meta.reader())?,
         registered,
         temporary: temporary.map(|node| node.id).collect(),
         live,
         following,
         voters: membership.voter_ids().collect(),
         joint: membership.get_joint_config().len() > 1,
-        caught_up: learners.iter().copied().filter(has_most).collect(),
+        caught_up: membership.nodes().map(|(id, _)| *id).filter(has_most).collect(),
         learners,
     })
 }

@@ -41,11 +41,15 @@ impl LeadershipTransfer {
     /// Like [`LeadershipTransfer::target`], but never a draining node.
     #[must_use]
     pub fn undrained_target(&self) -> Option<NodeId> {
+        self.undrained_among(|_| true)
+    }
+
+    pub(super) fn undrained_among(&self, may: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let liveness = self.leadership.liveness();
         self.best(|id| {
             liveness
                 .last_keep_alive(id)
-                .is_some_and(|last| !last.stats.draining)
+                .is_some_and(|last| !last.stats.draining && may(id))
         })
     }
 

@@ -1,5 +1,6 @@
 //! Answers requests about the members of the cluster, or forwards them to the leader.
 
+mod changes;
 mod join;
 
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::cluster_server::Cluster;
 use bramble_proto::{
     AddTemporaryNodeRequest, AddTemporaryNodeResponse, CompareJournalRequest, CompareJournalResponse,
-    FinishJoinRequest, FinishJoinResponse, JoinRequest, JoinResponse, Member, MembersRequest,
-    MembersResponse, RejoinRequest, RejoinResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SilentNodesRequest, SilentNodesResponse,
-    StartNewProgramRequest, StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
-    SwarmRemoveResponse, VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
+    FinishJoinRequest, FinishJoinResponse, ForecastRequest, ForecastResponse, JoinRequest, JoinResponse,
+    Member, MembersRequest, MembersResponse, NodeChange, RejoinRequest, RejoinResponse, RemoveNodeRequest,
+    RemoveNodeResponse, RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SetNodeDataRequest,
+    SetNodeDataResponse, SilentNodesRequest, SilentNodesResponse, StartNewProgramRequest,
+    StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest, SwarmRemoveResponse,
+    VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::meta::{MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL};
@@ -58,7 +60,7 @@ pub struct ClusterService {
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
     vitals: VitalsSource,
-    /// Held while a node takes a name. Two callers must not both replace the same node.
+    /// Held while a node takes a name or a role. Two callers must not both replace the same node.
     naming: tokio::sync::Mutex<()>,
 }
 
@@ -164,15 +166,9 @@ impl ClusterService {
 
     async fn remove_here(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
         let nodes = self.catch_up().await?;
-        let by_name = nodes.iter().find(|node| node.name == request.node);
-        let wanted = by_name.or_else(|| nodes.iter().find(|node| node.id.to_string() == request.node));
-        let node = wanted.ok_or_else(|| {
-            WireError::Refused(format!(
-                "there is no node {}: `bramble node ls` lists them",
-                request.node
-            ))
-        })?;
+        let node = find_node(&nodes, &request.node)?;
         self.may_remove(node, &nodes)?;
+        self.check_removal(node, request.force)?;
         let give_away = async {
             if request.force {
                 return Ok(());
@@ -192,6 +188,15 @@ impl ClusterService {
         let fence = LeaseFence::raise(&self.leadership, &self.meta, fenced).await?;
         // Another node may have died during that wait.
         self.may_remove(node, &nodes)?;
+        let _naming = self.naming.lock().await;
+        // Another command may have taken a node's data away meanwhile.
+        self.check_removal(
+            &NodeInfo {
+                leaving: true,
+                ..node.clone()
+            },
+            request.force,
+        )?;
         fence.commit(Op::RemoveNode { node: node.id }).await?;
         tracing::info!(
             node = node.id,
@@ -214,6 +219,14 @@ impl ClusterService {
         may_remove(&view, node.id, nodes)
             .map_err(|why| WireError::Refused(format!("node {} was not removed: {why}", node.name)))
     }
+}
+
+/// `wanted` is a name or an id.
+fn find_node<'a>(nodes: &'a [NodeInfo], wanted: &str) -> Result<&'a NodeInfo, WireError> {
+    let by_name = nodes.iter().find(|node| node.name == wanted);
+    let found = by_name.or_else(|| nodes.iter().find(|node| node.id.to_string() == wanted));
+    found
+        .ok_or_else(|| WireError::Refused(format!("there is no node {wanted}: `bramble node ls` lists them")))
 }
 
 async fn forwarded<T>(
@@ -366,6 +379,39 @@ impl Cluster for ClusterService {
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.remove_node(request)).await,
             None => Ok(Response::new(self.remove_here(&request).await?)),
+        }
+    }
+
+    async fn forecast(
+        &self,
+        request: Request<ForecastRequest>,
+    ) -> Result<Response<ForecastResponse>, Status> {
+        if request.get_ref().change() == NodeChange::Join {
+            let token_secret = request.get_ref().token_secret.clone();
+            self.wait_for_token(&JoinRequest {
+                token_secret,
+                ..JoinRequest::default()
+            })
+            .await?;
+        } else {
+            self.auth.caller(&request)?;
+        }
+        let request = request.into_inner();
+        match self.leader_elsewhere()? {
+            Some(mut leader) => forwarded(leader.forecast(request)).await,
+            None => Ok(Response::new(self.forecast_here(&request).await?)),
+        }
+    }
+
+    async fn set_node_data(
+        &self,
+        request: Request<SetNodeDataRequest>,
+    ) -> Result<Response<SetNodeDataResponse>, Status> {
+        self.auth.caller(&request)?;
+        let request = request.into_inner();
+        match self.leader_elsewhere()? {
+            Some(mut leader) => forwarded(leader.set_node_data(request)).await,
+            None => Ok(Response::new(self.set_data_here(&request).await?)),
         }
     }
 

@@ -120,7 +120,7 @@ pub async fn serve_peers(
         )
         .serve_with_incoming_shutdown(accepted.members, stop.clone())
         .map_err(ServeError::from);
-    // Every method but `Join` and `SilentNodes` refuses a caller without a certificate.
+    // Every method but `Join`, `SilentNodes` and `Forecast` refuses a caller without a certificate.
     let joiners = Server::builder()
         .max_concurrent_streams(Some(1))
         .http2_max_header_list_size(Some(16 << 10))

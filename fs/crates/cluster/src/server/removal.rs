@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_chunk::roles;
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaStore, NodeId, NodeInfo, Op};
 
@@ -87,7 +88,9 @@ impl Removals {
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let liveness = self.leadership.liveness();
         let nodes = reader.nodes()?;
-        let stores = |other: &&NodeInfo| !other.leaving && !other.is_temporary();
+        let without_data = roles::nodes_without_data(&reader)?;
+        let stores =
+            |other: &&NodeInfo| !without_data.contains(&other.id) && !other.leaving && !other.is_temporary();
         let stays = |other: &&NodeInfo| other.id != node.id && stores(other) && liveness.is_live(other.id);
         Ok(liveness.is_live(node.id) && nodes.iter().filter(stays).count() >= replicas as usize)
     }
@@ -125,12 +128,15 @@ impl Removals {
         let others = nodes
             .into_iter()
             .filter(|other| other.id != node && !other.is_temporary() && liveness.is_live(other.id));
+        let without_data = roles::nodes_without_data(&reader)?;
         for other in others {
             let stats = liveness
                 .last_keep_alive(other.id)
                 .map(|last| last.stats)
                 .unwrap_or_default();
-            if !stats.chunks_complete || placement::is_needed(&table, other.id, replicas as usize) {
+            let awaits_groups = !without_data.contains(&other.id)
+                && placement::is_needed(&table, other.id, replicas as usize);
+            if !stats.chunks_complete || awaits_groups {
                 return Ok(Some((other.name, stats.chunks_missing)));
             }
         }

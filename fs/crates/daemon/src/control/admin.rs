@@ -8,11 +8,11 @@ use bramble_data_dir::token::{CARD_VALID_S, token_id};
 use bramble_proto::admin_server::Admin;
 use bramble_proto::{
     AlertRequest, AlertResponse, BackupRequest, BackupResponse, CommitChangesRequest, CommitChangesResponse,
-    CreateTokenRequest, CreateTokenResponse, DrainRequest, DrainResponse, HealthRequest, HealthResponse,
-    KeepNodeRequest, KeepNodeResponse, ListTokensRequest, ListTokensResponse, ListedToken,
-    ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, StatusRequest, StatusResponse,
-    VolumeRequest, VolumeResponse,
+    CreateTokenRequest, CreateTokenResponse, DrainRequest, DrainResponse, ForecastRequest, ForecastResponse,
+    HealthRequest, HealthResponse, KeepNodeRequest, KeepNodeResponse, ListTokensRequest, ListTokensResponse,
+    ListedToken, ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse,
+    RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, SetNodeDataRequest,
+    SetNodeDataResponse, StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
 };
 use bramble_status::Inspector;
 use bramble_status::alerts::AlertCommands;
@@ -88,6 +88,22 @@ impl Admin for AdminService {
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         Ok(Response::new(
             self.commands.remove_node(request.into_inner()).await?,
+        ))
+    }
+
+    async fn forecast(
+        &self,
+        request: Request<ForecastRequest>,
+    ) -> Result<Response<ForecastResponse>, Status> {
+        Ok(Response::new(self.commands.forecast(request.into_inner()).await?))
+    }
+
+    async fn set_node_data(
+        &self,
+        request: Request<SetNodeDataRequest>,
+    ) -> Result<Response<SetNodeDataResponse>, Status> {
+        Ok(Response::new(
+            self.commands.set_node_data(request.into_inner()).await?,
         ))
     }
 

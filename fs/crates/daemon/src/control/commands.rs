@@ -11,7 +11,10 @@ use bramble_data_dir::address_overrides;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::token::{JoinToken, token_id};
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest};
+use bramble_proto::{
+    ForecastRequest, ForecastResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest,
+    SetNodeDataRequest, SetNodeDataResponse,
+};
 use raftstore::meta::{NodeInfo, Op};
 use tonic::transport::Channel;
 
@@ -106,11 +109,33 @@ impl AdminCommands {
     }
 
     pub async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
-        let mut client = self.leader_client()?;
-        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_node(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(status.into()),
-            Err(_) => Err(no_quorum()),
-        }
+        leaders_answer(self.leader_client()?.remove_node(request)).await
+    }
+
+    pub async fn forecast(&self, request: ForecastRequest) -> Result<ForecastResponse, WireError> {
+        leaders_answer(self.leader_client()?.forecast(request))
+            .await
+            .map_err(|error| unknown_to_leader(error, "--dry-run"))
+    }
+
+    pub async fn set_node_data(&self, request: SetNodeDataRequest) -> Result<SetNodeDataResponse, WireError> {
+        leaders_answer(self.leader_client()?.set_node_data(request))
+            .await
+            .map_err(|error| unknown_to_leader(error, "--data"))
+    }
+}
+
+async fn leaders_answer<T>(
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, WireError> {
+    let answer = tokio::time::timeout(CHANGE_TIMEOUT, call).await;
+    Ok(answer.map_err(|_| no_quorum())??.into_inner())
+}
+
+/// An older leader calls a request that it does not know malformed.
+fn unknown_to_leader(error: WireError, option: &str) -> WireError {
+    match error {
+        WireError::Malformed(_) => WireError::needs_upgrade(option),
+        error => error,
     }
 }

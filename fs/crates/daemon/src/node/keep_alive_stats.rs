@@ -54,6 +54,7 @@ impl StatsSource for ProcessStats {
             available_bytes,
             garbage_log_index: self.chunks.garbage_log_index(),
             garbage_bytes: self.chunks.garbage_bytes(),
+            pack_bytes: Some(chunks.live_bytes + chunks.dead_bytes),
             draining: self.drain.is_on(),
             full: self
                 .maintenance

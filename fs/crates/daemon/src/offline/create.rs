@@ -149,6 +149,7 @@ pub async fn join(
         room_bytes: room_for_chunks(space, config.limits.reserve_percent),
         capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
         can_finish: true,
+        keeps_data: None,
     };
     let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
         .await

@@ -38,6 +38,10 @@ impl StateView for CountedView {
         self.asked().nodes()
     }
 
+    fn nodes_without_data(&self) -> Result<std::collections::BTreeSet<NodeId>, KvError> {
+        self.asked().nodes_without_data()
+    }
+
     fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError> {
         self.asked().transient_nodes()
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bramble_chunk::roles;
 use bramble_data_dir::token::{CARD_VALID_S, hash_secret};
 use bramble_proto::{JoinRequest, JoinResponse, Member, RejoinRequest, RejoinResponse};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -100,15 +101,17 @@ impl ClusterService {
                 request.feature_level
             )));
         }
-        let others = nodes
-            .iter()
-            .filter(|node| node.name != request.name && !node.is_temporary());
+        let keeps_data = self.joins_with_data(&request.name, request.keeps_data)?;
+        let without_data = roles::nodes_without_data(&self.meta.reader())?;
+        let others = nodes.iter().filter(|node| {
+            node.name != request.name && !node.is_temporary() && !without_data.contains(&node.id)
+        });
         let others: Vec<StorageNode> = others
             .map(|node| self.leadership.liveness().storage_node(node.id))
             .collect();
         let device = (request.room_bytes, request.capacity_bytes);
         let too_small = join_room::too_small(&self.meta.reader(), device, &others)?;
-        if let Some(why) = too_small {
+        if let Some(why) = too_small.filter(|_| keeps_data) {
             return Err(WireError::Refused(format!("{} cannot join: {why}", request.name)));
         }
         if let Some(node) = nodes.iter().find(|node| node.name == request.name) {
@@ -151,6 +154,8 @@ impl ClusterService {
                 token_hash: Some(token),
             }
         };
+        // Before the node exists, so that no leader gives it a placement group.
+        self.record_keeps_data(&request.name, keeps_data).await?;
         self.rejoins().set(&request.name, None).await?;
         self.add_node(&request.name, op).await
     }

@@ -1,0 +1,238 @@
+//! Computes the space and the safety of a cluster, before a command changes its nodes.
+
+use bramble_base::human::human_bytes;
+use bramble_chunk::roles::{self, DATA_NODES_MIN};
+use bramble_chunk::store::StoreOptions;
+use bramble_data_dir::config::ResourceLimits;
+use raftstore::kv::KvError;
+use raftstore::meta::{PLACEMENT_GROUPS, Reader};
+
+use crate::leader::liveness::Liveness;
+use crate::leader::membership::voters_wanted;
+use crate::view::fitting_bytes;
+
+#[derive(Debug, Clone)]
+pub(crate) struct PlannedNode {
+    pub(crate) name: String,
+    pub(crate) keeps_data: bool,
+    pub(crate) is_live: bool,
+    /// The chunks that its device has, and those that still fit. `None` if it has not reported to this leader.
+    pub(crate) room_bytes: Option<u64>,
+}
+
+/// The nodes of a cluster as they are, or as they will be.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterPlan {
+    nodes: Vec<PlannedNode>,
+    replicas: usize,
+    /// One copy of all chunks.
+    data_bytes: u64,
+}
+
+/// Of exactly three devices with data: the one that is less than half as large as each other. Every chunk belongs on it,
+/// so the cluster protects more data if its node is a witness.
+pub fn small_third<T: Copy>(devices: impl IntoIterator<Item = (T, u64)>) -> Option<T> {
+    let mut devices = Vec::from_iter(devices);
+    devices.sort_by_key(|(_, bytes)| *bytes);
+    match devices[..] {
+        [(node, smallest), (_, second), _] if smallest < second / 2 => Some(node),
+        _ => None,
+    }
+}
+
+impl ClusterPlan {
+    /// Leaves out the nodes that are leaving, except `subject`.
+    pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
+        let (table, without_data) = (reader.placement_table()?, roles::names_without_data(reader)?);
+        let mut reports = Vec::new();
+        let (mut counted_bytes, mut counted_groups) = (0, 0);
+        for node in reader.nodes()?.into_iter().filter(|node| !node.is_temporary()) {
+            let stats = liveness
+                .last_keep_alive(node.id)
+                .map(|last| last.stats)
+                .filter(|stats| stats.capacity_bytes > 0);
+            let groups = table.iter().filter(|homes| homes.contains(&node.id)).count() as u64;
+            if let Some(stats) = stats.filter(|stats| groups > 0 && stats.chunks_complete)
+                && let Some(pack_bytes) = stats.pack_bytes
+            {
+                counted_bytes += pack_bytes.saturating_sub(stats.garbage_bytes);
+                counted_groups += groups;
+            }
+            reports.push((node, stats, groups));
+        }
+        // The sum of the files lacks snapshots, and counts clones twice. But older nodes do not report their packs.
+        let all_groups = u64::from(PLACEMENT_GROUPS);
+        let data_bytes = (counted_bytes * all_groups)
+            .checked_div(counted_groups)
+            .unwrap_or(reader.usage()?.allocated_bytes);
+        let reserve_percent = u64::from(ResourceLimits::default().reserve_percent);
+        reports.retain(|(node, ..)| !node.leaving || node.name == subject);
+        let nodes = reports.into_iter().map(|(node, stats, groups)| PlannedNode {
+            keeps_data: !without_data.contains(&node.name),
+            is_live: liveness.may_be_live(node.id),
+            room_bytes: stats.map(|stats| {
+                let pack_bytes = stats.pack_bytes.unwrap_or(data_bytes / all_groups * groups);
+                let reserve_bytes =
+                    (stats.capacity_bytes / 100 * reserve_percent).max(StoreOptions::default().reserve_bytes);
+                (stats.available_bytes + pack_bytes).saturating_sub(reserve_bytes)
+            }),
+            name: node.name,
+        });
+        Ok(Self {
+            nodes: nodes.collect(),
+            replicas: reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize),
+            data_bytes,
+        })
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Option<&PlannedNode> {
+        self.nodes.iter().find(|node| node.name == name)
+    }
+
+    pub(crate) fn without(&self, name: &str) -> Self {
+        let mut plan = self.clone();
+        plan.nodes.retain(|node| node.name != name);
+        plan
+    }
+
+    pub(crate) fn with(&self, node: PlannedNode) -> Self {
+        let mut plan = self.without(&node.name);
+        plan.nodes.push(node);
+        plan
+    }
+
+    pub(crate) fn data_nodes(&self) -> impl Iterator<Item = &PlannedNode> {
+        self.nodes.iter().filter(|node| node.keeps_data)
+    }
+
+    /// Whether a witness would have to keep the second copy of everything.
+    pub(crate) fn lacks_data_nodes(&self) -> bool {
+        self.data_nodes().count() < DATA_NODES_MIN.min(self.nodes.len())
+    }
+
+    fn copies(&self) -> usize {
+        self.replicas.min(self.data_nodes().count())
+    }
+
+    /// The data that fits with all its copies.
+    fn space_bytes(&self) -> Option<u64> {
+        let rooms: Option<Vec<u64>> = self.data_nodes().map(|node| node.room_bytes).collect();
+        Some(fitting_bytes(rooms?, &(self.copies()..=self.copies())))
+    }
+
+    /// How much of the data finds no room with all its copies.
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        self.space_bytes()
+            .map_or(0, |space| self.data_bytes.saturating_sub(space))
+    }
+
+    fn failures_max(&self) -> usize {
+        let voters = voters_wanted(self.nodes.len(), self.data_nodes().count());
+        (voters.saturating_sub(1) / 2).min(self.copies().saturating_sub(1))
+    }
+
+    pub(crate) fn small_third(&self) -> Option<&PlannedNode> {
+        let rooms: Option<Vec<_>> = self
+            .data_nodes()
+            .map(|node| Some((node, node.room_bytes?)))
+            .collect();
+        small_third(rooms?)
+    }
+
+    fn describe(&self) -> String {
+        let space = self.space_bytes().map_or_else(
+            || "unknown space".into(),
+            |bytes| format!("space for {}", human_bytes(bytes)),
+        );
+        let copies = match self.copies() {
+            1 => "one copy".into(),
+            copies => format!("{copies} copies"),
+        };
+        let away = self.nodes.iter().filter(|node| !node.is_live).count();
+        let failures = match self.failures_max().saturating_sub(away) {
+            0 => "No node may fail".into(),
+            1 => "Any one node may fail".into(),
+            failures => format!("Any {failures} nodes may fail"),
+        };
+        format!("{space} in {copies}. {failures}.")
+    }
+
+    /// Tells the administrator what changes from this plan to `after`.
+    pub(crate) fn forecast(&self, after: &Self) -> String {
+        let mut text = format!(
+            "The data takes {}.\nNow:        {}\nAfterwards: {}",
+            human_bytes(self.data_bytes),
+            self.describe(),
+            after.describe()
+        );
+        if let Some(small) = after.small_third() {
+            let witness = after.with(PlannedNode {
+                keeps_data: false,
+                ..small.clone()
+            });
+            text += &format!(
+                "\nWith `bramble node set {} --data none`: {}",
+                small.name,
+                witness.describe()
+            );
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A size of 0 is a node without data.
+    fn plan(sizes_gib: &[u64]) -> ClusterPlan {
+        let node = |(number, gib): (usize, &u64)| PlannedNode {
+            name: format!("pi{number}"),
+            keeps_data: *gib > 0,
+            is_live: true,
+            room_bytes: Some(gib << 30),
+        };
+        ClusterPlan {
+            nodes: sizes_gib.iter().enumerate().map(node).collect(),
+            replicas: 3,
+            data_bytes: 70 << 30,
+        }
+    }
+
+    #[test]
+    fn the_table_in_the_manual_is_true() {
+        let manual = include_str!("../../../../docs/CLUSTER-SIZES.md");
+        for nodes in 1..=12 {
+            let (alone, witnessed) = (
+                plan(&vec![120; nodes]),
+                plan(&[vec![120; nodes], vec![0]].concat()),
+            );
+            let with_witness = if witnessed.lacks_data_nodes() {
+                "refused".into()
+            } else {
+                witnessed.failures_max().to_string()
+            };
+            let space_gib = alone.space_bytes().unwrap() >> 30;
+            let row = format!(
+                "| {nodes} | {space_gib} GB | {} | {} | {with_witness} |",
+                alone.copies(),
+                alone.failures_max()
+            );
+            assert!(manual.contains(&row), "{row}");
+        }
+    }
+
+    #[test]
+    fn a_forecast_names_missing_space_and_a_small_third_device() {
+        let four = plan(&[60, 60, 60, 60]);
+        assert_eq!(
+            (four.missing_bytes(), four.without("pi0").missing_bytes()),
+            (0, 10 << 30)
+        );
+        assert!(!four.forecast(&four.without("pi0")).contains("--data none"));
+        assert!(
+            four.forecast(&plan(&[500, 30, 500]))
+                .contains("node set pi1 --data none`: space for 500")
+        );
+    }
+}
