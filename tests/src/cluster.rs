@@ -220,6 +220,12 @@ impl Cluster {
         self.nodes.last().unwrap().wait_healthy();
     }
 
+    /// As [`Cluster::grow`], with a device of this size.
+    pub fn grow_with_device(&mut self, mib: u64) {
+        self.options.device_mib = Some(mib);
+        self.grow();
+    }
+
     /// Prepares the directories and the network of a node that is in no cluster yet.
     ///
     /// # Panics

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
-use bramble_tests::{Cluster, Node, Options, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, outcome, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -25,13 +25,13 @@ fn summary(node: &Node) -> String {
     String::from_utf8(node.cli(&["status"]).stdout).unwrap()
 }
 
-fn wait_for_summary(node: &Node, words: &str) -> String {
+pub(crate) fn wait_for_summary(node: &Node, words: &str) -> String {
     wait_for(&format!("status to say {words:?}"), PATIENCE, || {
         Some(summary(node)).filter(|text| text.contains(words))
     })
 }
 
-fn with_devices(nodes: usize, device_mib: u64) -> Options {
+pub(crate) fn with_devices(nodes: usize, device_mib: u64) -> Options {
     Options {
         nodes,
         device_mib: Some(device_mib),
@@ -41,7 +41,7 @@ fn with_devices(nodes: usize, device_mib: u64) -> Options {
 }
 
 /// Fills the node's device, as another program would.
-fn leave_free(node: &Node, free_mib: u64) {
+pub(crate) fn leave_free(node: &Node, free_mib: u64) {
     let script = format!("fallocate -l $(($(df -m --output=avail . | tail -1) - {free_mib}))M filler");
     sh(node.store.parent().unwrap(), &script);
 }
@@ -155,4 +155,59 @@ fn a_store_under_an_overlay_in_memory_is_reported() {
             && text.contains("overlayroot=tmpfs:recurse=0"),
         "{text}"
     );
+}
+
+#[test]
+fn a_removal_that_would_fill_the_other_devices_is_refused() {
+    let cluster = Cluster::own("removal_room", with_devices(4, 512));
+    let first = cluster.node(0);
+    wait_for_summary(first, "Any one node may fail");
+    write_synced(first, 0..80);
+    cluster.nodes().iter().for_each(|node| leave_free(node, 70));
+    // The nodes report their devices each second.
+    std::thread::sleep(Duration::from_secs(3));
+    let refusal = outcome(&first.cli(&["node", "rm", "node4"])).unwrap_err();
+    assert!(
+        refusal.contains("would lack space for") && refusal.contains("Afterwards: space"),
+        "{refusal}"
+    );
+    let refusal = outcome(&first.cli(&["node", "set", "node4", "--data", "none"])).unwrap_err();
+    assert!(refusal.contains("would lack space for"), "{refusal}");
+    assert!(!summary(first).contains("leaving"));
+}
+
+#[test]
+fn a_full_witness_refuses_data_that_would_have_one_copy() {
+    let cluster = Cluster::own("full_witness", with_devices(3, 512));
+    let [home, away, witness] = cluster.nodes() else {
+        panic!("three nodes")
+    };
+    home.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
+    for change in [
+        &["node", "rm", "node2"][..],
+        &["node", "set", "node2", "--data", "none"],
+    ] {
+        assert!(outcome(&home.cli(change)).unwrap_err().contains("must keep data"));
+    }
+    leave_free(witness, 90);
+    wait_for("the groups to leave the witness", PATIENCE, || {
+        let space = rustix::fs::statvfs(&home.mount).unwrap();
+        (space.f_bavail * space.f_frsize > 200 << 20).then_some(())
+    });
+    away.stop();
+    let write = |number: u8| {
+        let mut file = File::create(home.path(number.to_string()))?;
+        file.write_all(&contents(number)).and_then(|()| file.sync_all())
+    };
+    let (written, error) = (0..200)
+        .find_map(|number| Some((number, write(number).err()?)))
+        .unwrap();
+    assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
+    assert!(written > 0);
+    home.kill9();
+    cluster.start(1);
+    away.wait_healthy();
+    for file in 0..written {
+        assert!(fs::read(away.path(file.to_string())).unwrap() == contents(file));
+    }
 }

@@ -163,6 +163,10 @@ fn nodes_of_two_releases_work_together() {
             check_volume_commands(nodes, administrator, &format!("mixed{index}-{other}"));
         }
         installed.install(&bramble());
+        if index < 2 {
+            let refusal = node.cli(&["node", "set", "node3", "--data", "none"]).stderr;
+            assert!(String::from_utf8_lossy(&refusal).contains("once all nodes run this version"));
+        }
         super::sqlite_wal::check_second_node_waits(
             &nodes[(index + 1) % 3],
             node,
