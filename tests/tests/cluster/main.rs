@@ -55,6 +55,7 @@ mod replaced;
 mod same_times;
 mod schedules;
 mod security;
+mod share;
 mod signals;
 mod simulation;
 mod snapshots;
