@@ -13,6 +13,8 @@
 #   bramble_name       name of the node [inventory_hostname]. Use the machine's host name, as Docker does
 #   bramble_vip        virtual address that is always on a healthy node, such as 192.168.1.100/24.
 #                      Installs keepalived if bramble_apt_url or bramble_deb is set
+#   bramble_data       none for a witness or a worker, or all [all, or as the dead node of this name].
+#                      For an existing node, first run `bramble node set`
 #   bramble_disk       partition or disk for the store. A disk with data is an error
 #   bramble_yes_erase  true if the disk may be erased although it has data
 #   bramble_options    list of other options for `bramble bootstrap`
@@ -35,6 +37,7 @@
     options: >-
       {{ ['--name', bramble_name | default(inventory_hostname), '--store', store]
       + (['--vip', bramble_vip] if bramble_vip is defined else [])
+      + (['--data', bramble_data] if bramble_data is defined else [])
       + (['--disk', bramble_disk] if bramble_disk is defined else [])
       + (['--yes-erase', bramble_disk] if bramble_disk is defined and (bramble_yes_erase | default(false) | bool) else [])
       + bramble_options | default([]) }}
@@ -81,6 +84,10 @@
         path: "{{ store }}/identity"
       register: bramble_found
 
+    - name: Note which machines keep data
+      ansible.builtin.set_fact:
+        bramble_keeps_data: "{{ bramble_data | default('all') | lower != 'none' }}"
+
 - name: Start the machines that have a store, or the first machine of a new cluster
   hosts: bramble
   gather_facts: false
@@ -90,8 +97,11 @@
   tasks:
     - name: Find these machines
       ansible.builtin.set_fact:
-        bramble_seeds: "{{ with_store if with_store else [groups['bramble'][0]] }}"
+        bramble_seeds: "{{ with_store if with_store else (with_data + groups['bramble'])[:1] }}"
       vars:
+        with_data: >-
+          {{ groups['bramble'] | map('extract', hostvars) | selectattr('bramble_keeps_data')
+          | map(attribute='inventory_hostname') | list }}
         with_store: >-
           {{ groups['bramble'] | map('extract', hostvars) | selectattr('bramble_found.stat.exists')
           | map(attribute='inventory_hostname') | list }}
@@ -115,13 +125,15 @@
         msg: "{{ bramble_done.stdout_lines | reject('search', '--token') | list + bramble_done.stderr_lines }}"
       when: inventory_hostname in bramble_seeds and bramble_done.rc != 0
 
-- name: Add the other machines
+- name: Add the other machines with data
   hosts: bramble
   gather_facts: false
   any_errors_fatal: true
   become: true
-  vars: *vars
-  tasks:
+  vars:
+    <<: *vars
+    joins: "{{ inventory_hostname not in bramble_seeds and bramble_keeps_data }}"
+  tasks: &join
     - name: Create a join token for each machine
       ansible.builtin.command:
         argv:
@@ -130,7 +142,7 @@
           - --store
           - "{{ hostvars[bramble_seeds[0]].bramble_store | default('/var/lib/bramble/store') }}"
       delegate_to: "{{ bramble_seeds[0] }}"
-      when: inventory_hostname not in bramble_seeds
+      when: joins
       register: bramble_made
       changed_when: false
       no_log: true
@@ -140,7 +152,7 @@
         bramble_token: "{{ bramble_made.stdout }}"
         bramble_peer: >-
           {{ hostvars[bramble_seeds[0]].bramble_address | default(hostvars[bramble_seeds[0]].ansible_host) }}:{{ port }}
-      when: inventory_hostname not in bramble_seeds
+      when: joins
       no_log: true
 
     - name: Bootstrap
@@ -150,7 +162,7 @@
           '--token-file', '-'] }}
         # Other users of the machine could see an argument.
         stdin: "{{ bramble_token }}"
-      when: inventory_hostname not in bramble_seeds
+      when: joins
       register: bramble_done
       changed_when: bramble_done.stdout is search(changes)
       failed_when: false
@@ -159,12 +171,23 @@
     - name: Show the error
       ansible.builtin.fail:
         msg: "{{ bramble_done.stdout_lines | reject('search', '--token') | list + bramble_done.stderr_lines }}"
-      when: inventory_hostname not in bramble_seeds and bramble_done.rc != 0
+      when: joins and bramble_done.rc != 0
 
     - name: Delete the token
       ansible.builtin.set_fact:
         bramble_token: ""
       no_log: true
+
+# The cluster admits them only beside two nodes with data.
+- name: Add the machines without data
+  hosts: bramble
+  gather_facts: false
+  any_errors_fatal: true
+  become: true
+  vars:
+    <<: *vars
+    joins: "{{ inventory_hostname not in bramble_seeds and not bramble_keeps_data }}"
+  tasks: *join
 
 - name: Show the state of the cluster
   hosts: bramble

@@ -3,6 +3,7 @@ bramble:
   hosts:
     pi-1: { ansible_host: 192.168.1.11 }
     pi-2: { ansible_host: 192.168.1.12 }
+    # If this one has only a small card, add `bramble_data: none`: see docs/CLUSTER-SIZES.md.
     pi-3: { ansible_host: 192.168.1.13 }
   vars:
     ansible_user: pi

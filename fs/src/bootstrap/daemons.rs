@@ -12,6 +12,7 @@ use bramble_data_dir::layout::Layout;
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{SwarmLookRequest, SwarmRemoveRequest};
+use bramble_status::MemberStatus;
 use bramble_swarm::{NodeSwarmReport, SwarmPeers, SwarmReport};
 use raftstore::disk::RealDisk;
 
@@ -38,11 +39,8 @@ impl<'a> Daemons<'a> {
         })
     }
 
-    /// Name and address of each node.
-    async fn members(&self) -> Result<Vec<(String, String)>, String> {
-        let status = admin::status_within(self.store).await?;
-        let nodes = status.cluster.nodes.into_iter();
-        Ok(nodes.map(|node| (node.name, node.listen)).collect())
+    async fn members(&self) -> Result<Vec<MemberStatus>, String> {
+        Ok(admin::status_within(self.store).await?.cluster.nodes)
     }
 
     async fn ask(&self, listen: &str) -> Result<SwarmReport, WireError> {
@@ -62,13 +60,14 @@ impl<'a> Daemons<'a> {
 impl SwarmPeers for Daemons<'_> {
     async fn reports(&self) -> Result<Vec<NodeSwarmReport>, String> {
         let members = self.members().await?;
-        let asked = members.iter().map(|(_, listen)| self.ask(listen));
+        let asked = members.iter().map(|member| self.ask(&member.listen));
         let answers = futures::future::join_all(asked).await;
         let views = members
             .into_iter()
             .zip(answers)
-            .map(|((node, _), answer)| NodeSwarmReport {
-                node,
+            .map(|(member, answer)| NodeSwarmReport {
+                votes: member.votes(),
+                node: member.name,
                 report: answer.map_err(text),
             });
         Ok(views.collect())
@@ -76,9 +75,12 @@ impl SwarmPeers for Daemons<'_> {
 
     async fn remove(&self, via: &str, node_id: &str) -> Result<(), String> {
         let members = self.members().await?;
-        let member = members.iter().find(|(name, _)| name == via);
-        let (_, listen) = member.ok_or_else(|| format!("{via} has left the cluster"))?;
-        let channel = self.connections.channel(listen, Lane::Urgent).map_err(text)?;
+        let member = members.iter().find(|member| member.name == via);
+        let member = member.ok_or_else(|| format!("{via} has left the cluster"))?;
+        let channel = self
+            .connections
+            .channel(&member.listen, Lane::Urgent)
+            .map_err(text)?;
         let mut client = ClusterClient::new(channel);
         let request = SwarmRemoveRequest {
             node_id: node_id.to_owned(),

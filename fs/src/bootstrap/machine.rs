@@ -1,8 +1,10 @@
 //! Access to the machine that is set up. Tests replace it.
 
-use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
+use std::io::Read as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use crate::command::terminal;
 
 pub(super) trait Machine {
     /// Runs a program and returns its output. The error contains what it wrote to standard error.
@@ -46,14 +48,7 @@ impl Machine for ThisMachine {
     }
 
     fn ask(&self, question: &str) -> Option<String> {
-        if !std::io::stdin().is_terminal() {
-            return None;
-        }
-        print!("{question} ");
-        std::io::stdout().flush().ok()?;
-        let mut answer = String::new();
-        std::io::stdin().lock().read_line(&mut answer).ok()?;
-        Some(answer.trim().to_owned())
+        terminal::ask(question)
     }
 
     fn has_systemd(&self) -> bool {

@@ -6,6 +6,7 @@ pub(crate) mod card;
 mod daemons;
 mod disk;
 mod earlier_setup;
+mod join;
 mod machine;
 mod register;
 mod service;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use bramble_base::device::volatile::{self, IN_MEMORY_ADVICE};
 use bramble_base::human::parse;
 use bramble_base::mount::mount_point;
-use bramble_daemon::offline::create::{self, CreateError};
+use bramble_daemon::offline::create;
 use bramble_daemon::offline::set_address::set_address;
 use bramble_data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
 use bramble_data_dir::config::{Config, OnQuorumLoss};
@@ -29,6 +30,7 @@ use bramble_data_dir::layout::{Identity, Layout};
 use bramble_data_dir::tls::Credentials;
 use bramble_data_dir::token::JoinToken;
 use bramble_docker::PluginSocket;
+use bramble_status::Status;
 use bramble_swarm::{Docker, DockerError, Enroll};
 use clap::Args;
 use raftstore::disk::RealDisk;
@@ -39,8 +41,7 @@ use self::machine::{Machine, ThisMachine};
 use self::register::TreeRegister;
 use self::service::StartMode;
 use super::vip::{self, VipArgs, VirtualAddress};
-use crate::command::new_node::MakeArgs;
-use crate::command::new_node::{config_of, host_name};
+use crate::command::new_node::{DataArg, MakeArgs, config_of, host_name};
 use crate::command::own_address::{own_address, source_address};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
@@ -52,11 +53,6 @@ const FSTAB: &str = "/etc/fstab";
 const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// How long the token for the next machine is valid.
 const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
-/// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
-/// one is dead, and until the others have copied its data.
-const JOINS_MAX: u32 = 90;
-/// Between two attempts.
-const JOIN_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct BootstrapArgs {
@@ -74,6 +70,8 @@ pub(crate) struct BootstrapArgs {
     /// name].
     #[arg(long)]
     name: Option<String>,
+    #[command(flatten)]
+    data: DataArg,
     #[command(flatten)]
     store: StoreArg,
     /// Where to mount the filesystem.
@@ -179,6 +177,9 @@ impl Bootstrap<'_> {
         ));
         if let Ok(status) = admin::parsed_status(&store) {
             say(&format!("status page: {}", status.web.line()));
+            if !is_new {
+                self.check_data(&store, &status)?;
+            }
         }
         if let Some(address) = args.vip {
             self.virtual_address(&store, address)?;
@@ -240,7 +241,10 @@ impl Bootstrap<'_> {
         };
         let config = new_config(store, listen, &args.mount, args.name.clone())?;
         match (&args.peer, token) {
-            (Some(peer), Some(token)) => join(store, &config, peer, token),
+            (Some(peer), Some(token)) => join::join(self.machine, store, &config, peer, token, args.data.keeps_data()),
+            _ if args.data.keeps_data() == Some(false) => Err(
+                "the first node of a cluster must keep data: set up two nodes with data, then add this one with --peer \
+                 and --token".into()),
             _ => {
                 // This token is never printed, so it need not stay valid.
                 create::init(Arc::new(RealDisk), store, &config, Duration::ZERO).map_err(text)?;
@@ -306,6 +310,23 @@ impl Bootstrap<'_> {
         Ok(())
     }
 
+    /// An old command line must not undo a later `node set`, which would move or drop copies.
+    fn check_data(&self, store: &Path, status: &Status) -> CommandResult {
+        let mut nodes = status.cluster.nodes.iter();
+        let own = nodes.find(|node| node.id == status.node.id);
+        let (has, asked) = match (own.map(|own| !own.without_data), self.args.data.keeps_data()) {
+            (Some(true), Some(false)) => ("all", "none"),
+            (Some(false), Some(true)) => ("none", "all"),
+            _ => return Ok(()),
+        };
+        Err(format!(
+            "{0} is already a node with --data {has}: it was left alone. Repeat the command without that option, or first \
+             run `bramble node set {0} --data {asked}{1}`",
+            status.node.name,
+            store_option(store)
+        ))
+    }
+
     fn virtual_address(&self, store: &Path, address: VirtualAddress) -> CommandResult {
         let args = self.args;
         let parent = args.keepalived_config.parent().unwrap_or(Path::new("/"));
@@ -360,7 +381,9 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandRe
         );
         return Ok(());
     }
+    settle::wait_for_votes(store)?;
     let enroll = Enroll {
+        name: &config.name,
         docker: &docker,
         peers: &Daemons::new(store)?,
         register: &TreeRegister {
@@ -403,29 +426,4 @@ fn new_config(
 
 fn config(store: &Path) -> Result<Config, String> {
     Config::load(&Layout::new(Arc::new(RealDisk), store)).map_err(text)
-}
-
-/// Joins the cluster. Tries again while the cluster still has to give up a dead node of the same name.
-fn join(store: &Path, config: &Config, peer: &NodeAddress, token: &JoinToken) -> CommandResult {
-    let runtime = Runtime::new()?;
-    let mut last_reason = String::new();
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let joined = runtime.block_on(create::join(Arc::new(RealDisk), store, config, peer, token));
-        match joined {
-            Ok(node) => {
-                say(&format!("{} joined the cluster as node {node}", config.name));
-                return Ok(());
-            }
-            Err(CreateError::NotYet(why)) if attempts < JOINS_MAX => {
-                if why != last_reason {
-                    say(&format!("waiting: {why}"));
-                    last_reason = why;
-                }
-                std::thread::sleep(JOIN_INTERVAL);
-            }
-            Err(error) => return Err(error.to_string()),
-        }
-    }
 }

@@ -7,15 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_swarm::{EnrollLock, SwarmRegister};
+use bramble_swarm::{EnrollLock, RECORD_NAME, SwarmRegister};
 use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{text, tree};
 
-/// Name of the record, in `.bramble`.
-const RECORD_NAME: &str = "swarm.json";
 /// Name of the file that a machine locks while it joins the Swarm. The lock is valid in the whole cluster,
 /// and ends with the process and with the node's session.
 const LOCK_NAME: &str = "swarm.lock";

@@ -17,6 +17,8 @@ const CLEAN_CHECKS_MIN: u32 = 5;
 const UNREACHABLE_CHECKS_MIN: u32 = 15;
 /// How many checks in a row must find only a warning. Some warnings stay until the daemon restarts.
 const WARNING_CHECKS_MIN: u32 = 30;
+/// If a vote comes later, the daemons correct the role in Swarm.
+const VOTE_CHECKS_MAX: u32 = 30;
 
 /// What the cluster still has to do.
 #[derive(Debug, PartialEq, Eq)]
@@ -70,12 +72,7 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
         .filter(|node| !node.reachable)
         .map(|node| node.name.clone())
         .collect();
-    let wanted = u64::try_from(voters_wanted(
-        cluster.nodes.len(),
-        cluster.nodes.iter().filter(|node| !node.without_data).count(),
-    ))
-    .unwrap_or(u64::MAX);
-    if silent.is_empty() && status.raft.voters != wanted {
+    if let Some(wanted) = awaited_voters(status) {
         return ClusterProgress::Busy(format!("{} nodes vote, and {wanted} should", status.raft.voters));
     }
     if let Some(warning) = status.warnings.first() {
@@ -86,6 +83,25 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
     } else {
         ClusterProgress::Unreachable(silent)
     }
+}
+
+/// The number of voters, if the leader is about to change it.
+fn awaited_voters(status: &Status) -> Option<u64> {
+    let nodes = &status.cluster.nodes;
+    let data_nodes = nodes.iter().filter(|node| !node.without_data).count();
+    let wanted = voters_wanted(nodes.len(), data_nodes) as u64;
+    (nodes.iter().all(|node| node.reachable) && status.raft.voters != wanted).then_some(wanted)
+}
+
+/// A new node gets its vote a moment after it has become healthy.
+pub(super) fn wait_for_votes(store: &Path) -> Result<(), String> {
+    for _ in 0..VOTE_CHECKS_MAX {
+        if awaited_voters(&admin::parsed_status(store)?).is_none() {
+            break;
+        }
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Waits while the cluster is working, without a time limit. Returns the names of nodes that cannot be reached.

@@ -16,8 +16,7 @@ use super::undelete::UndeleteArgs;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
 use crate::bootstrap::card::prepare::CardArgs;
-use crate::command::new_node::DataRole;
-use crate::command::new_node::MakeArgs;
+use crate::command::new_node::{DataArg, DataRole, MakeArgs};
 use crate::command::store_arg::StoreArg;
 use crate::command::token::TokenSource;
 use crate::import::ImportArgs;
@@ -57,6 +56,8 @@ pub(super) enum Command {
         peer: NodeAddress,
         #[command(flatten)]
         token: TokenSource,
+        #[command(flatten)]
+        data: DataArg,
     },
     /// Set up this machine as a node, in one command.
     ///
@@ -163,6 +164,8 @@ pub(super) enum Command {
     ///
     /// The data stays on the node, and the files stay available there. The node stays drained after a
     /// restart, until you run `bramble drain --undo`.
+    ///
+    /// If the cluster would stop without this node, the command says so. On a terminal, it also asks.
     Drain {
         #[command(flatten)]
         store: StoreArg,
@@ -205,7 +208,7 @@ pub(super) enum Command {
     /// All other nodes are removed from the cluster, and what only they have is lost. The command first shows
     /// how recent this node's data is and what is missing, and asks you to confirm.
     ///
-    /// Stop the daemon first. Run the command on one node only.
+    /// Stop the daemon first. Run the command on one node only. That node must keep data.
     Recover {
         #[command(flatten)]
         store: StoreArg,
@@ -225,6 +228,9 @@ pub(super) enum Command {
         /// Where to copy the files: a new or empty directory, on a device with enough space for all of them.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
+        /// The store of another node, for the data that the first store lacks. You can repeat this option.
+        #[arg(long, value_name = "DIR")]
+        chunks_from: Vec<PathBuf>,
         /// Copy the snapshots of volumes as well. Each takes as much space as a full copy.
         #[arg(long)]
         snapshots: bool,

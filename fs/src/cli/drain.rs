@@ -4,7 +4,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::command::{CommandResult, admin};
+use bramble_base::human::parse;
+use bramble_status::{MemberStatus, Status};
+
+use crate::command::{CommandResult, admin, terminal};
 
 /// If no other node leads after this time, none can.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,6 +20,15 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         admin::set_draining(store, false)?;
         println!("this node is no longer drained: it may lead and have the virtual address again");
         return if swarm { set_availability("active") } else { Ok(()) };
+    }
+    if let Some(warning) = admin::parsed_status(store).ok().as_ref().and_then(stop_warning) {
+        eprintln!("WARNING: {warning}");
+        // A script may drain all nodes for a shutdown.
+        if terminal::ask("Drain this node all the same? (yes/no)")
+            .is_some_and(|answer| parse::boolean(&answer) != Ok(true))
+        {
+            return Err("this node was not drained".into());
+        }
     }
     // Tasks move first: while they end, the virtual address and the leader are still where they were.
     if swarm {
@@ -42,6 +54,28 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
     })?;
     println!("all changes that programs made here are on the devices of a majority");
     Ok(())
+}
+
+/// Warns if the other voters are no majority. Drained nodes do not count, because they are about to be switched off.
+fn stop_warning(status: &Status) -> Option<String> {
+    let voters = status.cluster.nodes.iter().filter(|node| node.votes());
+    let (own, others): (Vec<&MemberStatus>, Vec<_>) = voters.partition(|node| node.id == status.node.id);
+    let absent: Vec<String> = others
+        .iter()
+        .filter_map(|node| match (node.reachable, node.draining) {
+            (false, _) => Some(format!(" {} does not answer.", node.name)),
+            (true, true) => Some(format!(" {} is drained, and counts as off.", node.name)),
+            (true, false) => None,
+        })
+        .collect();
+    let (all, left) = (own.len() + others.len(), others.len() - absent.len());
+    (!own.is_empty() && left <= all / 2).then(|| {
+        format!(
+            "the cluster will stop when this node is switched off: {left} of {all} votes are no majority.{} No node can \
+             then read or write files.",
+            absent.concat()
+        )
+    })
 }
 
 /// Calls `check` until it returns a value or `limit` has passed.

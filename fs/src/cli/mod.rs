@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use bramble_base::mount::probe::{self, ProbeTarget};
 use bramble_daemon as daemon;
+use bramble_daemon::offline::create::JoinAttempt;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_docker::{PluginSocket, describe};
@@ -34,7 +35,7 @@ use clap::Parser;
 use raftstore::disk::RealDisk;
 
 use self::args::{Cli, Command, NodeCommand};
-use crate::command::new_node::{MakeArgs, config_of};
+use crate::command::new_node::{DataArg, MakeArgs, config_of};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::store_option;
 use crate::command::token::TokenSource;
@@ -70,7 +71,12 @@ pub fn main() -> ExitCode {
 fn dispatch(command: Command) -> CommandResult {
     match command {
         Command::Init { make, token_valid } => init(make, token_valid),
-        Command::Join { make, peer, token } => join(make, &peer, &token),
+        Command::Join {
+            make,
+            peer,
+            token,
+            data,
+        } => join(make, &peer, &token, data),
         Command::Backup(args) => backup::run(args),
         Command::BackupWorker { store, run, start } => backup::work(&store, run, start),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
@@ -162,7 +168,12 @@ fn dispatch(command: Command) -> CommandResult {
         Command::ProbeWrite { mount, name } => vip::check::probe_write(&mount, &name),
         Command::Recover { store, yes } => recover::recover(&store, yes),
         Command::Rekey(args) => rekey::run(&args),
-        Command::Export { store, to, snapshots } => recover::export(&store, &to, snapshots),
+        Command::Export {
+            store,
+            to,
+            chunks_from,
+            snapshots,
+        } => recover::export(&store, &chunks_from, &to, snapshots),
         Command::Wait {
             limit,
             print_limit: true,
@@ -204,19 +215,16 @@ fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     Ok(())
 }
 
-fn join(make: MakeArgs, peer: &NodeAddress, token: &TokenSource) -> CommandResult {
+fn join(make: MakeArgs, peer: &NodeAddress, token: &TokenSource, data: DataArg) -> CommandResult {
     let token = token.read()?;
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;
-    let node = runtime
-        .block_on(daemon::offline::create::join(
-            Arc::new(RealDisk),
-            &make.store,
-            &config,
-            peer,
-            &token,
-        ))
-        .map_err(text)?;
+    let attempt = JoinAttempt::begin(Arc::new(RealDisk), &make.store, &config, peer, &token);
+    let attempt = runtime.block_on(attempt).map_err(text)?;
+    if let Some(forecast) = runtime.block_on(attempt.forecast(data.keeps_data())) {
+        eprintln!("{}", forecast.message);
+    }
+    let node = runtime.block_on(attempt.join(data.keeps_data())).map_err(text)?;
     if MemoryDir::of(&make.store).is_in_use() {
         println!(
             "{} joined the cluster as node {node}. The daemon, which has worked without a device, will use its store {} within \

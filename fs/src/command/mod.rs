@@ -6,6 +6,7 @@ pub(crate) mod new_node;
 pub(crate) mod own_address;
 pub(crate) mod runtime;
 pub(crate) mod store_arg;
+pub(crate) mod terminal;
 pub(crate) mod token;
 pub(crate) mod tree;
 

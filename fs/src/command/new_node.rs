@@ -22,6 +22,20 @@ pub enum DataRole {
     None,
 }
 
+/// The option `--data` of `join` and `bootstrap`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct DataArg {
+    /// The file data that the node keeps [default: all, or as the dead node that it replaces].
+    #[arg(long, ignore_case = true)]
+    data: Option<DataRole>,
+}
+
+impl DataArg {
+    pub(crate) fn keeps_data(self) -> Option<bool> {
+        self.data.map(|data| data == DataRole::All)
+    }
+}
+
 /// Arguments of `init` and `join` about the new node.
 #[derive(Debug, Args)]
 pub(crate) struct MakeArgs {

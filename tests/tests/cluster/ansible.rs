@@ -24,7 +24,7 @@ fn inventory(cluster: &Cluster) -> std::path::PathBuf {
         );
         fs::write(&shell, enter).unwrap();
         fs::set_permissions(&shell, fs::Permissions::from_mode(0o755)).unwrap();
-        let variables = json!({
+        let mut variables = json!({
             "ansible_connection": "local",
             "ansible_shell_executable": shell,
             "ansible_python_interpreter": "/usr/bin/python3",
@@ -34,6 +34,10 @@ fn inventory(cluster: &Cluster) -> std::path::PathBuf {
             "bramble_store": node.store,
             "bramble_options": ["--mount", node.mount, "--start", "background", "--docker-plugin", "off"],
         });
+        // The first machine of the inventory is a witness, so it must join last.
+        if index == 0 {
+            variables["bramble_data"] = "none".into();
+        }
         (node.name.clone(), variables)
     };
     let hosts: serde_json::Map<_, _> = (0..cluster.nodes().len()).map(host).collect();
@@ -101,15 +105,21 @@ fn the_playbook_begins_repeats_and_replaces() {
     let (changed, _) = play(&cluster, &inventory);
     assert_eq!(changed, [0, 0, 0], "the second time nothing is left to do");
 
-    // Replace the first node, which created the cluster.
-    boot::destroy_background(&cluster, 0);
+    // Replace the node that created the cluster.
+    boot::destroy_background(&cluster, 1);
     let (changed, text) = play(&cluster, &inventory);
-    assert_eq!(changed, [1, 0, 0]);
+    assert_eq!(changed, [0, 1, 0]);
     assert!(text.contains("Any one node may fail"), "{text}");
-    sh(&cluster.node(0).mount, "sha256sum --quiet -c sums");
+    sh(&cluster.node(1).mount, "sha256sum --quiet -c sums");
     let status = cluster.node(1).status();
     let nodes = status.0["cluster"]["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
+    assert!(
+        nodes
+            .iter()
+            .all(|node| node["without_data"] == (node["name"] == "node1")),
+        "{nodes:?}"
+    );
     assert!(
         nodes.iter().all(|node| node["chunks_complete"] == true),
         "{nodes:?}"

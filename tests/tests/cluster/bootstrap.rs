@@ -1,6 +1,8 @@
 //! `bramble bootstrap` on machines with a real Docker. It creates a cluster and its Swarm, and replaces a
 //! destroyed machine.
 
+mod roles;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -277,7 +279,7 @@ fn ask_during<T>(
 
 #[test]
 fn a_blank_machine_takes_a_dead_workers_place() {
-    // Bootstrap makes managers of five machines, whichever come first. The sixth becomes a worker.
+    // The five voters become managers. The sixth becomes a worker.
     let cluster = hosts("bootstrap_worker", 6, true);
     let mut dockers = docker_on_all(&cluster);
     let node = |index: usize| cluster.node(index);
@@ -298,6 +300,7 @@ fn a_blank_machine_takes_a_dead_workers_place() {
         .map(boot::Bootstrapped::ok)
         .collect();
     eprintln!("bootstrap: six machines: {:.1} s", begun.elapsed().as_secs_f64());
+    roles::wait_for_managers(&cluster, &dockers[0], 5);
     let before = swarm_nodes(&dockers[0]);
     let is_worker = |name: &str| before[name].len() == 1 && before[name][0].ends_with(" Ready");
     let workers: Vec<usize> = (0..6).filter(|index| is_worker(&node(*index).name)).collect();
@@ -470,6 +473,8 @@ fn bad_input_changes_nothing() {
     }
     try_second(&["--peer", &peer, "--token", "BRAMBLE-1-old", "--name", "b"]).refused(&["not a join token"]);
     try_second(&["--name", "b"]).refused(&["--listen"]);
+    try_second(&["--listen", "10.77.0.2", "--data", "none"]).refused(&["first node", "must keep data"]);
+    try_second(&["--peer", &peer, "--token", &good, "--data", "none"]).refused(&["two other nodes"]);
     // No other node can take the name of a running one.
     try_second(&["--peer", &peer, "--token", &good, "--name", "a"])
         .refused(&["in use by a node that is running"]);

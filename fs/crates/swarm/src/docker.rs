@@ -113,6 +113,10 @@ pub enum DockerError {
 /// Docker on one machine.
 #[async_trait]
 pub trait Docker: Send + Sync {
+    /// Whether Docker does not run. A request could then make systemd start it.
+    fn is_stopped(&self) -> bool {
+        false
+    }
     /// Returns what Docker knows about this machine.
     async fn own(&self) -> Result<OwnSwarm, DockerError>;
     /// Returns the containers on this machine, including the stopped ones. Never starts a stopped Docker.
@@ -127,8 +131,8 @@ pub trait Docker: Send + Sync {
     async fn join(&self, advertise: IpAddr, managers: &[String], token: &str) -> Result<(), DockerError>;
     /// Leaves the Swarm, even if that breaks it.
     async fn leave(&self) -> Result<(), DockerError>;
-    /// Turns another manager into a worker. Only for managers.
-    async fn demote(&self, node_id: &str) -> Result<(), DockerError>;
+    /// Makes a node a manager or a worker. Only for managers.
+    async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError>;
     /// Removes a worker that is down. Only for managers.
     async fn remove(&self, node_id: &str) -> Result<(), DockerError>;
 }

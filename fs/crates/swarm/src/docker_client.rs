@@ -316,6 +316,10 @@ impl From<DockerNode> for SwarmNode {
 
 #[async_trait]
 impl Docker for DockerSocket {
+    fn is_stopped(&self) -> bool {
+        !self.is_running()
+    }
+
     async fn own(&self) -> Result<OwnSwarm, DockerError> {
         self.get::<Info>("/info").await.map(OwnSwarm::from)
     }
@@ -375,12 +379,13 @@ impl Docker for DockerSocket {
             .map(drop)
     }
 
-    async fn demote(&self, node_id: &str) -> Result<(), DockerError> {
+    async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError> {
         let path = node_path(node_id)?;
         let node: DockerNode = self.get(&path).await?;
         let mut spec = node.spec;
         if let Some(spec) = spec.as_object_mut() {
-            spec.insert("Role".into(), "worker".into());
+            let role = if is_manager { "manager" } else { "worker" };
+            spec.insert("Role".into(), role.into());
         }
         let update = format!("{path}/update?version={}", node.version.index);
         self.call(Method::POST, &update, Some(spec)).await.map(drop)
@@ -510,6 +515,6 @@ mod tests {
             "{asked}"
         );
         // An invalid id never gets into a path.
-        assert!(docker.remove("../swarm").await.is_err() && docker.demote("").await.is_err());
+        assert!(docker.remove("../swarm").await.is_err() && docker.set_manager("", false).await.is_err());
     }
 }

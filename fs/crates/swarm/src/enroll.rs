@@ -8,6 +8,9 @@ use async_trait::async_trait;
 use super::docker::{Docker, DockerError};
 use super::rules::{self, EnrollStep, Enrolled, NodeSwarmReport};
 
+/// The file of the [`SwarmRegister`], in `.bramble`.
+pub const RECORD_NAME: &str = "swarm.json";
+
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of checks without progress before giving up. Swarm takes up to a minute to consider a machine dead,
@@ -55,6 +58,8 @@ pub enum EnrollError {
 
 /// Brings this machine into the cluster's Swarm.
 pub struct Enroll<'a> {
+    /// This node's name in the cluster.
+    pub name: &'a str,
     /// Docker on this machine.
     pub docker: &'a dyn Docker,
     /// The daemons of all nodes.
@@ -120,7 +125,7 @@ impl Enroll<'_> {
         };
         let recorded = self.register.recorded().map_err(EnrollError::Refused)?;
         let views = self.peers.reports().await.map_err(EnrollError::Refused)?;
-        Ok(rules::next_step(&own, recorded.as_deref(), &views))
+        Ok(rules::next_step(self.name, &own, recorded.as_deref(), &views))
     }
 
     async fn carry_out(&self, step: EnrollStep) -> Result<(), EnrollError> {

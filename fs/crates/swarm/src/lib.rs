@@ -11,6 +11,7 @@ mod containers;
 pub mod docker;
 mod docker_client;
 mod enroll;
+pub mod managers;
 pub mod rules;
 #[cfg(test)]
 mod tests;
@@ -19,5 +20,5 @@ pub use bind_mounts::find_bind_mount;
 pub use containers::Container;
 pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
 pub use docker_client::{DockerSocket, is_service_stopped, pid_file};
-pub use enroll::{Enroll, EnrollLock, SwarmPeers, SwarmRegister};
+pub use enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
 pub use rules::{NodeSwarmReport, SwarmReport};

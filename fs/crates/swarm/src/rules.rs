@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::docker::{JoinTokens, OwnSwarm, SwarmNode, SwarmState};
-
-/// Number of machines that manage the Swarm. Later ones become workers.
-pub const MANAGERS_MAX: usize = 5;
+use super::managers::{MANAGERS_MAX, MANAGERS_MIN};
 
 /// What the daemon of one node reports about Swarm on its machine. This node's own report is among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSwarmReport {
     /// The node's name in the cluster.
     pub node: String,
+    /// Whether the node is a voter of the cluster.
+    pub votes: bool,
     /// The report, or why there is none.
     pub report: Result<SwarmReport, String>,
 }
@@ -19,6 +19,8 @@ pub struct NodeSwarmReport {
 /// A machine's state in Swarm, and what the machine knows about the Swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SwarmReport {
+    /// Whether Docker is installed and answers.
+    pub has_docker: bool,
     pub state: SwarmState,
     /// What is wrong; empty if nothing is.
     pub trouble: String,
@@ -78,10 +80,15 @@ pub enum EnrollStep {
     Refuse(String),
 }
 
-/// Returns the next step. It depends on what Docker reports here, on the recorded Swarm, and on the reports
-/// of all nodes.
+/// Returns the next step for the node `name`. It depends on what Docker reports here, on the recorded Swarm, and on the
+/// reports of all nodes.
 #[must_use]
-pub fn next_step(own: &OwnSwarm, recorded: Option<&str>, views: &[NodeSwarmReport]) -> EnrollStep {
+pub fn next_step(
+    name: &str,
+    own: &OwnSwarm,
+    recorded: Option<&str>,
+    views: &[NodeSwarmReport],
+) -> EnrollStep {
     let managed: BTreeSet<&str> = answered(views)
         .filter_map(|(_, report)| report.swarm_id.as_deref())
         .chain(own.swarm_id.as_deref())
@@ -100,7 +107,7 @@ pub fn next_step(own: &OwnSwarm, recorded: Option<&str>, views: &[NodeSwarmRepor
         SwarmState::Error => EnrollStep::Wait(format!("Swarm on this machine has failed: {}", own.error)),
         SwarmState::Active => step_inside(own, wanted, recorded.is_some(), views),
         SwarmState::Inactive => match wanted {
-            Some(id) => step_outside(own, id, recorded.is_some(), views),
+            Some(id) => step_outside(name, own, id, recorded.is_some(), views),
             None => step_without_swarm(views),
         },
     }
@@ -191,7 +198,13 @@ fn step_inside(
     })
 }
 
-fn step_outside(own: &OwnSwarm, wanted: &str, is_recorded: bool, views: &[NodeSwarmReport]) -> EnrollStep {
+fn step_outside(
+    name: &str,
+    own: &OwnSwarm,
+    wanted: &str,
+    is_recorded: bool,
+    views: &[NodeSwarmReport],
+) -> EnrollStep {
     let Some((via, report)) = managers_of(views, wanted).next() else {
         return no_manager(views, wanted);
     };
@@ -214,7 +227,7 @@ fn step_outside(own: &OwnSwarm, wanted: &str, is_recorded: bool, views: &[NodeSw
         return EnrollStep::Wait(format!("{via} gives no join token: {}", report.trouble));
     };
     let managers = report.nodes.iter().filter(|node| node.is_manager).count();
-    let as_manager = managers < MANAGERS_MAX;
+    let as_manager = joins_as_manager(name, managers, views);
     EnrollStep::Join {
         as_manager,
         managers: report.managers.clone(),
@@ -225,6 +238,17 @@ fn step_outside(own: &OwnSwarm, wanted: &str, is_recorded: bool, views: &[NodeSw
         }
         .clone(),
     }
+}
+
+/// Voters manage. Another node does so only in place of a voter without Docker.
+fn joins_as_manager(name: &str, managers: usize, views: &[NodeSwarmReport]) -> bool {
+    let voters = || views.iter().filter(|view| view.votes);
+    if voters().any(|view| view.node == name) {
+        return managers < MANAGERS_MAX;
+    }
+    let reports = voters().filter_map(|view| view.report.as_ref().ok());
+    let coming = reports.filter(|report| report.has_docker && report.swarm_id.is_none());
+    managers + coming.count() < MANAGERS_MIN
 }
 
 fn step_without_swarm(views: &[NodeSwarmReport]) -> EnrollStep {

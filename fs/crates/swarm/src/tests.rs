@@ -9,7 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::docker::OwnSwarm;
 use super::enroll::EnrollError;
-use super::rules::{EnrollStep, Enrolled, MANAGERS_MAX, next_step};
+use super::managers::MANAGERS_MAX;
+use super::rules::{EnrollStep, Enrolled, next_step};
 use super::*;
 
 /// The state of one machine's Docker.
@@ -116,6 +117,7 @@ impl SimulatedCluster {
             name: name.to_owned(),
         };
         let enroll = Enroll {
+            name,
             docker: &here,
             peers: &here,
             register: &here,
@@ -205,7 +207,7 @@ impl Docker for SimulatedMachine {
         state.swarms.get_mut(&swarm).unwrap().retain(|node| node.id != id);
         Ok(())
     }
-    async fn demote(&self, _node_id: &str) -> Result<(), DockerError> {
+    async fn set_manager(&self, _node_id: &str, _is_manager: bool) -> Result<(), DockerError> {
         unreachable!("the daemon of a manager does that")
     }
     async fn remove(&self, _node_id: &str) -> Result<(), DockerError> {
@@ -232,6 +234,7 @@ impl SwarmPeers for SimulatedMachine {
             let own = state.own(name);
             let nodes = own.swarm_id.as_ref().map(|id| state.swarms[id].clone());
             Ok(SwarmReport {
+                has_docker: true,
                 state: own.state,
                 tokens: own.swarm_id.as_ref().map(|_| JoinTokens {
                     manager: "m".into(),
@@ -243,10 +246,16 @@ impl SwarmPeers for SimulatedMachine {
                 ..SwarmReport::default()
             })
         };
-        let views = state.machines.keys().map(|name| NodeSwarmReport {
-            node: name.clone(),
-            report: view(name),
-        });
+        let voters = if state.machines.len() < 5 { 3 } else { 5 };
+        let views = state
+            .machines
+            .keys()
+            .enumerate()
+            .map(|(index, name)| NodeSwarmReport {
+                votes: index < voters,
+                node: name.clone(),
+                report: view(name),
+            });
         Ok(views.collect())
     }
 
@@ -412,6 +421,18 @@ async fn a_blank_machine_takes_a_dead_workers_place() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_voters_manage_unless_they_lack_docker() {
+    let world = SimulatedCluster::of(&["a", "b", "c", "d"]);
+    for name in ["a", "d", "b", "c"] {
+        assert_eq!(world.enroll(name).await.unwrap().is_manager, name != "d");
+    }
+    let world = SimulatedCluster::of(&["a", "b", "c", "d"]);
+    world.enroll("a").await.unwrap();
+    world.state().machines.get_mut("c").unwrap().is_silent = true;
+    assert!(world.enroll("d").await.unwrap().is_manager);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dead_machines_role_does_not_count() {
     let names = ["a", "b", "c", "d"];
     let world = SimulatedCluster::of(&names);
@@ -422,7 +443,7 @@ async fn a_dead_machines_role_does_not_count() {
     // left the Swarm a manager short.
     let swarm = world.state().recorded.clone().unwrap();
     let demote = |node: &mut SwarmNode| {
-        if node.hostname == "d" {
+        if node.hostname == "c" {
             (node.is_manager, node.is_reachable) = (false, false);
         }
     };
@@ -434,11 +455,11 @@ async fn a_dead_machines_role_does_not_count() {
         .iter_mut()
         .for_each(demote);
     // While the machine is live, its role stays.
-    let end = world.enroll("d").await.unwrap();
-    assert_eq!((end.managers, end.nodes, end.is_manager), (3, 4, false));
-    world.destroy("d");
-    let end = world.enroll("d").await.unwrap();
-    assert_eq!((end.managers, end.nodes, end.is_manager), (4, 4, true));
+    let end = world.enroll("c").await.unwrap();
+    assert_eq!((end.managers, end.nodes, end.is_manager), (2, 4, false));
+    world.destroy("c");
+    let end = world.enroll("c").await.unwrap();
+    assert_eq!((end.managers, end.nodes, end.is_manager), (3, 4, true));
 }
 
 #[tokio::test(start_paused = true)]
@@ -489,22 +510,23 @@ fn a_recorded_swarm_without_a_manager_is_not_replaced() {
     let own = OwnSwarm::default();
     let views = [NodeSwarmReport {
         node: "a".into(),
+        votes: true,
         report: Ok(SwarmReport::default()),
     }];
-    let EnrollStep::Wait(why) = next_step(&own, Some("s"), &views) else {
+    let EnrollStep::Wait(why) = next_step("a", &own, Some("s"), &views) else {
         panic!("a second Swarm would be made")
     };
     assert!(
         why.contains("--force-new-cluster") && why.contains("swarm.json"),
         "{why}"
     );
-    assert_eq!(next_step(&own, None, &views), EnrollStep::Make);
+    assert_eq!(next_step("a", &own, None, &views), EnrollStep::Make);
     let locked = OwnSwarm {
         state: SwarmState::Locked,
         ..OwnSwarm::default()
     };
     assert!(matches!(
-        next_step(&locked, Some("s"), &views),
+        next_step("a", &locked, Some("s"), &views),
         EnrollStep::Refuse(_)
     ));
 }

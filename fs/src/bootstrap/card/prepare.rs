@@ -114,7 +114,20 @@ fn add_token(store: &Path, root: &Path) -> Result<String, String> {
 }
 
 fn settings(args: &CardArgs) -> Result<CardSettings, String> {
-    let nodes = admin::parsed_status(&args.store)?.cluster.nodes;
+    let status = admin::parsed_status(&args.store)?;
+    let nodes = status.cluster.nodes;
+    // With the setting of a witness, the card would ignore the working disk of a dead node.
+    if args.separate_disk.is_none()
+        && nodes
+            .iter()
+            .any(|node| node.id == status.node.id && node.without_data)
+    {
+        return Err(
+            "this node keeps no data, so its device may not suit the node that the card replaces: add \
+                    --separate-disk yes for a store on a USB disk, or --separate-disk no for one on the card"
+                .into(),
+        );
+    }
     let has_disk = mount_point::mounted(files::parent(&args.store))
         .map_err(text)?
         .is_some();

@@ -13,6 +13,7 @@ pub mod parts;
 pub mod serving;
 pub mod start_error;
 pub mod swarm_host;
+mod swarm_roles;
 pub mod volume_host;
 mod writers;
 
@@ -46,6 +47,7 @@ use self::mount_slots::MountSlots;
 use self::serving::ServerParts;
 use self::start_error::StartError;
 use self::swarm_host::SwarmHost;
+use self::swarm_roles::SwarmRoles;
 use self::volume_host::VolumeHost;
 use self::writers::PeerWriters;
 use super::control::commands::AdminCommands;
@@ -191,6 +193,9 @@ impl RunningNode {
             transfer.clone(),
         ));
         tasks.spawn_boxed(stall::watch(Arc::clone(&shared.stall), transfer.clone()));
+        if let Some(docker) = environment.docker.clone() {
+            tasks.spawn_boxed(SwarmRoles::new(&shared, docker).follow_votes());
+        }
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);
         monitoring.start(&mut tasks, Arc::clone(&shared.clock));
         backup_host::start(&mut tasks, &shared, &store, &mount, &monitoring.backups);

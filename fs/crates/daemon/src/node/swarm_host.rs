@@ -140,7 +140,7 @@ impl LocalDocker for SwarmHost {
             "removing a dead machine from Docker Swarm"
         );
         if node.is_manager {
-            docker.demote(&node.id).await.map_err(refused)?;
+            docker.set_manager(&node.id, false).await.map_err(refused)?;
         }
         let mut removed = docker.remove(&node.id).await;
         for _ in 1..REMOVALS_MAX {
@@ -183,6 +183,7 @@ pub fn parse_swarm_report(response: proto::SwarmLookResponse) -> Result<SwarmRep
         is_down: node.down,
     });
     Ok(SwarmReport {
+        has_docker: !response.state.is_empty(),
         state,
         trouble: response.trouble,
         swarm_id: some(response.swarm_id),
@@ -240,8 +241,8 @@ mod tests {
         async fn leave(&self) -> Result<(), DockerError> {
             unreachable!("it stays")
         }
-        async fn demote(&self, node_id: &str) -> Result<(), DockerError> {
-            self.record("demote", node_id);
+        async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError> {
+            self.record(if is_manager { "promote" } else { "demote" }, node_id);
             Ok(())
         }
         async fn remove(&self, node_id: &str) -> Result<(), DockerError> {

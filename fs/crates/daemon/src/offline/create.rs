@@ -17,7 +17,7 @@ use bramble_data_dir::listen::{ListenError, check_listen};
 use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_data_dir::tls::{self, Authority, Credentials, KeyRequest, TlsError};
 use bramble_data_dir::token::{JoinToken, hex};
-use bramble_proto::{FinishJoinRequest, JoinRequest};
+use bramble_proto::{FinishJoinRequest, ForecastRequest, ForecastResponse, JoinRequest, NodeChange};
 use raftstore::disk::{Disk, Space};
 use raftstore::meta::{FEATURE_LEVEL, NodeId};
 use raftstore::raft::Member;
@@ -29,6 +29,8 @@ pub const FIRST_NODE: NodeId = 1;
 const STORE_BYTES_MIN: u64 = 64 << 20;
 /// How long to wait for a peer's answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node with data joins without its forecast after this time.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -112,92 +114,167 @@ pub async fn join(
     peer: &NodeAddress,
     token: &JoinToken,
 ) -> Result<NodeId, CreateError> {
-    config.validate()?;
-    let listen = if MemoryDir::of(store).is_in_use() {
-        // The daemon of this machine works without a device. It listens there, and will use the new store.
-        config.listen.resolve(&SystemResolver)?
-    } else {
-        check_listen(&config.listen)?
-    };
-    let peer = peer.resolve(&SystemResolver)?;
-    let space = check_room(&*disk, store)?;
-    if peer == listen {
-        return Err(CreateError::Refused(
-            "--peer and --listen are the same: --peer is the address of a node that runs already".into(),
-        ));
-    }
-    if listen.ip().is_loopback() && !peer.ip().is_loopback() {
-        return Err(CreateError::Refused(format!(
-            "other machines cannot reach this node at {listen}: give an address of this machine in their network with --listen"
-        )));
-    }
-    let authority_pem = tls::fetch_authority(peer, token.ca_fingerprint, PEER_TIMEOUT).await?;
-    // The store is prepared before the token is used up, because most of what can fail here fails now.
-    let new = NewStore::prepare(disk, store)?;
-    let request = KeyRequest::create(&config.name)?;
-    let refused = |error: WireError| match error {
-        WireError::NotNow(why) => CreateError::NotYet(why),
-        error => CreateError::Refused(explain(&error, peer)),
-    };
-    let call = JoinRequest {
-        token_secret: token.secret.clone(),
-        name: config.name.clone(),
-        listen: config.listen.to_string(),
-        csr_pem: request.request_pem,
-        format_version: FORMAT_VERSION,
-        feature_level: FEATURE_LEVEL,
-        room_bytes: room_for_chunks(space, config.limits.reserve_percent),
-        capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
-        can_finish: true,
-        keeps_data: None,
-    };
-    let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
+    JoinAttempt::begin(disk, store, config, peer, token)
+        .await?
+        .join(None)
         .await
-        .map_err(refused)?;
-    let authority = Authority {
-        certificate_pem: response.ca_certificate_pem,
-        key_pem: response.ca_key_pem,
-    };
-    let credentials = Credentials {
-        authority,
-        certificate_pem: response.certificate_pem,
-        key_pem: request.key_pem,
-    };
-    let identity = Identity {
-        format_version: FORMAT_VERSION,
-        cluster_id: response.cluster_id,
-        node_id: response.node_id,
-        founder: false,
-        first_token: None,
-        started: false,
-        takeover: None,
-        is_temporary: false,
-    };
-    let members = response.members.into_iter().map(|m| {
-        (
-            m.node_id,
-            Member {
-                name: m.name,
-                listen: m.listen,
-            },
-        )
-    });
-    let stored = credentials.save(new.layout()).map_err(CreateError::from);
-    let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
-    let (node_id, failed) = (response.node_id, stored.is_err());
-    let mut finished = Ok(());
-    if response.is_pending {
-        finished = joiner::finish(
+}
+
+/// A machine that has found its cluster, and has changed nothing yet.
+pub struct JoinAttempt<'a> {
+    disk: Arc<dyn Disk>,
+    store: &'a Path,
+    config: &'a Config,
+    peer: SocketAddr,
+    token: &'a JoinToken,
+    space: Option<Space>,
+    authority_pem: String,
+}
+
+impl<'a> JoinAttempt<'a> {
+    pub async fn begin(
+        disk: Arc<dyn Disk>,
+        store: &'a Path,
+        config: &'a Config,
+        peer: &NodeAddress,
+        token: &'a JoinToken,
+    ) -> Result<Self, CreateError> {
+        config.validate()?;
+        let listen = if MemoryDir::of(store).is_in_use() {
+            // The daemon of this machine works without a device. It listens there, and will use the new store.
+            config.listen.resolve(&SystemResolver)?
+        } else {
+            check_listen(&config.listen)?
+        };
+        let peer = peer.resolve(&SystemResolver)?;
+        let space = check_room(&*disk, store)?;
+        if peer == listen {
+            return Err(CreateError::Refused(
+                "--peer and --listen are the same: --peer is the address of a node that runs already".into(),
+            ));
+        }
+        if listen.ip().is_loopback() && !peer.ip().is_loopback() {
+            return Err(CreateError::Refused(format!(
+                "other machines cannot reach this node at {listen}: give an address of this machine in their network with --listen"
+            )));
+        }
+        let authority_pem = tls::fetch_authority(peer, token.ca_fingerprint, PEER_TIMEOUT).await?;
+        Ok(Self {
+            disk,
+            store,
+            config,
             peer,
-            credentials.client_config(),
-            FinishJoinRequest { node_id, failed },
-        )
-        .await;
+            token,
+            space,
+            authority_pem,
+        })
     }
-    stored.map_err(|error| CreateError::NotStored(Box::new(error)))?;
-    // The confirmation may have arrived, so the store must stay.
-    finished.map_err(CreateError::Unconfirmed)?;
-    Ok(node_id)
+
+    /// Asks what the join would do to space and safety. `None` after any failure, because the join reports its own.
+    pub async fn forecast(&self, keeps_data: Option<bool>) -> Option<ForecastResponse> {
+        tokio::time::timeout(FORECAST_TIMEOUT, self.ask_forecast(keeps_data))
+            .await
+            .ok()?
+            .ok()?
+    }
+
+    async fn ask_forecast(&self, keeps_data: Option<bool>) -> Result<Option<ForecastResponse>, WireError> {
+        let request = ForecastRequest {
+            change: NodeChange::Join.into(),
+            node: self.config.name.clone(),
+            keeps_data,
+            token_secret: self.token.secret.clone(),
+            room_bytes: room_for_chunks(self.space, self.config.limits.reserve_percent),
+        };
+        joiner::forecast(self.peer, tls::joiner_config(&self.authority_pem), request).await
+    }
+
+    /// Without `keeps_data`, the node keeps data unless it replaces one without.
+    pub async fn join(self, keeps_data: Option<bool>) -> Result<NodeId, CreateError> {
+        let peer = self.peer;
+        let refused = |error: WireError| match error {
+            WireError::NotNow(why) => CreateError::NotYet(why),
+            error => CreateError::Refused(explain(&error, peer)),
+        };
+        if keeps_data == Some(false) {
+            // An older node would ignore the wish in the join itself.
+            self.ask_forecast(keeps_data).await.map_err(|error| match error {
+                WireError::Unknown(why) => CreateError::NotYet(why),
+                error => refused(error),
+            })?;
+        }
+        let Self {
+            disk,
+            store,
+            config,
+            token,
+            space,
+            authority_pem,
+            ..
+        } = self;
+        // The store is prepared before the token is used up, because most of what can fail here fails now.
+        let new = NewStore::prepare(disk, store)?;
+        let request = KeyRequest::create(&config.name)?;
+        let call = JoinRequest {
+            token_secret: token.secret.clone(),
+            name: config.name.clone(),
+            listen: config.listen.to_string(),
+            csr_pem: request.request_pem,
+            format_version: FORMAT_VERSION,
+            feature_level: FEATURE_LEVEL,
+            room_bytes: room_for_chunks(space, config.limits.reserve_percent),
+            capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
+            can_finish: true,
+            keeps_data,
+        };
+        let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
+            .await
+            .map_err(refused)?;
+        let authority = Authority {
+            certificate_pem: response.ca_certificate_pem,
+            key_pem: response.ca_key_pem,
+        };
+        let credentials = Credentials {
+            authority,
+            certificate_pem: response.certificate_pem,
+            key_pem: request.key_pem,
+        };
+        let identity = Identity {
+            format_version: FORMAT_VERSION,
+            cluster_id: response.cluster_id,
+            node_id: response.node_id,
+            founder: false,
+            first_token: None,
+            started: false,
+            takeover: None,
+            is_temporary: false,
+        };
+        let members = response.members.into_iter().map(|m| {
+            (
+                m.node_id,
+                Member {
+                    name: m.name,
+                    listen: m.listen,
+                },
+            )
+        });
+        let stored = credentials.save(new.layout()).map_err(CreateError::from);
+        let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
+        let (node_id, failed) = (response.node_id, stored.is_err());
+        let mut finished = Ok(());
+        if response.is_pending {
+            finished = joiner::finish(
+                peer,
+                credentials.client_config(),
+                FinishJoinRequest { node_id, failed },
+            )
+            .await;
+        }
+        stored.map_err(|error| CreateError::NotStored(Box::new(error)))?;
+        // The confirmation may have arrived, so the store must stay.
+        finished.map_err(CreateError::Unconfirmed)?;
+        Ok(node_id)
+    }
 }
 
 fn explain(error: &WireError, peer: SocketAddr) -> String {

@@ -1,0 +1,78 @@
+//! Joins the cluster, after a forecast of its space and safety.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::human::parse;
+use bramble_daemon::offline::create::{CreateError, JoinAttempt};
+use bramble_data_dir::address::NodeAddress;
+use bramble_data_dir::config::Config;
+use bramble_data_dir::token::JoinToken;
+use raftstore::disk::RealDisk;
+
+use super::machine::Machine;
+use super::say;
+use crate::command::runtime::Runtime;
+use crate::command::{CommandResult, text};
+
+/// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
+/// one is dead, and until the others have copied its data.
+const JOINS_MAX: u32 = 90;
+/// Between two attempts.
+const JOIN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Tries again while the cluster still has to give up a dead node of the same name.
+pub(super) fn join(
+    machine: &dyn Machine,
+    store: &Path,
+    config: &Config,
+    peer: &NodeAddress,
+    token: &JoinToken,
+    mut keeps_data: Option<bool>,
+) -> CommandResult {
+    let runtime = Runtime::new()?;
+    let (mut last_reason, mut attempts, mut has_forecast) = (String::new(), 0, false);
+    loop {
+        attempts += 1;
+        let attempt = JoinAttempt::begin(Arc::new(RealDisk), store, config, peer, token);
+        let attempt = runtime.block_on(attempt).map_err(text)?;
+        if !has_forecast && let Some(forecast) = runtime.block_on(attempt.forecast(keeps_data)) {
+            has_forecast = true;
+            eprintln!("{}", forecast.message);
+            if forecast.proposes_witness && keeps_data.is_none() {
+                keeps_data = propose_witness(machine, &config.name)?.map(|agrees| !agrees);
+            }
+        }
+        match runtime.block_on(attempt.join(keeps_data)) {
+            Ok(node) => {
+                say(&format!("{} joined the cluster as node {node}", config.name));
+                return Ok(());
+            }
+            Err(CreateError::NotYet(why)) if attempts < JOINS_MAX => {
+                if why != last_reason {
+                    say(&format!("waiting: {why}"));
+                    last_reason = why;
+                }
+                std::thread::sleep(JOIN_INTERVAL);
+            }
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+}
+
+/// Returns whether the administrator agrees. `None` without a terminal.
+fn propose_witness(machine: &dyn Machine, name: &str) -> Result<Option<bool>, String> {
+    say(&format!(
+        "note: the device of {name} is much smaller than the other two. The cluster protects more data if {name} is their \
+         witness, which votes but keeps no data"
+    ));
+    let Some(answer) = machine.ask("Join as the witness? (yes/no)") else {
+        say(&format!(
+            "note: {name} joins with data. `bramble node set {name} --data none` makes it the witness"
+        ));
+        return Ok(None);
+    };
+    let unclear = |_| format!("{name} has not joined: answer yes or no, or add --data none or --data all");
+    parse::boolean(&answer).map(Some).map_err(unclear)
+}
