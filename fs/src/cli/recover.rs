@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
 use bramble_base::human::progress::ProgressMeter;
-use bramble_daemon::offline::recovery::{self, ClosedStore, Survey};
+use bramble_daemon::offline::recovery::{self, ClosedStore, RecoveryError, Survey};
 use bramble_data_dir::layout::{Store, load_members};
 use raftstore::clock::SystemClock;
 use raftstore::disk::{Disk, RealDisk};
@@ -36,19 +36,27 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
     runtime.block_on(check_stopped(closed.store(), unlisted))?;
     let survey = runtime.block_on(closed.survey()).map_err(text)?;
     print!("{}", describe(&closed, &survey));
+    closed.check_keeps_data().map_err(text)?;
     println!(
         "\nThe cluster will continue with this store alone. All other nodes are removed for good. The \
          cluster refuses them if they come back, and loses the data that only they have.\nIf another store \
          has survived, first run this command for it, too, without confirming. Recover from the store with \
          the higher last entry."
     );
+    for name in closed.members_without_data().map_err(text)? {
+        println!(
+            "{name} keeps no data, so you cannot recover from its store. If its last entry is higher, first save the \
+             newest files: `bramble export --store ITS_STORE --chunks-from {} --to DIR`",
+            path.display()
+        );
+    }
     if !yes && !confirmed()? {
         return Err("not confirmed: nothing was changed".into());
     }
     recovery::take_over(closed).map_err(text)?;
     println!(
-        "\nDone. Start the daemon (`systemctl start bramble`, or `bramble run{}`). Then delete the stores of \
-         the other nodes, and have their machines join again.",
+        "\nDone. Start the daemon (`systemctl start bramble`, or `bramble run{}`). Check your files. Then delete the \
+         stores of the other nodes, and have their machines join again.",
         store_option(path)
     );
     Ok(())
@@ -60,7 +68,7 @@ async fn check_stopped(store: &Store, members: Vec<(NodeId, Member)>) -> Command
         return Err(format!(
             "nothing was changed, because these nodes of the cluster run: {}. If they are a majority, the \
              cluster needs no recovery. Otherwise stop their daemons, and run this command for the store \
-             with the highest last entry",
+             with the highest last entry among the nodes with data",
             running.join(", ")
         ));
     }
@@ -80,7 +88,7 @@ fn confirmed() -> Result<bool, String> {
     Ok(line.trim() == CONFIRMATION)
 }
 
-pub(super) fn export(path: &Path, target: &Path, snapshots: bool) -> CommandResult {
+pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapshots: bool) -> CommandResult {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let store = Store::open_read_only(Arc::clone(&disk), path).map_err(text)?;
     let at_target = |error| format!("{}: {error}", target.display());
@@ -100,9 +108,18 @@ pub(super) fn export(path: &Path, target: &Path, snapshots: bool) -> CommandResu
         .create(&scratch.0)
         .map_err(at_target)?;
     let runtime = Runtime::new()?;
-    let closed = runtime
+    let mut closed = runtime
         .block_on(ClosedStore::open_read_only(store, &scratch.0))
         .map_err(text)?;
+    for other in chunks_from {
+        if other.canonicalize().ok() == path.canonicalize().ok() {
+            return Err("--chunks-from needs the store of another node than --store".into());
+        }
+        let other = Store::open_read_only(Arc::clone(&disk), other).map_err(text)?;
+        runtime
+            .block_on(async { closed.add_chunks_from(other) })
+            .map_err(text)?;
+    }
     let survey = runtime.block_on(closed.survey()).map_err(text)?;
     // A file gets its owner and mode only after its contents. The target gets those of the root directory last.
     let hidden = std::os::unix::fs::chown(target, Some(rustix::process::geteuid().as_raw()), None);
@@ -181,6 +198,11 @@ fn describe(closed: &ClosedStore, survey: &Survey) -> String {
     if survey.missing_chunks == 0 {
         text.push_str("missing       nothing\n");
         return text;
+    }
+    if let Err(RecoveryError::WithoutData(name)) = closed.check_keeps_data() {
+        text.push_str(&format!(
+            "WARNING       {name} keeps no data: `export --chunks-from STORE` reads it from the store of another node\n"
+        ));
     }
     text.push_str(&format!(
         "missing       {} chunks, which {} files need:\n",

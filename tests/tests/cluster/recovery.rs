@@ -96,6 +96,97 @@ fn a_cluster_goes_on_from_its_last_store() {
     });
 }
 
+fn wait_for_status(node: &Node, parts: &[&str]) {
+    let text = wait_for(&format!("status to say {parts:?}"), PATIENCE, || {
+        Some(node.status_text()).filter(|text| parts.iter().all(|part| text.contains(part)))
+    });
+    println!("{text}");
+}
+
+#[test]
+fn a_witness_and_an_older_store_have_all_files_together() {
+    let cluster = Cluster::own("witness_store", Options::default());
+    let [last, older, witness] = cluster.nodes() else {
+        panic!("three nodes")
+    };
+    let write = |node: &Node, name: &str| {
+        let script = format!(
+            "mkdir {name}; head -c 3000000 /dev/urandom >{name}/large; sync {name}/large; echo {name} >{name}/small
+             sha256sum {name}/* >>sums; sync {name}/* {name} sums ."
+        );
+        sh(&node.mount, &script);
+    };
+    let _ = last.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
+    wait_for("the witness to be the home of no group", PATIENCE, || {
+        let before = last.status().applied_index();
+        std::thread::sleep(Duration::from_secs(2));
+        let status = last.status();
+        (status.applied_index() == before && status.number("/cluster/copies/reachable_homes_min") == 2)
+            .then_some(())
+    });
+    write(last, "old");
+    wait_for_status(last, &["Any one node may fail", "up, witness"]);
+    assert!(last.cli_ok(&["node", "ls"]).ends_with("  witness\n"));
+    let _ = last.cli_ok(&["volume", "create", "web"]);
+    let volumes = last.cli_ok(&["volume", "ls", "--json"]);
+    assert!(volumes.replace(' ', "").contains("\"replicas\":2"), "{volumes}");
+
+    cluster.wait_caught_up(1);
+    older.stop();
+    write(last, "new");
+    wait_for_status(
+        last,
+        &[
+            "NO other node may fail",
+            "node3 stands in",
+            "its space lasts about",
+        ],
+    );
+    last.kill9();
+    witness.kill9();
+
+    let refused = witness.cli(&["recover", "--yes"]);
+    let text = describe(&refused);
+    assert!(
+        !refused.status.success() && text.contains("Do not delete any store"),
+        "{text}"
+    );
+    let export = |node: &Node, name: &str, second: Option<&Node>| {
+        let files = cluster.local_dir(name);
+        let mut args = vec!["export", "--to", files.to_str().unwrap()];
+        args.extend(
+            second
+                .iter()
+                .flat_map(|node| ["--chunks-from", node.store.to_str().unwrap()]),
+        );
+        let output = node.cli(&args);
+        (output.status.success().then_some(files), describe(&output))
+    };
+    let (files, text) = export(witness, "alone", None);
+    assert!(
+        files.is_none() && text.contains("old/large") && text.contains("--chunks-from"),
+        "{text}"
+    );
+    let (_, text) = export(older, "swapped", Some(witness));
+    assert!(text.contains("the store of node3 is newer"), "{text}");
+    // The second store needs no metadata.
+    sh(&older.store, "mv meta ../meta");
+    let (files, text) = export(witness, "together", Some(older));
+    sh(
+        &files.expect(&text),
+        "grep -q new/large sums; sha256sum --quiet -c sums",
+    );
+    sh(&older.store, "mv ../meta meta");
+
+    let text = older.cli_ok(&["recover", "--yes"]);
+    assert!(text.contains("node3 keeps no data"), "{text}");
+    cluster.start(1);
+    older.wait_healthy();
+    write(older, "recovered");
+    sh(&older.mount, "grep -q old/large sums; sha256sum --quiet -c sums");
+    wait_for_status(older, &["only one node", "available and writable"]);
+}
+
 #[test]
 fn an_older_copy_of_a_store_loses_nothing() {
     let cluster = Cluster::own("older_copy", Options::default());

@@ -130,6 +130,12 @@ pub(crate) async fn remove_others(store: &mut Store, shared: &NodeParts) -> Resu
             "removed a node of the old cluster"
         );
     }
+    // The takeover has committed the end of the log, which can have made this node a witness.
+    let keep_data = bramble_chunk::roles::set_keeps_data(&shared.meta.reader(), &store.config.name, true);
+    if let Some(op) = keep_data.map_err(|error| failed(&error))? {
+        let kept = shared.leadership.propose_system(op).await;
+        kept.map_err(|error| failed(&error))?;
+    }
     store.identity.takeover = Some(Takeover {
         pending: false,
         ..takeover

@@ -3,6 +3,7 @@
 
 mod export;
 mod overlay;
+mod second_store;
 mod survey;
 mod takeover;
 
@@ -21,9 +22,11 @@ use raftstore::meta::{ChunkId, MetaStore, OpenedStore, Reader};
 
 pub use self::export::export;
 use self::overlay::OverlayDisk;
+use self::second_store::SecondStore;
 pub use self::survey::Survey;
 pub use self::takeover::{append_takeover, registered_members, running_members, take_over};
 use crate::upkeep::storage;
+use bramble_chunk::roles;
 use bramble_chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
 use bramble_data_dir::layout::{Store, StoreError};
 
@@ -47,6 +50,14 @@ pub enum RecoveryError {
         "the metadata ends at entry {applied}, but the log begins at entry {first}: use the store of another node"
     )]
     Gap { applied: u64, first: u64 },
+    #[error(
+        "nothing was changed, because {0} keeps no data: its store lacks the older files. Do not delete any store. Run \
+         this command on a node with data. If this store is newer, first save the newest files: `bramble export --store \
+         THIS_STORE --chunks-from STORE_WITH_DATA --to DIR`"
+    )]
+    WithoutData(String),
+    #[error("the store {0} belongs to another cluster")]
+    OtherCluster(PathBuf),
     #[error("the chunk store: {0}")]
     Chunks(String),
     #[error("{0}: {1}")]
@@ -62,6 +73,7 @@ pub struct ClosedStore {
     salvage: Salvage,
     meta: MetaStore,
     chunks: ChunkStore,
+    second_stores: Vec<SecondStore>,
     /// Messages about parts that could not be used.
     warnings: Vec<String>,
     /// The last entry that the metadata contained before this process applied more.
@@ -129,19 +141,14 @@ impl ClosedStore {
         while let Some(entry) = salvage.entry(next_index(&meta)) {
             meta.apply(&[entry])?;
         }
-        let chunks = ChunkStore::open(
-            disk,
-            &layout.chunks(),
-            ChunkStoreIdentity::of_cluster(&store.identity.cluster_id),
-            StoreOptions::default(),
-        );
-        let chunks = chunks.map_err(|error| RecoveryError::Chunks(error.to_string()))?;
+        let chunks = open_chunks(disk, &store)?;
         Ok(Self {
             store,
             journal,
             salvage,
             meta,
             chunks,
+            second_stores: Vec::new(),
             warnings,
             applied_before,
             last_payload: Mutex::default(),
@@ -159,6 +166,22 @@ impl ClosedStore {
         &self.warnings
     }
 
+    /// The names of the cluster's witnesses and workers.
+    pub fn members_without_data(&self) -> Result<Vec<String>, KvError> {
+        let without_data = roles::names_without_data(&self.reader())?;
+        let names = self.reader().nodes()?.into_iter().map(|node| node.name);
+        Ok(names.filter(|name| without_data.contains(name)).collect())
+    }
+
+    /// A witness can have the longest log. But a cluster that continued from it would refuse all stores with data.
+    pub fn check_keeps_data(&self) -> Result<(), RecoveryError> {
+        let name = &self.store.config.name;
+        if roles::names_without_data(&self.reader())?.contains(name) {
+            return Err(RecoveryError::WithoutData(name.clone()));
+        }
+        Ok(())
+    }
+
     fn reader(&self) -> Reader {
         self.meta.reader()
     }
@@ -170,7 +193,10 @@ impl ClosedStore {
         let is_salvaged = id
             .payload_index()
             .is_some_and(|index| self.salvage.contains(index));
-        self.journal.as_ref().is_some_and(in_log) || is_salvaged || self.chunks.is_good(id)
+        self.journal.as_ref().is_some_and(in_log)
+            || is_salvaged
+            || self.chunks.is_good(id)
+            || self.second_stores.iter().any(|store| store.has(id))
     }
 
     /// Verified bytes of a chunk or log payload; `None` if there is no good copy here.
@@ -179,7 +205,12 @@ impl ClosedStore {
             let (start, end) = (offset as usize, offset as usize + len as usize);
             return (end <= payload.len()).then(|| payload.slice(start..end));
         }
-        self.chunks.read(id, offset, len).ok()
+        let elsewhere = || {
+            self.second_stores
+                .iter()
+                .find_map(|store| store.read(id, offset, len))
+        };
+        self.chunks.read(id, offset, len).ok().or_else(elsewhere)
     }
 
     /// The payload of a log entry. The last one is cached, because it may hold the bytes of many small files.
@@ -192,7 +223,11 @@ impl ClosedStore {
             Some(journal) => journal.payload(index).ok().flatten(),
             None => self.salvage.payload(index),
         };
-        let payload = payload.filter(|payload| !payload.is_empty())?;
+        let elsewhere = self.second_stores.iter().filter_map(|store| store.payload(index));
+        let payload = payload
+            .into_iter()
+            .chain(elsewhere)
+            .find(|payload| !payload.is_empty())?;
         *last = Some((index, payload.clone()));
         Some(payload)
     }
@@ -201,6 +236,12 @@ impl ClosedStore {
 /// Converts the name of a file to a path component.
 fn path_of_name(name: &[u8]) -> &OsStr {
     OsStr::from_bytes(name)
+}
+
+fn open_chunks(disk: Arc<dyn Disk>, store: &Store) -> Result<ChunkStore, RecoveryError> {
+    let identity = ChunkStoreIdentity::of_cluster(&store.identity.cluster_id);
+    ChunkStore::open(disk, &store.layout.chunks(), identity, StoreOptions::default())
+        .map_err(|error| RecoveryError::Chunks(error.to_string()))
 }
 
 fn open_journal(disk: &Arc<dyn Disk>, store: &Store) -> Result<Arc<Journal>, JournalError> {
