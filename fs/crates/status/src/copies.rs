@@ -10,9 +10,17 @@ impl MemberStatus {
         self.vitals.as_ref()?.copies
     }
 
+    fn lacks_room(&self) -> bool {
+        self.lacks_space || self.copies_report().map_or(self.full, |report| report.lacks_room)
+    }
+
+    /// Such a node never reports `full`, because it misses no chunks.
+    pub(super) fn is_full_without_data(&self) -> bool {
+        self.without_data && self.lacks_room()
+    }
+
     fn takes_chunks(&self) -> bool {
-        let lacks_room = self.copies_report().map_or(self.full, |report| report.lacks_room);
-        self.reachable && !self.leaving && !self.lacks_space && !lacks_room
+        self.reachable && !self.leaving && !self.lacks_room()
     }
 }
 
@@ -23,7 +31,8 @@ pub(super) fn apply_reports(nodes: &mut [MemberStatus]) {
     for node in nodes {
         if let Some(report) = node.copies_report() {
             node.chunks_complete &= !report.lacks_chunks;
-            node.awaits_chunks = report.awaits_chunks || report.applied_index < last_chunk_index;
+            node.awaits_chunks =
+                report.awaits_chunks || (!node.without_data && report.applied_index < last_chunk_index);
         }
     }
 }
@@ -68,9 +77,10 @@ impl ClusterStatus {
         )
     }
 
-    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks.
+    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks, nor does a full witness.
     pub(super) fn spare_nodes(&self) -> Option<usize> {
-        let staying = self.count_nodes(|node| node.reachable && !node.leaving);
+        let staying =
+            self.count_nodes(|node| node.reachable && !node.leaving && !node.is_full_without_data());
         Some(staying.saturating_sub(self.copies.as_ref()?.synced))
     }
 
@@ -84,15 +94,20 @@ impl ClusterStatus {
             .filter_map(MemberStatus::copies_report)
             .any(|report| report.lacks_source);
         let absent = self.count_nodes(|node| !node.reachable);
-        (copies.reachable_homes_min == 0 && absent > 0) || (lacks_source && absent >= copies.synced)
+        // Beside a witness, the only reachable home can be a new one.
+        let lacks_home = copies.reachable_homes_min <= usize::from(lacks_source);
+        (lacks_home && absent > 0) || (lacks_source && absent >= copies.synced)
     }
 
     /// Whether enough devices have room for the log and for chunks.
     pub(super) fn has_room(&self) -> bool {
         let majority = self.count_nodes(MemberStatus::votes) / 2 + 1;
         let synced = self.copies.as_ref().map_or(majority, |copies| copies.synced);
+        let homes = self.data_nodes().filter(|node| node.takes_chunks()).count();
+        // A witness stands in for an absent node, but not for a full one.
+        let witnesses = self.count_nodes(|node| node.without_data && node.takes_chunks());
         self.count_nodes(|node| node.votes() && node.reachable && !node.lacks_space) >= majority
-            && self.count_nodes(MemberStatus::takes_chunks) >= synced
+            && homes + witnesses.min(self.copies_for_witnesses()) >= synced
     }
 }
 

@@ -42,6 +42,11 @@ pub fn full_devices(nodes: &[MemberStatus]) -> Vec<String> {
         .collect();
     full.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
     let line = |(percent, node, (_, urgency, advice)): (u64, &MemberStatus, &(u64, &str, &str))| {
+        let advice = if node.without_data && !advice.is_empty() {
+            ". It needs room for the journal, and to stand in for other nodes"
+        } else {
+            *advice
+        };
         format!(
             "{urgency:<9} the device of {} is {percent} % full, {} are free{advice}",
             node.name,

@@ -278,6 +278,8 @@ pub struct NodeVitals {
     pub files_damaged: u64,
     /// `null` from an older program.
     pub copies: Option<CopiesReport>,
+    /// Time until the device takes no more chunks, at the rate of the last hour. `null` unless they grow.
+    pub chunks_full_in_s: Option<u64>,
     pub times: NodeTimes,
     pub wear: WearStatus,
     /// Only between nodes. The status has it in [`MemberStatus::machine`].

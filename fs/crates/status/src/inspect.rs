@@ -33,6 +33,7 @@ use raftstore::meta::{MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 
 use super::alerts::AlertState;
+use super::chunk_growth::ChunkGrowth;
 use super::commit::commit;
 use super::copies;
 use super::device_space::full_devices;
@@ -99,6 +100,7 @@ pub struct Inspector {
     probe: MountProbe,
     store_in_memory: bool,
     web: Mutex<WebStatus>,
+    growth: Mutex<ChunkGrowth>,
 }
 
 impl Inspector {
@@ -110,6 +112,7 @@ impl Inspector {
             parts,
             probe,
             web: Mutex::default(),
+            growth: Mutex::default(),
         }
     }
 
@@ -204,6 +207,9 @@ impl Inspector {
                 requests: request_times(),
             },
         });
+        let (stored, spare_bytes) = (parts.chunks.store().stats(), parts.chunks.store().spare_bytes());
+        let now_s = parts.clock.monotonic().as_secs();
+        let chunks_full_in_s = self.growth.lock().forecast(now_s, stored.live_bytes, spare_bytes);
         NodeVitals {
             commit: commit(),
             mounted: parts.daemon.is_mounted(),
@@ -213,9 +219,10 @@ impl Inspector {
                 .into_iter()
                 .chain(parts.daemon.volume_warnings())
                 .collect(),
-            chunks_damaged: parts.chunks.store().stats().damaged_chunks,
+            chunks_damaged: stored.damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
             copies: Some(parts.maintenance.copies_report()),
+            chunks_full_in_s,
             times,
             wear,
             machine: Some(parts.machine.facts(&*parts.clock)),

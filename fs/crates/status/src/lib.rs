@@ -3,8 +3,10 @@
 //! `inspect` collects one value, the [`Status`]. `findings` judges it. Text, JSON, metrics, page and alerts show both.
 
 pub mod alerts;
+mod chunk_growth;
 mod commit;
 mod copies;
+mod data_roles;
 mod device_space;
 mod document;
 mod findings;

@@ -58,6 +58,9 @@ impl ClusterStatus {
             (Some(0 | 1), _) => {
                 FaultTolerance::None("some data has no second copy on the reachable nodes".into())
             }
+            (_, Some(0)) if self.nodes.iter().any(MemberStatus::is_full_without_data) => {
+                FaultTolerance::None("the witness has no space to stand in".into())
+            }
             (_, Some(0)) => FaultTolerance::None("writes need all nodes that are not leaving".into()),
             (Some(copies), Some(spare)) => FaultTolerance::MayFail(may_fail.min(copies - 1).min(spare)),
             _ => FaultTolerance::MayFail(may_fail),

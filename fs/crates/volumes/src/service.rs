@@ -84,6 +84,9 @@ pub trait Nodes: Send + Sync + 'static {
     /// Problems with copies, in a few words each. Empty if all copies exist.
     fn problems(&self) -> Vec<String>;
 
+    /// Witnesses and workers.
+    fn without_data(&self) -> Vec<NodeId>;
+
     /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or its Docker
     /// does not answer.
     async fn containers(
@@ -558,7 +561,9 @@ impl Volumes {
         for snapshot in reader.snapshots(Some(&volume.name))? {
             snapshots.push(snapshot_status(reader, snapshot)?);
         }
-        let nodes = u32::try_from(reader.nodes()?.len()).unwrap_or(u32::MAX);
+        let (mut nodes, without_data) = (reader.nodes()?, self.parts.nodes.without_data());
+        nodes.retain(|node| !node.is_temporary() && !without_data.contains(&node.id));
+        let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let problems = self.parts.nodes.problems();
         Ok(VolumeStatus {

@@ -37,6 +37,10 @@ impl Nodes for FakeNodes {
         self.containers.lock().get(&node).cloned()
     }
 
+    fn without_data(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     fn problems(&self) -> Vec<String> {
         self.problems.lock().clone()
     }

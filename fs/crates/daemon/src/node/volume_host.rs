@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bramble_chunk::roles;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::server::meta::OpenFiles;
@@ -74,6 +75,10 @@ impl Nodes for VolumeHost {
         let answer = tokio::time::timeout(CONTAINERS_TIMEOUT, client.volume_containers(request)).await;
         let VolumeContainersResponse { active, stopped } = answer.ok()?.ok()?.into_inner();
         Some(VolumeContainers { active, stopped })
+    }
+
+    fn without_data(&self) -> Vec<NodeId> {
+        Vec::from_iter(roles::nodes_without_data(&self.meta.reader()).unwrap_or_default())
     }
 
     fn problems(&self) -> Vec<String> {

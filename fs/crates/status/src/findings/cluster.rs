@@ -46,7 +46,7 @@ pub(super) fn other_authority(kind: FindingKind, subject: &str, names: &str) -> 
     let text =
         format!("{names} cannot talk to this node, because one side has another certificate authority");
     let advice = "On each node that has missed `bramble rekey --from FILE`, stop the daemon and run that command. Without the \
-                  file, delete that node's store, and add the machine again";
+                  file, delete that node's store, and add the machine again. Never delete the store of the last node with data";
     Finding::new(kind, subject, text)
         .advise(advice)
         .run("bramble rekey --help")
@@ -77,6 +77,23 @@ pub(super) fn rivals(status: &Status) -> Option<Finding> {
             .urgent()
             .advise(advice)
     })
+}
+
+pub(super) fn one_data_node(status: &Status) -> Option<Finding> {
+    let witness = status.cluster.nodes.iter().find(|node| node.without_data)?;
+    let [only] = Vec::from_iter(status.cluster.data_nodes())[..] else {
+        return None;
+    };
+    let text = format!("Only {} keeps data, so older files have one copy", only.name);
+    let advice = format!(
+        "Add a node: `bramble token` prints a token. Or, if the data fits on {0}: `bramble node set {0} --data all`",
+        witness.name
+    );
+    Some(
+        Finding::new(FindingKind::TooFewNodes, "", text)
+            .advise(advice)
+            .run("bramble token"),
+    )
 }
 
 pub(super) fn too_small(status: &Status) -> Option<Finding> {

@@ -18,11 +18,15 @@ const WORN_PERCENT: u64 = 90;
 /// A repeated repair is reported for this long.
 const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
 
-pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Finding> {
-    let lacks_space = node.full || node.lacks_space;
+pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    let lacks_space = node.full || node.lacks_space || node.is_full_without_data();
+    let is_standing_in = status.cluster.is_standing_in(node);
+    let fills_soon =
+        is_standing_in && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);
     let percent = used_percent(node).unwrap_or(0);
     let forecast = node.vitals.as_ref().and_then(|vitals| vitals.wear.full_in_days);
     let forecast = match forecast {
+        _ if fills_soon => ". It will be full within a day".to_owned(),
         Some(0 | 1) => ". It will be full within two days".to_owned(),
         Some(days @ ..=FORECAST_DAYS) => format!(". It will be full in {days} days"),
         _ if lacks_space || percent >= NEARLY_FULL_PERCENT => String::new(),
@@ -30,6 +34,33 @@ pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Fin
     };
     let (name, free) = (&node.name, human_bytes(node.available_bytes));
     let text = format!("The device of {name} is {percent} % full, with {free} left{forecast}");
+    let finding = Finding::new(FindingKind::DeviceFull, name, text)
+        .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT);
+    let deletion = deletion_advice(&status.largest_snapshots);
+    Some(if is_standing_in {
+        finding.advise("Large writes need room there until a node with data is back. Delete what other programs keep on that device")
+    } else if node.without_data && node.chunks_foreign > 0 {
+        finding.advise(format!(
+            "{name} drops its chunks once the nodes with data have them. These must run, and have room"
+        ))
+    } else if node.without_data {
+        finding.advise(format!(
+            "{name} keeps no data, but needs room for the journal and to stand in. Delete what other programs keep on that device"
+        ))
+    } else if status
+        .cluster
+        .proposed_witness()
+        .is_some_and(|small| small.id == node.id)
+    {
+        finding
+            .advise(format!("{} Or make room: {deletion}", node.witness_advice()))
+            .run(node.witness_command())
+    } else {
+        finding.advise(deletion).run("bramble volume ls")
+    })
+}
+
+fn deletion_advice(snapshots: &[SnapshotUse]) -> String {
     let mut advice = "Delete files in the cluster, or what other programs keep on that device".to_owned();
     if !snapshots.is_empty() {
         let named = snapshots
@@ -38,10 +69,7 @@ pub(super) fn full(node: &MemberStatus, snapshots: &[SnapshotUse]) -> Option<Fin
         advice += ". Snapshots keep deleted files. The largest: ";
         advice += &named.collect::<Vec<_>>().join(", ");
     }
-    let finding = Finding::new(FindingKind::DeviceFull, name, text)
-        .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT)
-        .advise(advice);
-    Some(finding.run("bramble volume ls"))
+    advice
 }
 
 pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {

@@ -33,12 +33,18 @@ impl Status {
                 findings.extend(nodes::reported(self, node));
             }
             findings.extend(devices::in_memory(node));
-            findings.extend(devices::full(node, &self.largest_snapshots));
+            findings.extend(devices::full(self, node));
             findings.extend(devices::aging(node));
         }
         findings.extend(self.machine_findings());
         if has_quorum {
-            findings.extend(cluster::too_small(self));
+            findings.extend(cluster::one_data_node(self).or_else(|| cluster::too_small(self)));
+            findings.extend(
+                self.cluster
+                    .nodes
+                    .iter()
+                    .filter_map(|node| nodes::standing_in(self, node)),
+            );
         }
         findings.extend(nodes::own_warnings(self));
         findings.extend(cluster::other_versions(self));
@@ -53,6 +59,14 @@ impl Status {
         findings.extend(backups::all(self));
         findings.sort_by_key(|finding| Reverse(finding.urgency));
         findings
+    }
+
+    /// Advice for a small third device that still has room. It is no finding, because all data has three copies.
+    pub(crate) fn witness_hint(&self) -> Option<String> {
+        let small = self.cluster.proposed_witness()?;
+        devices::full(self, small)
+            .is_none()
+            .then(|| small.witness_advice())
     }
 
     /// The urgency of the most urgent finding.

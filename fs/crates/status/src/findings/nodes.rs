@@ -1,6 +1,6 @@
 //! Findings about single nodes.
 
-use bramble_base::human::human_time;
+use bramble_base::human::{human_bytes, human_time};
 
 use super::cluster::{NODES_MIN, other_authority};
 use super::devices::unrepaired;
@@ -45,6 +45,25 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
             .advise(advice)
             .run(command),
     )
+}
+
+pub(super) fn standing_in(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    status.cluster.is_standing_in(node).then(|| {
+        let space = match node.chunks_full_in_s() {
+            _ if node.is_full_without_data() => "It has no space left".to_owned(),
+            Some(left_s) => format!(
+                "At the present rate, its space lasts about {}",
+                human_time(left_s)
+            ),
+            None => format!(
+                "It has {} free, and does not fill at present",
+                human_bytes(node.available_bytes)
+            ),
+        };
+        let text = format!("{} stands in, and keeps a copy of new data. {space}", node.name);
+        Finding::new(FindingKind::WitnessStandingIn, &node.name, text)
+            .advise("It has no older data, so start or add a node with data soon")
+    })
 }
 
 /// A node that is being added, filled, drained or removed.

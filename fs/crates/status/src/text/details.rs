@@ -205,7 +205,7 @@ impl Status {
         );
         for node in &self.cluster.nodes {
             let state = match (node.reachable, node.chunks_complete, node.draining) {
-                (true, ..) if node.lacks_space => "NO SPACE",
+                (true, ..) if node.lacks_space || node.is_full_without_data() => "NO SPACE",
                 (true, true, _) if node.leaving => "up, leaving",
                 (true, true, false) if node.awaits_chunks => "up, copying",
                 (true, true, false) => "up",
@@ -218,7 +218,7 @@ impl Status {
             let lag = node.lag_entries.map_or("-".to_owned(), |lag| lag.to_string());
             let _ = writeln!(
                 text,
-                "{:<4} {:<16} {:<22} {:<8} {:<12} {:>8} {:>10} {:>12}",
+                "{:<4} {:<16} {:<22} {:<8} {:<12} {:>8} {:>10} {:>12}{}",
                 node.id,
                 node.name,
                 node.listen,
@@ -227,6 +227,8 @@ impl Status {
                 lag,
                 human_bytes(node.memory_resident_bytes),
                 human_bytes(node.available_bytes),
+                node.role_without_data()
+                    .map_or_else(String::new, |role| format!("  {role}")),
             );
         }
         text

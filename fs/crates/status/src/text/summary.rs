@@ -40,6 +40,9 @@ impl Status {
         text.push('\n');
         let rows: Vec<_> = self.cluster.nodes.iter().map(node_row).collect();
         text.push_str(&human_table(&rows, "   "));
+        if let Some(hint) = self.witness_hint() {
+            let _ = writeln!(text, "\n{hint}");
+        }
         if self.backups.repository.is_some() {
             let _ = write!(text, "\n{}", self.backup_lines());
         }
@@ -57,10 +60,16 @@ pub(crate) fn node_row(node: &MemberStatus) -> [String; 3] {
         return [node.name.clone(), state.into(), seen];
     }
     let mut state = "up".to_owned();
+    if let Some(role) = node.role_without_data() {
+        let _ = write!(state, ", {role}");
+    }
     for (is_so, word) in [
         (node.role == "leader", "leads"),
         (node.role == "joining", "joining"),
-        (node.full || node.lacks_space, "NO SPACE"),
+        (
+            node.full || node.lacks_space || node.is_full_without_data(),
+            "NO SPACE",
+        ),
         (
             (!node.chunks_complete || node.awaits_chunks) && !node.full,
             "copying",

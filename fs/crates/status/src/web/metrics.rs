@@ -37,6 +37,9 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
     ("node_up", "1 if the node answers and has its device.", |node| {
         Some(node.reachable.into())
     }),
+    ("node_keeps_data", "0 for a witness or a worker.", |node| {
+        node.reachable.then_some((!node.without_data).into())
+    }),
     ("node_resident_bytes", "Memory of the daemon.", |node| {
         reported(node, node.memory_resident_bytes)
     }),
@@ -138,6 +141,19 @@ pub(super) fn render(status: &Status) -> String {
         out.sample("", &labels(&[("name", name), ("subject", &subject)]), 1);
     }
     nodes(&mut out, &status.cluster.nodes);
+    out.family(
+        "witness_full_in_seconds",
+        "gauge",
+        "Forecast for a node without data that stands in.",
+    );
+    for node in &status.cluster.nodes {
+        if let Some(left_s) = node
+            .chunks_full_in_s()
+            .filter(|_| status.cluster.is_standing_in(node))
+        {
+            out.sample("", &labels(&[("node", &node.name)]), left_s);
+        }
+    }
     let volumes = status
         .volumes
         .iter()

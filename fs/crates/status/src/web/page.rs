@@ -123,6 +123,9 @@ impl StatusPage<'_> {
             self.node(node);
         }
         self.end_list(nodes.len(), NODES_SHOWN, "`bramble node ls`");
+        if let Some(hint) = self.status.witness_hint() {
+            self.note(&hint);
+        }
     }
 
     fn node(&mut self, node: &MemberStatus) {

@@ -153,6 +153,21 @@ fn metrics_have_one_sample_for_each_known_value() {
 }
 
 #[test]
+fn a_witness_that_stands_in_has_a_forecast() {
+    let mut status = three();
+    status.cluster.nodes[2].without_data = true;
+    status.cluster.copies.get_or_insert_default().synced = 2;
+    vitals_of(&mut status, 2).chunks_full_in_s = Some(600);
+    let forecast = r#"witness_full_in_seconds{node="pi-3"} 600"#;
+    let metrics = metrics::render(&status);
+    assert!(metrics.contains(r#"node_keeps_data{node="pi-3"} 0"#) && !metrics.contains(forecast));
+    switch_off(&mut status, 1);
+    assert!(metrics::render(&status).contains(forecast));
+    let page = page::render(&status);
+    assert!(page.contains("up, witness") && page.contains("lasts about 10 minutes"));
+}
+
+#[test]
 fn the_manual_and_the_templates_name_existing_metrics() {
     let names = |text: &str| -> BTreeSet<String> {
         let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
