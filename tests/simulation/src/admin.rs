@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_proto::admin_client::AdminClient;
-use bramble_proto::{CreateTokenRequest, RemoveNodeRequest, StatusRequest, VolumeRequest, volume_request};
+use bramble_proto::{
+    CreateTokenRequest, RemoveNodeRequest, ScrubRequest, SetNodeDataRequest, StatusRequest, VolumeRequest,
+    volume_request,
+};
 use bramble_tests::status::Status;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -55,6 +58,10 @@ pub fn status(node: &Node) -> CommandResult<Status> {
     })
 }
 
+pub fn deaths_allowed(asked: &Node) -> usize {
+    status(asked).unwrap().number("/nodes_may_fail") as usize
+}
+
 pub fn init(node: &Node, config: String) -> CommandResult<()> {
     let store = node.store();
     run(node, || async move { store.init(&config) })
@@ -78,6 +85,23 @@ pub fn remove_node(on: &Node, node: String) -> CommandResult<()> {
             .await?
             .remove_node(RemoveNodeRequest { node, force: false })
             .await?;
+        Ok(())
+    })
+}
+
+pub fn set_node_data(on: &Node, node: String, keeps_data: bool) -> CommandResult<()> {
+    run(on, move || async move {
+        client()
+            .await?
+            .set_node_data(SetNodeDataRequest { node, keeps_data })
+            .await?;
+        Ok(())
+    })
+}
+
+pub fn scrub(on: &Node) -> CommandResult<()> {
+    run(on, || async {
+        client().await?.scrub(ScrubRequest {}).await?;
         Ok(())
     })
 }

@@ -15,7 +15,7 @@ use rand::seq::IteratorRandom as _;
 use rustix::fs::OFlags;
 
 use crate::node::Node;
-use crate::{admin, os, witness};
+use crate::{admin, auditor, os};
 
 const STEPS_MAX: u8 = 30;
 const PAGE_BYTES: usize = 100;
@@ -75,7 +75,7 @@ impl Archive {
         contents.resize(contents.len().max(offset + PAGE_BYTES), 0);
         contents[offset..][..PAGE_BYTES].fill(step);
         assert_eq!(file.write_at(&[step; PAGE_BYTES], offset as u64)?, PAGE_BYTES);
-        witness::sync(host, node.host, &*file, opened_us)
+        auditor::sync(host, node.host, &*file, opened_us)
     }
 
     /// A command that fails may still take effect, so nothing is expected of it.

@@ -18,6 +18,11 @@ const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
 /// The feature level of the last release.
 const RELEASED_LEVEL: u32 = 6;
+/// From this feature level on, a node can be without data.
+const DATA_ROLES_LEVEL: u32 = 10;
+/// The cluster refuses a command that leaves fewer nodes with data.
+pub const DATA_NODES_MIN: usize = 2;
+const SCRUB_TIME_MAX: Duration = Duration::from_secs(600);
 /// A new node must be healthy within this time.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(90);
 
@@ -39,15 +44,15 @@ pub fn wait_until(limit: Duration, mut check: impl FnMut() -> Result<(), String>
     }
 }
 
-fn voters_of(nodes: usize) -> usize {
-    if nodes < 5 { 3 } else { 5 }
+fn voters_of(nodes: usize, data_nodes: usize) -> usize {
+    if nodes < 5 || data_nodes < 4 { 3 } else { 5 }
 }
 
 impl Cluster {
     /// Sets a cluster up as an administrator does, and waits until it is healthy.
-    pub fn found(rng: &mut StdRng, nodes: Option<u8>) -> Self {
+    pub fn found(rng: &mut StdRng, nodes: Option<u8>, without_data: Option<u8>) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
-        let feature_level = if rng.random_bool(0.3) {
+        let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
             RELEASED_LEVEL
         } else {
             FEATURE_LEVEL
@@ -80,7 +85,48 @@ impl Cluster {
             cluster.join(node);
         }
         cluster.wait_until_healthy(JOIN_TIME_MAX);
+        let most = count - DATA_NODES_MIN;
+        let without_data = match without_data {
+            Some(wanted) => most.min(wanted.into()),
+            None if cluster.knows_data_roles() && rng.random_bool(0.4) => rng.random_range(1..=most),
+            None => 0,
+        };
+        for node in cluster.nodes.choose_multiple(rng, without_data) {
+            cluster.set_keeps_data(node, false);
+        }
+        cluster.wait_until_healthy(JOIN_TIME_MAX);
         cluster
+    }
+
+    fn feature_level(&self) -> u32 {
+        trace::raised_level().max(self.founding_level)
+    }
+
+    pub fn knows_data_roles(&self) -> bool {
+        self.feature_level() >= DATA_ROLES_LEVEL
+    }
+
+    pub fn data_nodes(&self) -> usize {
+        self.nodes.iter().filter(|node| node.keeps_data()).count()
+    }
+
+    pub fn voters(&self) -> usize {
+        voters_of(self.nodes.len(), self.data_nodes())
+    }
+
+    /// Repeats the command while another fault makes it fail.
+    pub fn set_keeps_data(&self, node: &Node, keeps_data: bool) {
+        trace::line(Some(node.host), format_args!("shall keep data: {keeps_data}"));
+        wait_until(2 * JOIN_TIME_MAX, || {
+            let on = self
+                .nodes
+                .iter()
+                .find(|on| on.is_served() && os::has_power(on.host))
+                .ok_or("no node runs")?;
+            admin::set_node_data(on, node.name(), keeps_data)
+                .map_err(|error| format!("cannot set --data of {}: {error}", node.name()))
+        });
+        node.state().is_without_data = !keeps_data;
     }
 
     fn config(&self, node: &Node) -> String {
@@ -94,15 +140,20 @@ impl Cluster {
             .to_string()
     }
 
-    /// Decides what fsync must promise in the next round. Other programs may take or free a part of a device.
-    pub fn begin_round(&self, rng: &mut StdRng, may_lose_member: bool) {
-        let copies = if trace::raised_level().max(self.founding_level) >= STAND_INS_LEVEL {
-            voters_of(self.nodes.len() - usize::from(may_lose_member)) / 2 + 1
+    /// Decides what fsync must promise from here on. With `may_shrink`, one node may leave or give its data up.
+    pub fn expect_copies(&self, may_shrink: bool) {
+        let lost = usize::from(may_shrink);
+        let copies = if self.feature_level() >= STAND_INS_LEVEL {
+            voters_of(self.nodes.len() - lost, self.data_nodes() - lost) / 2 + 1
         } else {
             // An older program waits for two of a chunk's three homes.
             2
         };
         self.synced_copies_min.store(copies, Ordering::Relaxed);
+    }
+
+    /// Other programs may take or free a part of a device.
+    pub fn vary_free_space(&self, rng: &mut StdRng) {
         if rng.random_ratio(1, 3) {
             let device = &self.nodes.choose(rng).unwrap().device;
             device.set_used_by_others(rng.random_range(0..60));
@@ -112,6 +163,19 @@ impl Cluster {
     /// Devices that must have the bytes when fsync returns: a majority of the voters.
     pub fn synced_copies_min(&self) -> usize {
         self.synced_copies_min.load(Ordering::Relaxed)
+    }
+
+    /// For the moment at which the fsync of an auditor's record returns.
+    pub fn check_synced_copies(&self, record: u64) {
+        let copies = self
+            .nodes
+            .iter()
+            .filter(|node| node.device.has_durable_record(record))
+            .count();
+        assert!(
+            copies >= self.synced_copies_min(),
+            "invariants 1 and 2: fsync has returned, and {copies} devices have synced the bytes"
+        );
     }
 
     pub fn other_than(&self, node: &Node) -> &Arc<Node> {
@@ -150,24 +214,52 @@ impl Cluster {
             "invariant 10: the journal of {} has {journal_bytes} bytes",
             node.name()
         );
-        let (cluster, voters) = (&status.0["cluster"], voters_of(self.nodes.len()) as u64);
+        let (cluster, voters) = (&status.0["cluster"], self.voters());
         let members = cluster["nodes"].as_array().unwrap();
         let is_well = |member: &serde_json::Value| {
             member["reachable"] == true && member["available_bytes"].as_u64() > Some(JOURNAL_BYTES_MAX)
         };
+        let has_setting = |node: &Arc<Node>| node.member_in(&status)["without_data"] != node.keeps_data();
+        let data_voters = members
+            .iter()
+            .filter(|member| member["role"] != "learner" && member["without_data"] == false);
         let problems = [
             (cluster["quorum"] != true, "no quorum"),
             (status.number("/node/session") == 0, "no session"),
-            (status.voters() != voters, "a voter is missing"),
+            (status.voters() != voters as u64, "a voter is missing"),
             (
                 members.len() != self.nodes.len(),
                 "the number of members is wrong",
             ),
             (!members.iter().all(is_well), "a node is away or full"),
+            (!self.nodes.iter().all(has_setting), "a node has the wrong --data"),
+            (
+                data_voters.count() != voters.min(self.data_nodes()),
+                "a worker has the vote of a node with data",
+            ),
         ];
         match problems.iter().find(|(is_there, _)| *is_there) {
             Some((_, what)) => Err((*what).to_owned()),
             None => Ok(()),
+        }
+    }
+
+    /// Scrubs the damaged devices. With two copies, unnoticed damage is the one failure that a cluster tolerates.
+    pub fn repair_damage(&self) {
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| std::mem::take(&mut node.state().has_damage))
+        {
+            admin::scrub(node).unwrap();
+            std::thread::sleep(Duration::from_secs(2));
+            wait_until(SCRUB_TIME_MAX, || {
+                let status = admin::status(node).map_err(|error| error.to_string())?;
+                let has_ended = status.0["chunks"]["scrub"]["begun"] == false;
+                has_ended
+                    .then_some(())
+                    .ok_or_else(|| format!("{} still scrubs", node.name()))
+            });
         }
     }
 

@@ -1,69 +1,36 @@
 //! The fault that tests the promise of `status`: so many nodes may fail, and no synced file is lost.
 
-use std::io;
 use std::sync::Arc;
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
-use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
 use rand::seq::SliceRandom as _;
-use rustix::fs::{AtFlags, OFlags};
 
+use crate::admin::deaths_allowed;
 use crate::cluster::wait_until;
 use crate::faults::Fault;
 use crate::injector::{Injector, pick};
 use crate::node::Node;
-use crate::{admin, os, trace, witness};
+use crate::synced_file::SyncedFile;
+use crate::{os, trace};
 
 /// The survivors need an election, and the end of the writer's session. A read of a lost chunk fails after 30 s.
 const READ_TIME_MAX: Duration = Duration::from_secs(120);
-
-#[derive(Debug, Clone, Copy)]
-struct SyncedFile {
-    record: u64,
-    is_large: bool,
-}
-
-impl SyncedFile {
-    fn name(self) -> String {
-        format!("synced-{}", self.record)
-    }
-
-    fn create(host: &dyn ProgramHost) -> io::Result<Self> {
-        let (record, is_large) = (pick(0..u64::MAX), pick(0..4) > 0);
-        let synced = Self { record, is_large };
-        let file = open_root(host)?.open(&synced.name(), OFlags::CREATE | OFlags::WRONLY, 0o644)?;
-        file.write_all(&witness::record_bytes(record, is_large))?;
-        file.sync()?;
-        Ok(synced)
-    }
-
-    fn verify_and_remove(self, host: &dyn ProgramHost) -> io::Result<()> {
-        let root = open_root(host)?;
-        if root.open(&self.name(), OFlags::RDONLY, 0)?.read_all()?
-            != witness::record_bytes(self.record, self.is_large)
-        {
-            return Err(io::Error::other("it has wrong bytes"));
-        }
-        root.remove(&self.name(), AtFlags::empty())
-    }
-}
-
-fn open_root(host: &dyn ProgramHost) -> io::Result<Box<dyn OpenFile>> {
-    host.open("", OFlags::RDONLY | OFlags::DIRECTORY)
-}
-
-fn deaths_allowed(asked: &Node) -> usize {
-    admin::status(asked).unwrap().number("/nodes_may_fail") as usize
-}
 
 impl Injector<'_> {
     /// Returns whether `status` has allowed a death.
     pub fn kill_after_sync(&self, fault: Fault) -> bool {
         let nodes = &self.cluster.nodes;
         let mut allowed = deaths_allowed(&nodes[fault.node]);
+        assert!(
+            allowed <= self.cluster.voters() / 2,
+            "status allows {allowed} deaths"
+        );
         nodes[fault.other].device.set_throttled(true);
-        let create = |_| SyncedFile::create(&*self.hosts[fault.node]).expect("no fault explains an error");
+        let create = |_| {
+            SyncedFile::create(self.cluster, &nodes[fault.node], pick(0..4) > 0)
+                .expect("no fault explains an error")
+        };
         // A long burst fills the queues before the slow device, so that its copies are cancelled.
         let count = if pick(0..3) == 0 { 80 } else { pick(1..8) };
         let files: Vec<_> = (0..count).map(create).collect();
@@ -94,18 +61,18 @@ impl Injector<'_> {
 
         // The writer would read from its page cache.
         let reader = order[dead..].iter().find(|node| node.host != fault.node).unwrap();
-        verify_all(self.hosts[reader.host].clone(), files, dead);
+        verify_all(reader.clone(), files, dead);
         sleep(fault.lasts);
         order[..dead].iter().for_each(|node| self.power_on(node));
         dead > 0
     }
 }
 
-fn verify_all(host: Arc<dyn ProgramHost>, files: Vec<SyncedFile>, dead: usize) {
+fn verify_all(reader: Arc<Node>, files: Vec<SyncedFile>, dead: usize) {
     let broken = move |what: &str| format!("invariant 2: status has allowed {dead} deaths, and then {what}");
     let reading = spawn(move || {
         for file in files {
-            if let Err(error) = file.verify_and_remove(&*host) {
+            if let Err(error) = file.verify_and_remove(&reader) {
                 panic!("{}", broken(&format!("{file:?} cannot be read: {error}")));
             }
         }

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use raftstore::disk::{Disk, DiskFile, Open, SimDisk, Space};
 use rand::Rng as _;
 
+use crate::auditor;
 use crate::os::{self, HostId};
-use crate::witness;
 
 pub const CAPACITIES_BYTES: [u64; 4] = [1 << 30, 2 << 30, 2 << 30, 4 << 30];
 /// The write rate of a cheap stick whose cache is full.
@@ -59,7 +59,7 @@ struct DeviceState {
     stalled_calls: u64,
     /// The trap, and the calls of its kind that still pass.
     trap: Option<(Trap, u32)>,
-    /// The witness's records that a power cut cannot take.
+    /// The auditor's records that a power cut cannot take.
     durable_records: BTreeSet<u64>,
 }
 
@@ -289,7 +289,7 @@ impl DiskFile for DeviceFile {
         self.file.write_all_at(buf, offset)?;
         let mut state = self.state.lock();
         state.unwritten_bytes += buf.len() as u64;
-        state.unsynced_records.extend(witness::records_in(buf));
+        state.unsynced_records.extend(auditor::records_in(buf));
         Ok(())
     }
 

@@ -48,6 +48,8 @@ pub enum FaultKind {
     Replacement,
     /// The administrator removes the node. Then it joins with a blank device.
     Removal,
+    /// The administrator changes `--data` of a node.
+    DataChange,
     /// The wall clock jumps by up to a year.
     ClockJump,
     /// The node's link is cut.
@@ -68,7 +70,7 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 38] = [
+const KINDS: [FaultKind; 40] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
@@ -98,6 +100,8 @@ const KINDS: [FaultKind; 38] = [
     OldStore,
     Replacement,
     Removal,
+    DataChange,
+    DataChange,
     ClockJump,
     CutOff,
     CutOff,
@@ -157,6 +161,7 @@ impl Fault {
 
     fn can_overlap(self, other: Self) -> bool {
         let has_one_target = match (self.is_about_links(), other.is_about_links()) {
+            _ if [self.kind, other.kind].contains(&DataChange) => self.kind == other.kind,
             (true, true) => true,
             (false, false) => self.node == other.node || self.has_many_hosts() || other.has_many_hosts(),
             _ => false,
@@ -218,7 +223,7 @@ impl Fault {
     /// Whether calls on `node` may wait for as long as this fault lasts.
     pub fn hits(self, node: usize) -> bool {
         match self.kind {
-            Damage | ClockJump => false,
+            Damage | DataChange | ClockJump => false,
             Blackout | DeathsAfterSync | FullDevices | AllLinks | Resets | BadLink => true,
             CutPair | OneWay => [self.node, self.other].contains(&node),
             _ => self.node == node,

@@ -15,7 +15,7 @@ use raftstore::meta::FEATURE_LEVEL;
 use rand::Rng as _;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 
-use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
+use crate::cluster::{Cluster, DATA_NODES_MIN, JOIN_TIME_MAX, wait_until};
 use crate::device::Trap;
 use crate::faults::{Fault, FaultKind};
 use crate::node::{Node, STORE_PATH};
@@ -177,7 +177,12 @@ impl<'a> Injector<'a> {
                 sleep(fault.lasts);
                 self.join_blank(node);
             }
+            FaultKind::Removal if self.must_keep_data(node) => {
+                let removed = admin::remove_node(self.cluster.other_than(node), node.name());
+                removed.expect_err("a removal has left one node with data");
+            }
             FaultKind::Removal => self.remove(node, fault.lasts),
+            FaultKind::DataChange => return self.change_data(node, fault.lasts),
             FaultKind::ClockJump => {
                 os::jump_wall_clock(node.host, pick(-YEAR_S..YEAR_S) >> pick(0..24));
                 return true;
@@ -267,7 +272,7 @@ impl<'a> Injector<'a> {
     }
 
     /// The node must be off.
-    fn join_blank(&self, node: &Arc<Node>) {
+    pub fn join_blank(&self, node: &Arc<Node>) {
         node.device.replace_contents(SimDisk::new());
         node.state().feature_level = FEATURE_LEVEL;
         node.power_on();
@@ -288,7 +293,28 @@ impl<'a> Injector<'a> {
         });
         sleep(lasts);
         node.power_off();
+        // Only a node that replaces another inherits its setting.
+        node.state().is_without_data = false;
         self.join_blank(node);
+    }
+
+    fn must_keep_data(&self, node: &Node) -> bool {
+        node.keeps_data() && self.cluster.data_nodes() == DATA_NODES_MIN
+    }
+
+    fn change_data(&self, node: &Node, lasts: Duration) -> bool {
+        if !self.cluster.knows_data_roles() {
+            return false;
+        }
+        if self.must_keep_data(node) {
+            if os::has_power(node.host) {
+                admin::set_node_data(node, node.name(), false).expect_err("only one node keeps data");
+            }
+            return false;
+        }
+        self.cluster.set_keeps_data(node, !node.keeps_data());
+        sleep(lasts);
+        true
     }
 
     fn damage_chunks(node: &Node) -> bool {
@@ -311,6 +337,7 @@ impl<'a> Injector<'a> {
             disk.flip_bits(&pack, pick(len.saturating_sub(4 << 20)..=len), 1)
                 .is_ok()
         });
+        node.state().has_damage = true;
         flips.count() > 0
     }
 

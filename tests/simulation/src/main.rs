@@ -11,6 +11,7 @@ mod admin;
 mod administrator;
 mod aging;
 mod archivist;
+mod auditor;
 mod cluster;
 mod deaths;
 mod device;
@@ -24,16 +25,17 @@ mod os;
 mod publisher;
 mod report;
 mod round;
+mod scenarios;
 mod search;
 mod slow_node;
+mod synced_file;
 mod tenant;
 mod trace;
-mod witness;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum as _};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -42,6 +44,7 @@ use crate::cluster::Cluster;
 use crate::faults::Fault;
 use crate::report::Report;
 use crate::round::Round;
+use crate::scenarios::Scenario;
 
 /// Simulates clusters of three to seven nodes, with faults. The same seed and options give the same run.
 #[derive(Debug, Parser)]
@@ -86,6 +89,12 @@ struct Options {
     /// Nodes of each cluster. Without it, the seed chooses
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=8))]
     nodes: Option<u8>,
+    /// Nodes that begin with `--data none`. Two nodes always keep data. Without it, the seed chooses
+    #[arg(long, value_name = "NODES")]
+    without_data: Option<u8>,
+    /// Plays this sequence of failures before the first round, on a cluster that suits it
+    #[arg(long, conflicts_with_all = ["nodes", "without_data"])]
+    scenario: Option<Scenario>,
 }
 
 impl Options {
@@ -96,6 +105,9 @@ impl Options {
         options.extend(self.aging.then(|| "--aging".to_owned()));
         options.extend(self.busy.then(|| "--busy".to_owned()));
         options.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
+        options.extend(self.without_data.map(|nodes| format!("--without-data={nodes}")));
+        let scenario = self.scenario.and_then(|scenario| scenario.to_possible_value());
+        options.extend(scenario.map(|value| format!("--scenario={}", value.get_name())));
         options
     }
 }
@@ -176,7 +188,15 @@ fn prepare(seed: u64, options: &Options) {
 
 fn simulate(seed: u64, options: &Options) -> Report {
     let (mut rng, mut report) = (StdRng::seed_from_u64(seed), Report::default());
-    let cluster = Cluster::found(&mut rng, options.nodes);
+    let (nodes, without_data) = options.scenario.map(Scenario::nodes).unzip();
+    let cluster = Cluster::found(
+        &mut rng,
+        nodes.or(options.nodes),
+        without_data.or(options.without_data),
+    );
+    if let Some(scenario) = options.scenario {
+        scenario.play(&cluster, &mut report);
+    }
     for _ in 0..options.rounds {
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
         if rng.random_ratio(1, 20) || options.aging {
@@ -192,6 +212,9 @@ fn simulate(seed: u64, options: &Options) -> Report {
         };
         std::thread::sleep(Duration::from_secs(idle_s));
         report.snapshots += archive.map_or(0, |archive| archive.verify());
+        if let Some(scenario) = Scenario::choose(&cluster) {
+            scenario.play(&cluster, &mut report);
+        }
     }
     Report {
         simulated_s: os::now().as_secs(),

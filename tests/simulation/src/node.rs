@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble::embedded::{DaemonExit, KeptDescriptors, StopRequest, StorePlace, new_mount_log};
+use bramble_tests::status::Status;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::Disk as _;
 use rand::Rng as _;
@@ -33,6 +34,10 @@ const KERNEL_RELEASES: [&str; 2] = ["6.12.0", "6.19.0"];
 pub struct NodeState {
     /// The feature level of the installed program.
     pub feature_level: u32,
+    /// The administrator has set `--data none`.
+    pub is_without_data: bool,
+    /// Bits of chunks have flipped since the last scrub.
+    pub has_damage: bool,
     /// Each of the next daemons dies after this many system calls.
     pub fatal_calls: VecDeque<u32>,
     /// The next daemon dies after this many lines of its log.
@@ -87,6 +92,18 @@ impl Node {
 
     pub fn name(&self) -> String {
         format!("node{}", self.host)
+    }
+
+    pub fn keeps_data(&self) -> bool {
+        !self.state().is_without_data
+    }
+
+    /// This node's entry in the status of any node, or null.
+    pub fn member_in<'a>(&self, status: &'a Status) -> &'a serde_json::Value {
+        let mut members = status.0["cluster"]["nodes"].as_array().unwrap().iter();
+        members
+            .find(|member| member["name"] == self.name())
+            .unwrap_or(&serde_json::Value::Null)
     }
 
     pub fn address(&self) -> SocketAddr {

@@ -20,6 +20,12 @@ pub struct Report {
     pub snapshots: u64,
     /// Volume commands that succeeded beside uncommitted changes.
     pub volume_commands: u64,
+    /// Rounds that began with a voter without data.
+    pub witness_rounds: u64,
+    /// Rounds that began with a learner without data.
+    pub worker_rounds: u64,
+    /// Votes that learners have taken from silent voters.
+    pub moved_votes: u64,
     /// Faults that have met a call, a packet or a process, by their kind.
     pub faults: BTreeMap<String, u64>,
     /// The longest call on a healthy node during a single fault, by its kind.
@@ -35,6 +41,9 @@ impl Report {
         self.compared_checksums += run.compared_checksums;
         self.snapshots += run.snapshots;
         self.volume_commands += run.volume_commands;
+        self.witness_rounds += run.witness_rounds;
+        self.worker_rounds += run.worker_rounds;
+        self.moved_votes += run.moved_votes;
         self.traffic.messages += run.traffic.messages;
         for (kind, count) in run.faults {
             *self.faults.entry(kind).or_default() += count;
@@ -67,14 +76,17 @@ impl fmt::Display for Report {
         write!(
             f,
             "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared, \
-             {} snapshots read, {} volume commands",
+             {} snapshots read, {} volume commands, {} rounds with a witness, {} with a worker, {} votes moved",
             self.hours(),
             self.traffic.messages,
             self.calls,
             self.undecided_objects,
             self.compared_checksums,
             self.snapshots,
-            self.volume_commands
+            self.volume_commands,
+            self.witness_rounds,
+            self.worker_rounds,
+            self.moved_votes
         )
     }
 }

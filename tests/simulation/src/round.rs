@@ -19,12 +19,12 @@ use rand::seq::IndexedRandom as _;
 use rustix::fs::OFlags;
 
 use crate::archivist::Archive;
+use crate::auditor::Testimony;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
 use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
-use crate::witness::Testimony;
 use crate::{administrator, os, publisher, slow_node, trace};
 
 /// Most calls of one program.
@@ -174,6 +174,12 @@ impl<'a> Round<'a> {
         }
     }
 
+    fn changes_data(&self) -> bool {
+        self.faults
+            .iter()
+            .any(|fault| fault.kind == FaultKind::DataChange)
+    }
+
     /// Returns the snapshots, if the round has taken some.
     pub fn play(mut self, report: &mut Report) -> Option<Archive> {
         trace::line(None, format_args!("a round begins"));
@@ -181,7 +187,15 @@ impl<'a> Round<'a> {
             self.upgrade_others(self.faults[0]);
         }
         let loses_copies = self.faults.iter().any(|fault| fault.loses_copies());
-        self.cluster.begin_round(self.rng, loses_copies);
+        let (nodes, data_nodes, voters) =
+            (self.hosts.len(), self.cluster.data_nodes(), self.cluster.voters());
+        report.witness_rounds += u64::from(voters > data_nodes);
+        report.worker_rounds += u64::from(nodes > voters.max(data_nodes));
+        self.cluster.expect_copies(loses_copies || self.changes_data());
+        self.cluster.vary_free_space(self.rng);
+        if self.changes_data() || (loses_copies && data_nodes < nodes) {
+            self.cluster.repair_damage();
+        }
         if loses_copies {
             self.cluster.wait_until_replicated();
         }
@@ -190,11 +204,11 @@ impl<'a> Round<'a> {
         let (stop, end) = (AtomicBool::new(false), parking_lot::RwLock::new(()));
         let (consequences, testimonies, archive) = scope(|scope| {
             let (stop, end, dir, working) = (&stop, &end, &dir, end.write());
-            let (mut programs, mut witnesses) = (Vec::new(), Vec::new());
+            let (mut programs, mut auditors) = (Vec::new(), Vec::new());
             for (node, host) in hosts.iter().enumerate() {
                 let job = self.job(node, Part::Work);
                 programs.push(scope.spawn(move || job.run(host.clone(), || drop(end.read()))));
-                witnesses.push(scope.spawn(move || Testimony::collect(cluster, &**host, dir, node, stop)));
+                auditors.push(scope.spawn(move || Testimony::collect(cluster, &**host, dir, node, stop)));
             }
             let archivist = self.rng.random_ratio(1, 3).then(|| {
                 let archive = Archive::new(format!("v{}", self.seed), hosts.clone());
@@ -222,7 +236,7 @@ impl<'a> Round<'a> {
             report.volume_commands += commands.iter().sum::<u64>();
             (
                 consequences,
-                join_within(RECOVERY_TIME_MAX, "the witness's calls", witnesses),
+                join_within(RECOVERY_TIME_MAX, "the auditor's calls", auditors),
                 join_within(
                     LOOK_TIME_MAX,
                     "the commands for snapshots",
@@ -240,7 +254,7 @@ impl<'a> Round<'a> {
             };
             let testimonies = &testimonies;
             let thread = scope.spawn(move || testimonies.iter().enumerate().for_each(verify));
-            join_within(LOOK_TIME_MAX, "the witness's listings", vec![thread]);
+            join_within(LOOK_TIME_MAX, "the auditor's listings", vec![thread]);
         });
         self.check_calls(&consequences, report);
         if self.faults[0].only_slows()
@@ -287,11 +301,12 @@ impl<'a> Round<'a> {
             }
         });
         let has_new_node = self.faults.iter().any(|fault| fault.loses_copies());
-        self.cluster.wait_until_healthy(if has_new_node {
-            JOIN_TIME_MAX
-        } else {
-            RECOVERY_TIME_MAX
-        });
+        self.cluster
+            .wait_until_healthy(if has_new_node || self.changes_data() {
+                JOIN_TIME_MAX
+            } else {
+                RECOVERY_TIME_MAX
+            });
         trace::line(None, format_args!("all nodes are healthy"));
         // Nodes report their free space once a second, and keep the cluster's figure for another one.
         sleep(Duration::from_secs(3));
@@ -321,8 +336,16 @@ impl<'a> Round<'a> {
                 && (!other.hands_over() || is_slow(other.node))
         };
         let full = (0..self.hosts.len()).filter(|node| fault.fills(*node)).count();
-        let lacks_space =
-            full >= self.cluster.synced_copies_min() || (full > 0 && self.faults.iter().any(takes_space));
+        // A node without data stands in for a home that is away, but not for a full one.
+        let homes_with_space = self
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| node.keeps_data() && !fault.fills(node.host));
+        let copies = self.cluster.synced_copies_min();
+        let lacks_space = full >= copies
+            || homes_with_space.count() < copies
+            || (full > 0 && self.faults.iter().any(takes_space));
         let is_slow_takeover = fault.node == node.host && is_slow(node.host);
         fault.endangers(node.host) || is_slow_takeover || lacks_space
     }

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::os::{self, HostId};
+use crate::injector::pick;
+use crate::os::{self, HostId, ProcessId};
 
 /// Lines that a failed run shows without `--trace`.
 const RECENT_LINES: usize = 40;
@@ -26,6 +27,7 @@ const FORBIDDEN: [(&str, &str); 2] = [
     ("the metadata of this node differed", "invariant 7"),
 ];
 const RAISED_LEVEL: &str = "raising the feature level: every node supports it level=";
+const SWAP_BEGINS: &str = "changing the membership step=Swap";
 /// A debug message with this target says that a node begins to move bytes.
 const CLEANER_TARGET: &str = "bramble_chunk::cleaner";
 
@@ -37,6 +39,7 @@ struct Trace {
     compared_checksums: u64,
     raised_level: u32,
     cleaning_host: Option<HostId>,
+    crashes_at_swap: Option<ProcessId>,
 }
 
 static TRACE: Mutex<Trace> = Mutex::new(Trace {
@@ -46,6 +49,7 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     compared_checksums: 0,
     raised_level: 0,
     cleaning_host: None,
+    crashes_at_swap: None,
 });
 
 /// With `level` above INFO, the nodes may do additional work. So the run can differ from one without it.
@@ -100,6 +104,11 @@ pub fn take_cleaning_host() -> Option<HostId> {
     TRACE.lock().cleaning_host.take()
 }
 
+/// `daemon` dies shortly after a leader has begun to move a vote.
+pub fn crash_at_swap(daemon: Option<ProcessId>) {
+    TRACE.lock().crashes_at_swap = daemon;
+}
+
 /// `text` is the debug form of a `StateSum`.
 fn compare_checksum(text: &str) {
     let (index, sum) = text.split_once(',').unwrap();
@@ -146,6 +155,13 @@ impl Subscriber for DaemonLog {
         }
         if event.metadata().target() == CLEANER_TARGET && *event.metadata().level() == Level::DEBUG {
             TRACE.lock().cleaning_host = os::current_host();
+        }
+        let doomed = TRACE
+            .lock()
+            .crashes_at_swap
+            .take_if(|_| text.starts_with(SWAP_BEGINS));
+        if let Some(daemon) = doomed {
+            os::die_after_calls(daemon, pick(0..100));
         }
         if let Some(checksum) = checksum {
             compare_checksum(&checksum);

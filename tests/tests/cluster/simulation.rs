@@ -6,16 +6,20 @@ use bramble_tests::{Seed, bramble};
 
 /// The trace and the report, which has a digest of the time and the bytes of each message.
 fn simulate(seed: u64, options: &[&str]) -> (String, String) {
+    simulate_rounds(seed, 2, options)
+}
+
+fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String) {
     let mut command = Command::new(bramble().with_file_name("bramble-simulate"));
     let output = command
         .arg(seed.to_string())
-        .args(["--rounds", "2"])
+        .arg(format!("--rounds={rounds}"))
         .args(options)
         .output()
         .unwrap();
     let [report, trace] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(output.status.success(), "seed {seed} fails");
+    assert!(output.status.success(), "seed {seed} fails with {options:?}");
     (trace, report)
 }
 
@@ -46,4 +50,25 @@ fn one_seed_gives_one_run_to_the_last_message() {
 fn faults_interrupt_the_cleaner() {
     let (trace, _) = simulate(Seed::new().value, &["--trace", "--aging", "--busy", "--nodes=3"]);
     assert!(trace.contains("cleans: Fault"));
+}
+
+/// Plays only this scenario. The report must contain `proof`.
+fn play_scenario(name: &str, proof: &str) {
+    let (_, report) = simulate_rounds(Seed::new().value, 0, &["--scenario", name]);
+    assert!(report.contains(proof), "{report}");
+}
+
+#[test]
+fn a_witness_carries_new_data_from_one_home_to_the_other() {
+    play_scenario("lone-witness", "LoneWitness");
+}
+
+#[test]
+fn a_home_beside_a_witness_is_replaced_under_writes() {
+    play_scenario("replaced-home", "ReplacedHome");
+}
+
+#[test]
+fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
+    play_scenario("three-dead-voters", " 2 votes moved");
 }

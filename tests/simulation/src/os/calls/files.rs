@@ -59,6 +59,12 @@ replace! {
         Some(open_path(text(path)?, flags))
     }
 
+    // The C library opens a directory without `open`. A null pointer reports the error.
+    fn opendir(path: *const c_char) -> isize {
+        *libc::__errno_location() = libc::ENOENT;
+        Some(Ok(0))
+    }
+
     // Without a path, the call is about an open file. Only the root directory exists.
     fn statx(dir: c_int, path: *const c_char, flags: c_int, mask: c_uint, found: *mut c_void) -> c_int {
         text(path).filter(|path| !["", "/"].contains(path)).map(|_| Err(libc::ENOENT))

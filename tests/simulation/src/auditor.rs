@@ -14,9 +14,9 @@ use crate::cluster::Cluster;
 use crate::os;
 
 /// Begins each record in the bytes on a device. The number of the record follows.
-const RECORD_MARK: &[u8; 8] = b"witness:";
+const RECORD_MARK: &[u8; 8] = b"auditor:";
 const NAMES_MAX: usize = 200;
-/// Stands for the witness's files in the model. No other program uses it.
+/// Stands for the auditor's files in the model. No other program uses it.
 const OBJECT: Object = Object::Register(u8::MAX);
 
 /// A large record is stored as a chunk, and a small one in the journal.
@@ -50,7 +50,7 @@ fn open_dirs(
 ) -> io::Result<Vec<Box<dyn OpenFile>>> {
     let round = host.open(round, OFlags::RDONLY | OFlags::DIRECTORY)?;
     let open = |side| {
-        let name = format!("witness-{node}-{side}");
+        let name = format!("auditor-{node}-{side}");
         if creates {
             round.make_dir(&name)?;
         }
@@ -123,15 +123,7 @@ impl Testimony {
         file.write_all(&record_bytes(record, is_large))?;
         sync(host, node, &*file, opened_us)?;
         self.synced = self.created;
-        let copies = cluster
-            .nodes
-            .iter()
-            .filter(|node| node.device.has_durable_record(record))
-            .count();
-        assert!(
-            copies >= cluster.synced_copies_min(),
-            "invariants 1 and 2: fsync has returned, and {copies} devices have synced the bytes"
-        );
+        cluster.check_synced_copies(record);
         Ok(())
     }
 

@@ -1,0 +1,283 @@
+//! Fixed sequences of failures, which are too long for a round. The seed chooses the nodes and the moments.
+
+use std::sync::Arc;
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use clap::ValueEnum;
+use rand::seq::SliceRandom as _;
+
+use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
+use crate::injector::{Injector, pick};
+use crate::node::Node;
+use crate::report::Report;
+use crate::round::RECOVERY_TIME_MAX;
+use crate::synced_file::SyncedFile;
+use crate::{admin, os, trace};
+
+/// Five minutes on the fastest clock, less the time since the last keep-alive.
+const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
+/// Five minutes on the slowest clock, after an election and the hand-over from a witness.
+const VOTE_STAYS_MAX: Duration = Duration::from_secs(360);
+/// A witness drops a live chunk after one search for garbage, and a dead one 30 s later.
+const DROP_TIME_MAX: Duration = Duration::from_secs(75);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// A voter stays silent until a learner has its vote. The leader may crash during that change
+    SilentVoter,
+    /// Of seven nodes, three voters die in turn, and writes go on
+    ThreeDeadVoters,
+    /// A is away, B and the witness write, B dies, and A returns
+    LoneWitness,
+    /// Beside a witness, a blank device replaces that of a node with data. Then the other one dies
+    ReplacedHome,
+}
+
+impl Scenario {
+    /// The smallest cluster for it: all nodes, and those without data.
+    pub fn nodes(self) -> (u8, u8) {
+        match self {
+            Self::SilentVoter => (4, 0),
+            Self::ThreeDeadVoters => (7, 0),
+            Self::LoneWitness | Self::ReplacedHome => (3, 1),
+        }
+    }
+
+    /// Chooses what follows a round. Scenarios that wait for minutes are rare.
+    pub fn choose(cluster: &Cluster) -> Option<Self> {
+        let has_witness = (cluster.nodes.len(), cluster.data_nodes()) == (3, 2);
+        match pick(0..30) {
+            0 if cluster.knows_data_roles() && cluster.nodes.len() > cluster.voters() => {
+                Some(Self::SilentVoter)
+            }
+            1..=2 if has_witness => Some(Self::LoneWitness),
+            3..=4 if has_witness => Some(Self::ReplacedHome),
+            _ => None,
+        }
+    }
+
+    pub fn play(self, cluster: &Cluster, report: &mut Report) {
+        trace::line(None, format_args!("begins: {self:?}"));
+        cluster.expect_copies(false);
+        cluster.repair_damage();
+        cluster.wait_until_replicated();
+        let mut order = cluster.nodes.clone();
+        os::random(|rng| order.shuffle(rng));
+        let mut run = ScenarioRun {
+            cluster,
+            injector: Injector::new(cluster, &[]),
+            order,
+            files: Vec::new(),
+        };
+        match self {
+            Self::SilentVoter => run.silent_voter(report),
+            Self::ThreeDeadVoters => run.three_dead_voters(report),
+            Self::LoneWitness => run.lone_witness(),
+            Self::ReplacedHome => run.replaced_home(),
+        }
+        run.finish();
+        *report.faults.entry(format!("{self:?}")).or_default() += 1;
+    }
+}
+
+struct ScenarioRun<'a> {
+    cluster: &'a Cluster,
+    injector: Injector<'a>,
+    /// All nodes, in a random order.
+    order: Vec<Arc<Node>>,
+    files: Vec<SyncedFile>,
+}
+
+fn wait_for(limit: Duration, failure: &str, mut is_done: impl FnMut() -> bool) {
+    wait_until(limit, || {
+        is_done().then_some(()).ok_or_else(|| failure.to_owned())
+    });
+}
+
+/// Fails the run if `calls` fail or wait for long.
+fn must_work<T: Send>(what: &str, calls: impl FnOnce() -> std::io::Result<T> + Send) -> T {
+    scope(|scope| {
+        let thread = scope.spawn(calls);
+        wait_for(RECOVERY_TIME_MAX, &format!("{what} waits"), || {
+            thread.is_finished()
+        });
+        thread
+            .join()
+            .unwrap()
+            .unwrap_or_else(|error| panic!("{what} fails: {error}"))
+    })
+}
+
+fn read(reader: &Node, files: &[SyncedFile]) {
+    for file in files {
+        must_work(
+            &format!("invariant 2: a read of {file:?} on {}", reader.name()),
+            || file.verify(reader),
+        );
+    }
+}
+
+fn wait_until_leads(node: &Node) {
+    wait_for(
+        RECOVERY_TIME_MAX,
+        &format!("{} does not lead", node.name()),
+        || admin::status(node).is_ok_and(|status| status.leader() == Some(node.name())),
+    );
+}
+
+fn wait_until_without_chunks(witness: &Node) {
+    wait_until(DROP_TIME_MAX, || {
+        match admin::status(witness).unwrap().chunks_count() {
+            0 => Ok(()),
+            count => Err(format!("the witness keeps {count} chunks")),
+        }
+    });
+}
+
+/// `None` while the daemon of `asked` does not answer.
+fn votes(asked: &Node, node: &Node) -> Option<bool> {
+    let status = admin::status(asked).ok()?;
+    Some(node.member_in(&status)["role"] != "learner")
+}
+
+impl ScenarioRun<'_> {
+    /// Syncs one file through the journal, and one as a chunk.
+    fn write(&mut self, writer: &Node) -> [SyncedFile; 2] {
+        let (cluster, what) = (self.cluster, format!("a write on {}", writer.name()));
+        let files =
+            [false, true].map(|is_large| must_work(&what, || SyncedFile::create(cluster, writer, is_large)));
+        self.files.extend(files);
+        files
+    }
+
+    fn kill(&self, node: &Node) {
+        trace::line(Some(node.host), format_args!("dies"));
+        self.injector.power_off(node);
+    }
+
+    fn start_all(&self) {
+        for node in self.order.iter().filter(|node| !node.is_managed()) {
+            self.injector.power_on(node);
+        }
+        self.cluster.wait_until_healthy(JOIN_TIME_MAX);
+        self.cluster.wait_until_replicated();
+    }
+
+    fn finish(self) {
+        self.start_all();
+        if self.cluster.nodes.len() == 3 {
+            wait_until_without_chunks(&self.homes_and_witness()[2]);
+        }
+        let reader = self.order.last().unwrap();
+        for file in &self.files {
+            must_work(&format!("invariant 2: the last read of {file:?}"), || {
+                file.verify_and_remove(reader)
+            });
+        }
+    }
+
+    /// The first node of `order` survives, and writes before and after the death.
+    fn kill_voter(&mut self) -> (Arc<Node>, Duration) {
+        let writer = self.order[0].clone();
+        self.write(&writer);
+        let is_live_voter = |node: &&Arc<Node>| node.is_managed() && votes(&writer, node) == Some(true);
+        let voter = self.order[1..].iter().find(is_live_voter).unwrap().clone();
+        self.kill(&voter);
+        let died_at = os::now();
+        let files = self.write(&writer);
+        read(self.order.iter().rfind(|node| node.is_managed()).unwrap(), &files);
+        (voter, died_at)
+    }
+
+    fn move_vote(&mut self, crashes_leader: bool, report: &mut Report) {
+        let ((voter, died_at), writer) = (self.kill_voter(), self.order[0].clone());
+        sleep((died_at + VOTE_STAYS_MIN).saturating_sub(os::now()));
+        assert_eq!(votes(&writer, &voter), Some(true), "a vote has moved too early");
+        let leader = admin::status(&writer).unwrap().leader();
+        let leader = self
+            .order
+            .iter()
+            .find(|node| Some(node.name()) == leader)
+            .unwrap();
+        trace::crash_at_swap(leader.daemon().filter(|_| crashes_leader));
+        // The next leader counts the five minutes anew.
+        let limit = VOTE_STAYS_MAX * (1 + u32::from(crashes_leader)) - VOTE_STAYS_MIN;
+        wait_for(limit, "a silent voter keeps its vote", || {
+            votes(&writer, &voter) == Some(false)
+        });
+        report.moved_votes += 1;
+    }
+
+    fn silent_voter(&mut self, report: &mut Report) {
+        self.move_vote(pick(0..2) == 0, report);
+        // A planned crash may still come.
+        sleep(Duration::from_secs(10));
+        self.write(&self.order[0].clone());
+    }
+
+    fn three_dead_voters(&mut self, report: &mut Report) {
+        self.move_vote(false, report);
+        self.move_vote(false, report);
+        self.kill_voter();
+    }
+
+    fn homes_and_witness(&self) -> [Arc<Node>; 3] {
+        let mut nodes = [0, 1, 2].map(|at| self.order[at].clone());
+        nodes.sort_by_key(|node| !node.keeps_data());
+        nodes
+    }
+
+    /// Writes, kills A, and writes on B and the witness. Returns these three nodes.
+    fn let_witness_stand_in(&mut self) -> [Arc<Node>; 3] {
+        let [a, b, witness] = self.homes_and_witness();
+        self.write(&b);
+        self.kill(&a);
+        self.write(&b);
+        self.write(&witness);
+        assert!(admin::status(&witness).unwrap().chunks_count() >= 2);
+        wait_until_leads(&b);
+        // Meanwhile, payloads may leave the journal, and the witness searches for surplus chunks.
+        sleep(Duration::from_secs(pick(0..120) >> pick(0..4)));
+        [a, b, witness]
+    }
+
+    fn lone_witness(&mut self) {
+        let [a, b, witness] = self.let_witness_stand_in();
+        self.write(&b);
+        self.kill(&b);
+        sleep(Duration::from_millis(pick(0..20_000)));
+        self.injector.power_on(&a);
+        wait_until_leads(&witness);
+        wait_for(
+            RECOVERY_TIME_MAX,
+            "the node that has returned has no mount",
+            || a.is_served(),
+        );
+        read(&a, &self.files);
+        wait_until_leads(&a);
+        self.write(&a);
+    }
+
+    fn replaced_home(&mut self) {
+        let [a, b, _] = self.let_witness_stand_in();
+        let cluster = self.cluster;
+        scope(|scope| {
+            let joining = scope.spawn(|| {
+                Injector::new(cluster, &[]).join_blank(&a);
+                cluster.wait_until_healthy(JOIN_TIME_MAX);
+            });
+            // For a while, B is the only home. These writes must get a second copy all the same.
+            while !joining.is_finished() {
+                self.write(&b);
+                sleep(Duration::from_millis(pick(0..1000)));
+            }
+        });
+        wait_for(JOIN_TIME_MAX, "status allows no failure", || {
+            admin::deaths_allowed(&b) == 1
+        });
+        self.kill(&b);
+        read(&a, &self.files);
+        self.write(&a);
+    }
+}

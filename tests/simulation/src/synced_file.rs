@@ -1,0 +1,51 @@
+//! A file that is written once and synced. It must survive all failures that the cluster tolerates.
+
+use std::io;
+
+use bramble_tests::consistency::mount::OpenFile;
+use rustix::fs::{AtFlags, OFlags};
+
+use crate::auditor;
+use crate::cluster::Cluster;
+use crate::injector::pick;
+use crate::node::Node;
+
+#[derive(Debug, Clone, Copy)]
+pub struct SyncedFile {
+    pub record: u64,
+    is_large: bool,
+}
+
+impl SyncedFile {
+    fn name(self) -> String {
+        format!("synced-{}", self.record)
+    }
+
+    pub fn create(cluster: &Cluster, writer: &Node, is_large: bool) -> io::Result<Self> {
+        let record = pick(0..u64::MAX);
+        let synced = Self { record, is_large };
+        let file = open_root(writer)?.open(&synced.name(), OFlags::CREATE | OFlags::WRONLY, 0o644)?;
+        file.write_all(&auditor::record_bytes(record, is_large))?;
+        file.sync()?;
+        cluster.check_synced_copies(record);
+        Ok(synced)
+    }
+
+    pub fn verify(self, reader: &Node) -> io::Result<()> {
+        let file = open_root(reader)?.open(&self.name(), OFlags::RDONLY, 0)?;
+        if file.read_all()? != auditor::record_bytes(self.record, self.is_large) {
+            return Err(io::Error::other("it has wrong bytes"));
+        }
+        Ok(())
+    }
+
+    pub fn verify_and_remove(self, reader: &Node) -> io::Result<()> {
+        self.verify(reader)?;
+        open_root(reader)?.remove(&self.name(), AtFlags::empty())
+    }
+}
+
+fn open_root(node: &Node) -> io::Result<Box<dyn OpenFile>> {
+    let mount = node.mount().ok_or(rustix::io::Errno::NOENT)?;
+    mount.open("", OFlags::RDONLY | OFlags::DIRECTORY)
+}
