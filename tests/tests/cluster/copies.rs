@@ -182,7 +182,7 @@ fn a_full_witness_refuses_data_that_would_have_one_copy() {
     let [home, away, witness] = cluster.nodes() else {
         panic!("three nodes")
     };
-    home.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
+    let _ = home.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
     for change in [
         &["node", "rm", "node2"][..],
         &["node", "set", "node2", "--data", "none"],

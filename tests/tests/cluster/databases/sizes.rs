@@ -26,7 +26,7 @@ fn read_all(node: &Node) {
 fn a_witness_has_the_new_data_while_both_homes_fail_in_turn() {
     let cluster = Cluster::own("witness", Options::default());
     let witness = cluster.node(2);
-    witness.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
+    let _ = witness.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
     let server = DatabaseServer::start(&cluster, 2, &MARIADB);
     let client = server.connect();
     write_large(cluster.node(0), "old", 32);
@@ -130,7 +130,7 @@ fn one_node_grows_to_eight_and_shrinks_to_two_and_a_witness() {
         "{}",
         first.cli_ok(&["node", "set", "node3", "--data", "none", "--dry-run"])
     );
-    first.cli_ok(&["node", "set", "node3", "--data", "none"]);
+    let _ = first.cli_ok(&["node", "set", "node3", "--data", "none"]);
     wait_for_value("the witness to drop its chunks", 2 * PATIENCE, 0, || {
         cluster.node(2).status().chunks_count()
     });
