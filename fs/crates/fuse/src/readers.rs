@@ -117,6 +117,8 @@ impl RequestBurst {
     const LONG_REQUESTS_MIN: u32 = 256;
     const REQUESTS_MAX: u32 = 4 * Self::LONG_REQUESTS_MIN;
     const PAUSE_MIN: Duration = Duration::from_millis(1);
+    /// A pause cancels this many requests.
+    const PAUSE_COST: u32 = 64;
 
     fn is_long(&self) -> bool {
         self.requests >= Self::LONG_REQUESTS_MIN
@@ -129,7 +131,7 @@ impl RequestBurst {
     fn note_wait(&mut self, time: Duration) {
         // One pause does not end a long burst, because the program may only have waited for a core.
         if time >= Self::PAUSE_MIN {
-            self.requests /= 2;
+            self.requests = self.requests.saturating_sub(Self::PAUSE_COST);
         }
     }
 }
@@ -257,8 +259,8 @@ mod tests {
             });
             polls.count()
         };
-        assert_eq!(polls_of_10_000(100), 0);
-        assert!(polls_of_10_000(500) > 9500);
+        assert_eq!(polls_of_10_000(50), 0);
+        assert!(polls_of_10_000(200) > 9500);
     }
 
     #[test]

@@ -71,13 +71,13 @@ impl FileRun {
 }
 
 #[derive(Default)]
-pub(super) struct FileRuns {
+pub(super) struct RecentRuns {
     pub(super) entries: RecentEntries,
     /// The most recent one is first.
     runs: VecDeque<FileRun>,
 }
 
-impl FileRuns {
+impl RecentRuns {
     /// A call needs this lease, whether this node holds it or not.
     pub(super) fn note_use(&mut self, lease: Lease) {
         for run in &mut self.runs {

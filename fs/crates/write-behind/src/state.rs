@@ -18,7 +18,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, RenameMode, Reply, SessionId};
 
 use super::WriteBehindOptions;
-use super::file_runs::FileRuns;
+use super::file_runs::RecentRuns;
 use super::flush_requests::FlushRequests;
 use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
@@ -92,7 +92,7 @@ pub(super) struct WriteBehindState {
     pub(super) options: WriteBehindOptions,
     pub(super) budget: MemoryBudget,
     pub(super) queue_limit: QueueLimit,
-    pub(super) runs: FileRuns,
+    pub(super) runs: RecentRuns,
     /// When this node last searched for unused leases, and how many leases were left.
     last_eviction: (Duration, usize),
     pub(super) session: Option<SessionId>,
@@ -132,7 +132,7 @@ impl WriteBehindState {
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
-            runs: FileRuns::default(),
+            runs: RecentRuns::default(),
             last_eviction: (Duration::ZERO, 0),
             options,
             session: None,
