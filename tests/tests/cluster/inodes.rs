@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bramble_tests::{Cluster, Options, brief_or_full, sh, wait_for_value};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
@@ -54,15 +54,15 @@ fn a_removed_inode_lives_exactly_as_long_as_a_program_uses_it() {
 #[test]
 fn a_lock_file_opens_while_other_nodes_remove_it() {
     let cluster = Cluster::shared("removed_lock_file");
-    let end = Instant::now() + Duration::from_secs(brief_or_full(6, 60));
     thread::scope(|scope| {
         for worker in 0..6 {
             let path = cluster.dir(worker % 3).join("job.lock");
             scope.spawn(move || {
-                while Instant::now() < end {
+                for _ in 0..brief_or_full(400, 4000) {
                     let file = File::options().append(true).create(true).open(&path).unwrap();
                     file.lock().unwrap();
                     if fs::metadata(&path).is_ok_and(|named| named.ino() == file.metadata().unwrap().ino()) {
+                        thread::sleep(Duration::from_millis(1));
                         fs::remove_file(&path).unwrap();
                     }
                 }

@@ -106,7 +106,9 @@ impl Announcer {
 
     pub(crate) fn round(&mut self) -> Result<(), KvError> {
         // An eviction ends the watches of its inode, so it must follow the changes that are queued now.
-        let evictions = std::mem::take(&mut self.changes.lock().evictions);
+        let mut evictions = std::mem::take(&mut self.changes.lock().evictions);
+        // The leader asks for these again after their close.
+        evictions.retain(|ino| !self.vfs.open.is_open(*ino));
         let is_done = self.announce_queue()?;
         if is_done {
             self.follow_moves()?;
