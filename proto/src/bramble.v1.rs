@@ -85,6 +85,9 @@ pub struct KeepAliveRequest {
     /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.
     #[prost(uint64, repeated, tag = "8")]
     pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
+    /// The caller's leases stay valid for seconds, so the answer may wait for the leader's next heartbeat.
+    #[prost(bool, tag = "30")]
+    pub can_wait: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeepAliveResponse {

@@ -457,12 +457,8 @@ impl Node {
     /// If the daemon does not run.
     #[must_use]
     pub fn cpu(&self) -> Duration {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap();
-        // The fields after the name, which is in parentheses and may contain anything. utime and stime are
-        // the 12th and 13th.
-        let fields: Vec<_> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
-        let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-        Duration::from_millis(ticks * 10)
+        let pid = nix::unistd::Pid::from_raw(self.pid().try_into().unwrap());
+        nix::time::clock_getcpuclockid(pid).unwrap().now().unwrap().into()
     }
 
     /// The end of the daemon's log, for error messages.

@@ -40,6 +40,7 @@ mod links;
 mod local_users;
 mod locks;
 mod machine_boot;
+mod many_nodes;
 mod membership;
 mod mounts;
 mod outages;

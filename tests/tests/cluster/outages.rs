@@ -238,3 +238,26 @@ fn a_start_that_stalls_does_not_stop_the_others() {
         ));
     }
 }
+
+#[test]
+fn writes_continue_soon_after_a_short_outage() {
+    let cluster = cluster_with_links("short-outage");
+    let mut worker = Worker::start(&cluster.node(cluster.leader()).mount, "load");
+    // Longer than Raft's lease of the leader, and shorter than the silence before an election.
+    let outage = Duration::from_millis(1200);
+    let mut gaps = [(); 3].map(|()| {
+        worker.wait_progress(20, PATIENCE);
+        let _ = worker.take_longest_gap();
+        cluster.network().cut_all();
+        std::thread::sleep(outage);
+        cluster.network().heal_all();
+        worker.wait_progress(20, PATIENCE);
+        worker.take_longest_gap()
+    });
+    worker.stop();
+    assert_eq!(worker.errors(), 0);
+    gaps.sort();
+    eprintln!("all links were cut for {outage:?}: writes waited {gaps:.2?}");
+    assert!(gaps[0] > outage / 2, "the links were not cut");
+    assert_in_time!(gaps[0] < 2 * outage, "writes waited {gaps:?}");
+}

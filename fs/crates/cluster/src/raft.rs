@@ -63,6 +63,12 @@ pub fn leader(raft: &Raft) -> Option<NodeId> {
     raft.server_metrics().borrow_watched().current_leader
 }
 
+/// Whether this node receives the log without a vote.
+#[must_use]
+pub fn is_learner(raft: &Raft) -> bool {
+    raft.server_metrics().borrow_watched().state.is_learner()
+}
+
 /// Returns the term in which this node leads, if it does.
 #[must_use]
 pub fn leading_term(raft: &Raft) -> Option<u64> {
@@ -87,7 +93,7 @@ pub async fn another_leads(raft: &Raft, before: Option<NodeId>) {
 }
 
 /// Interval between a leader's heartbeats, and between two checks whether a leader is silent.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A follower whose leader has been silent for this long may have to elect another one.
 const SILENCE_MAX: Duration = Duration::from_millis(1100);
 
@@ -108,6 +114,7 @@ pub async fn run_timer(id: NodeId, raft: Raft, contacts: Arc<LeaderContacts>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::followers::{STRAY_AFTER, STRAY_PAUSE};
 
     #[test]
     fn the_configuration_is_sound() {
@@ -117,6 +124,8 @@ mod tests {
         let quiet =
             HEARTBEAT_INTERVAL + Duration::from_millis(config.heartbeat_min_interval.unwrap_or_default());
         assert!(silence > 2 * quiet);
+        assert!(STRAY_AFTER > quiet);
+        assert!(STRAY_PAUSE > Duration::from_millis(3 * config.election_timeout_max) + HEARTBEAT_INTERVAL);
         assert!(SILENCE_MAX > quiet, "a follower would run its timer for nothing");
         assert!(
             silence > SILENCE_MAX + HEARTBEAT_INTERVAL,

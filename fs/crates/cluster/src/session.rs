@@ -28,6 +28,8 @@ use super::view::ClusterView;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A keep-alive without an answer is sent again after this time.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// While the leases stay valid for this long, the leader may delay its answer to a keep-alive.
+const AMPLE_VALIDITY: Duration = Duration::from_millis(2500);
 
 /// The session of a node that has been silent for this long ends soon if another node wants it.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
@@ -391,6 +393,10 @@ impl SessionKeeper {
         let is_starting = self.is_starting.load(Ordering::Relaxed);
         // Until then the program may fail, and the old one must be able to come back.
         let is_mounted = self.is_mounted.load(Ordering::Relaxed);
+        let wanted = std::mem::take(&mut *self.wanted.lock());
+        let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
+            confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
+        });
         let request = KeepAliveRequest {
             node_id: self.node,
             session: session.0,
@@ -399,7 +405,8 @@ impl SessionKeeper {
             stats: (!is_starting).then(|| self.stats.stats()),
             listen: self.listen.clone(),
             feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
-            wanted_sessions: std::mem::take(&mut *self.wanted.lock()).into_iter().collect(),
+            can_wait: stays_valid && wanted.is_empty(),
+            wanted_sessions: wanted.into_iter().collect(),
         };
         let sent = self.clock.monotonic();
         let call = self.leader.unless_replaced(self.leader.keep_alive(&request));

@@ -183,6 +183,14 @@ impl Inspector {
         }
     }
 
+    /// Whether this node has no vote, and a majority has just confirmed its session. Sends no request.
+    #[must_use]
+    pub fn is_learner_with_quorum(&self) -> bool {
+        let validity = *self.parts.session.validity().borrow();
+        bramble_cluster::raft::is_learner(&self.parts.raft)
+            && validity.is_some_and(|(_, until)| until > self.parts.clock.monotonic())
+    }
+
     /// Checks that a majority confirms the leader now. Otherwise returns the reason.
     async fn quorum(&self) -> Result<(), WireError> {
         if let SessionState::Removed = *self.parts.session.state().borrow() {

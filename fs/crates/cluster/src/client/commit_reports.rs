@@ -21,33 +21,50 @@ use tokio::time::{Instant, Sleep};
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// A node counts as waiting for commits until this long after its last request to the leader.
 const WAITING_TIME: Duration = Duration::from_secs(1);
+/// The same after a refused lock. A node repeats the request of a waiting program every 5 s.
+const BLOCKED_TIME: Duration = Duration::from_secs(6);
 
 /// The nodes that may wait for commits.
 #[derive(Debug, Default)]
 pub struct CommitWaiters {
-    last_requests: Mutex<HashMap<NodeId, Instant>>,
+    /// Until when each node counts as waiting.
+    ends: Mutex<HashMap<NodeId, Instant>>,
     noted: Notify,
 }
 
 impl CommitWaiters {
     /// Records a request from `node`.
     pub fn note(&self, node: NodeId) {
-        let mut last_requests = self.last_requests.lock();
-        last_requests.retain(|_, last| last.elapsed() < WAITING_TIME);
-        last_requests.insert(node, Instant::now());
-        drop(last_requests);
-        self.noted.notify_waiters();
+        self.extend(node, WAITING_TIME);
+    }
+
+    /// Records that a program on `node` may wait for the entry that frees a lock.
+    pub fn note_blocked(&self, node: NodeId) {
+        self.extend(node, BLOCKED_TIME);
+    }
+
+    fn extend(&self, node: NodeId, time: Duration) {
+        let now = Instant::now();
+        let mut ends = self.ends.lock();
+        ends.retain(|_, end| *end > now);
+        if let Some(end) = ends.get_mut(&node) {
+            *end = (now + time).max(*end);
+        } else {
+            ends.insert(node, now + time);
+            // This wakes a task for each follower, so a busy node must not cause it with each request.
+            self.noted.notify_waiters();
+        }
     }
 
     fn may_wait(&self, node: NodeId) -> bool {
-        let last_requests = self.last_requests.lock();
-        last_requests
+        self.ends
+            .lock()
             .get(&node)
-            .is_some_and(|last| last.elapsed() < WAITING_TIME)
+            .is_some_and(|end| *end > Instant::now())
     }
 
     /// Returns once `node` may wait for commits.
-    async fn until_waiting(&self, node: NodeId) {
+    pub(super) async fn until_waiting(&self, node: NodeId) {
         loop {
             let noted = self.noted.notified();
             if self.may_wait(node) {
@@ -58,7 +75,7 @@ impl CommitWaiters {
     }
 }
 
-type AppendRequest = AppendEntriesRequest<TypeConfig>;
+pub(super) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 /// Returns the requests for `target` with delayed reports. Entries are never delayed.
 pub(super) fn merge_reports(

@@ -6,6 +6,8 @@ mod batch_connection;
 pub mod chunk_transport;
 pub mod commit_reports;
 pub mod directory;
+mod entry_groups;
+pub(crate) mod followers;
 pub mod joiner;
 pub mod leader_client;
 pub mod lease_wire;

@@ -30,11 +30,14 @@ use super::answers::{AnswerStream, TransferProgress};
 use super::append_stream::{self, AppendAnswers, AppendInput};
 use super::commit_reports::{CommitWaiters, merge_reports};
 use super::directory::Directory;
+use super::entry_groups::group_entries;
+use super::followers::Followers;
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use super::snapshot_frames;
 use super::transfers::Transfers;
 use super::wire::{WireError, decode, encode};
 use crate::frames::FrameProtocol;
+use crate::raft::Raft;
 
 /// A vote has to wait for the voter's device.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,6 +61,7 @@ pub struct Network {
     directory: Arc<Directory>,
     transfers: Arc<Transfers>,
     waiters: Arc<CommitWaiters>,
+    followers: Arc<Followers>,
 }
 
 impl Network {
@@ -74,7 +78,13 @@ impl Network {
             directory,
             transfers,
             waiters,
+            followers: Arc::default(),
         }
+    }
+
+    /// Connects this network and its clones with the Raft that uses them.
+    pub fn attach(&self, raft: &Raft) {
+        self.followers.attach(raft);
     }
 
     fn client(&self, target: NodeId, node: &Member, lane: Lane) -> PeerClient {
@@ -207,11 +217,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        let (target, followers) = (self.target, Arc::clone(&self.network.followers));
         if self.lane == Lane::Urgent {
+            if followers.is_stray(target) {
+                let error = WireError::NotNow("no majority follows this leader".into());
+                return Box::pin(future::ready(Err(rpc_error(error))));
+            }
             // A heartbeat is a single request, which costs less than a stream.
             return stream_append_sequential(self, input, option);
         }
-        let mut input = merge_reports(self.target, Arc::clone(&self.network.waiters), input);
+        let waiters = Arc::clone(&self.network.waiters);
+        let is_learner = move || followers.is_learner(target);
+        let input = group_entries(target, Arc::clone(&waiters), is_learner, input);
+        let mut input = merge_reports(target, waiters, input);
         Box::pin(async move {
             // openraft delays the input during its backoff. So this waits for the first request before it
             // connects.

@@ -19,7 +19,7 @@ use crate::client::peers::is_refused;
 /// Nodes to remember, including removed ones. The lowest ids are forgotten first, because ids are never
 /// reused.
 const NODES_MAX: usize = 64;
-/// A node that has reported within this time may still be running. Running nodes report every 5 s.
+/// A node that has reported within this time may still be running. A running node reports to some nodes every 5 s.
 const RUNNING_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often the progress of the other journals is saved. A new start is saved at once.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);

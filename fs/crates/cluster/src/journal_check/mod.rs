@@ -7,6 +7,7 @@
 //! node starts again under a new id, with a blank journal.
 
 mod known;
+mod recipients;
 mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use raftstore::journal::Journal;
 use raftstore::meta::{MetaStore, NodeId};
 
 pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
+use self::recipients::ReportRecipients;
 use self::start::StoreStart;
 use super::client::directory::Directory;
 use super::client::peers::{Lane, Peers};
@@ -102,9 +104,11 @@ impl JournalCheck {
     async fn take_part(&self) -> Result<Infallible, StopReason> {
         let start = self.admit().await?;
         self.raft.run();
+        let mut recipients = ReportRecipients::default();
         loop {
             task::next_round(REPORT_INTERVAL).await;
-            self.ask(&start, true, self.others().await).await?;
+            let due = recipients.due(self.journal.frames(), self.others().await);
+            recipients.confirm(self.ask(&start, true, due).await?.current);
         }
     }
 

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bramble_data_dir::config::SEGMENT_BYTES_MIN;
 use bramble_proto::{KeepAliveRequest, KeepAliveResponse};
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use raftstore::TypeConfig;
 use raftstore::clock::Clock;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
@@ -23,6 +25,11 @@ use crate::raft::{self, Raft};
 /// Largest encoded proposal, bytes. It must fit into every node's journal, even one with the smallest
 /// segments. The rest of the segment is for the journal's own records.
 const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
+/// Up to this number of nodes, each keep-alive causes heartbeats to all of them, and gets its answer at once. Their number
+/// grows with the square of the nodes, so keep-alives in larger clusters share the periodic heartbeats.
+const PROMPT_NODES_MAX: usize = 3;
+/// After this time, a keep-alive gets heartbeats of its own.
+const HEARTBEAT_WAIT_MAX: Duration = raft::HEARTBEAT_INTERVAL.saturating_add(Duration::from_millis(50));
 
 /// The index of a proposal's log entry, and the answer to the proposal.
 pub type Decided = (u64, Result<Reply, MetaError>);
@@ -222,13 +229,18 @@ impl Leadership {
     /// any later leader counts the session's silence from a later moment.
     async fn is_alive(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
         // Also before the wait, so that a slow majority does not make the session look silent.
-        self.keep_session(request)?;
-        let index = self.read_index().await?;
-        let mut alive = self.keep_session(request)?;
-        if !alive {
-            self.wait_applied(index).await?;
-            alive = self.keep_session(request)?;
-        }
+        let is_kept = self.keep_session(request)?;
+        let shares = is_kept && request.can_wait && self.directory.members().len() > PROMPT_NODES_MAX;
+        let alive = if shares && self.next_heartbeat_confirms().await {
+            // The node may have died meanwhile, so this wait must not extend its session.
+            self.has_session(request)?
+        } else {
+            let index = self.read_index().await?;
+            if !self.has_session(request)? {
+                self.wait_applied(index).await?;
+            }
+            self.keep_session(request)?
+        };
         if self.liveness.is_condemned(SessionId(request.session)) {
             return Err(WireError::NotNow("the session is being expired".into()));
         }
@@ -239,10 +251,20 @@ impl Leadership {
         Ok(alive)
     }
 
+    /// Whether a majority soon acknowledges a message that Raft sends after this call. Causes no message.
+    async fn next_heartbeat_confirms(&self) -> bool {
+        let option = LinearizerOption::new(Some(Duration::ZERO), false).with_wait_timeout(HEARTBEAT_WAIT_MAX);
+        self.raft.get_read_linearizer(option).await.is_ok()
+    }
+
+    fn has_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
+        let session = self.meta.reader().session(SessionId(request.session))?;
+        Ok(session.is_some_and(|session| session.node == request.node_id))
+    }
+
     /// Returns false if the caller has no such session.
     fn keep_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
-        let session = self.meta.reader().session(SessionId(request.session))?;
-        let is_own = session.is_some_and(|session| session.node == request.node_id);
+        let is_own = self.has_session(request)?;
         if is_own {
             self.liveness.keep_session(request);
         }

@@ -13,7 +13,7 @@ use bramble_proto::{
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal};
+use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal, Reply};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::auth::CallingNode;
@@ -84,7 +84,13 @@ impl MetaService {
                 return Ok((index, Err(refusal)));
             }
         }
-        self.leadership.propose(proposal).await
+        let decided = self.leadership.propose(proposal).await?;
+        match decided {
+            (_, Ok(Reply::Blocked(_))) => self.waiters.note_blocked(caller),
+            // A slow commit outlasts the first note.
+            _ => self.waiters.note(caller),
+        }
+        Ok(decided)
     }
 
     /// Notes that the caller waits for a commit.
@@ -130,7 +136,12 @@ impl Meta for MetaService {
             FromHolder::try_from(request?)
         });
         let orders = lease_server::serve(&self.leadership, caller, messages.boxed())?;
-        let orders = orders.map(|order| order.map(LeaseResponse::from).map_err(Status::from));
+        let waiters = Arc::clone(&self.waiters);
+        let orders = orders.map(move |order| {
+            // A grant can come long after its request.
+            waiters.note(caller);
+            order.map(LeaseResponse::from).map_err(Status::from)
+        });
         Ok(Response::new(orders.boxed()))
     }
 

@@ -66,6 +66,9 @@ impl DaemonState for ThisDaemon {
     }
 }
 
+/// A learner skips so many checks in a row. Each check asks all nodes, and a learner alerts only about a missing quorum.
+const LEARNER_SKIPS_MAX: u32 = 8;
+
 #[derive(Clone)]
 pub(crate) struct Monitoring {
     pub(crate) inspector: Arc<Inspector>,
@@ -168,9 +171,19 @@ impl Monitoring {
             clock,
         );
         tasks.spawn_boxed(async move {
+            let mut skips_left = 0;
             loop {
                 task::next_round(watch.interval()).await;
-                watch.check(&inspector.status().await).await;
+                if skips_left > 0 && inspector.is_learner_with_quorum() {
+                    skips_left -= 1;
+                    // Records a reading of the device.
+                    inspector.vitals();
+                    continue;
+                }
+                let status = inspector.status().await;
+                watch.check(&status).await;
+                let is_calm = status.cluster.quorum && !watch.has_own_alert();
+                skips_left = if is_calm { LEARNER_SKIPS_MAX } else { 0 };
             }
         });
         tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());

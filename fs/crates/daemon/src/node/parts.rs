@@ -240,8 +240,16 @@ pub(crate) async fn start_raft(
     );
     let log = LogStore::new(Arc::clone(&storage.journal));
     let machine = StateMachine::new(Arc::clone(&storage.meta));
-    let raft = Raft::build(store.identity.node_id, config, network, log, machine.clone()).await;
+    let raft = Raft::build(
+        store.identity.node_id,
+        config,
+        network.clone(),
+        log,
+        machine.clone(),
+    )
+    .await;
     let raft = raft.map_err(|error| failed(&error))?;
+    network.attach(&raft);
     machine.set_raft_running();
     let handles = RaftHandles {
         transfers,

@@ -1,4 +1,4 @@
-//! Times the findings, and decides when an alert begins and ends. Every node does this, so that a new leader need not
+//! Times the findings, and decides when an alert begins and ends. Every voter does this, so that a new leader need not
 //! start its timers again.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -66,6 +66,12 @@ impl AlertWatch {
         Duration::from_secs(delays_s.into_values().fold(usual_s, u64::min).max(1))
     }
 
+    /// Whether this node has an open alert about a missing quorum.
+    #[must_use]
+    pub fn has_own_alert(&self) -> bool {
+        !self.state.own_history().open.is_empty()
+    }
+
     pub async fn check(&mut self, status: &Status) {
         let warning = match self.record_and_send(status).await {
             Ok(settings) => self.missing_program(&settings).await,

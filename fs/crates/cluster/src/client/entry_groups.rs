@@ -1,0 +1,103 @@
+//! Sends entries to a learner in groups.
+//!
+//! No commit waits for a learner. With one message and one sync for many entries, it costs much less than a voter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _, stream};
+use raftstore::meta::NodeId;
+use tokio::time::Instant;
+
+use super::commit_reports::{AppendRequest, CommitWaiters};
+
+/// Time between two groups. The first request of a learner's program waits until the learner has synced one group.
+const GROUP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Pauses between the requests for `target` while it is a learner, has caught up, and none of its programs may wait.
+/// Raft puts the entries of a pause into the next request.
+pub(super) fn group_entries(
+    target: NodeId,
+    waiters: Arc<CommitWaiters>,
+    is_learner: impl Fn() -> bool + Send + 'static,
+    requests: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
+) -> impl Stream<Item = AppendRequest> + Send + Unpin {
+    let start = (requests, waiters, is_learner, None);
+    Box::pin(stream::unfold(
+        start,
+        move |(mut requests, waiters, is_learner, pause_end)| async move {
+            if let Some(pause_end) = pause_end {
+                let _ = tokio::time::timeout_at(pause_end, waiters.until_waiting(target)).await;
+            }
+            let request = requests.next().await?;
+            let last = request
+                .entries
+                .last()
+                .map(|entry| entry.log_id)
+                .or(request.prev_log_id);
+            let pause_end =
+                (last >= request.leader_commit && is_learner()).then(|| Instant::now() + GROUP_INTERVAL);
+            Some((request, (requests, waiters, is_learner, pause_end)))
+        },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use openraft::alias::CommittedLeaderIdOf;
+    use raftstore::TypeConfig;
+    use raftstore::raft::{LogId, Vote};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_learner_that_has_caught_up_and_does_not_wait_gets_groups() {
+        static IS_LEARNER: AtomicBool = AtomicBool::new(true);
+        let id = |index| Some(LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(1), index));
+        let requests = stream::iter(1..).map(move |index| AppendRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: id(index),
+            entries: Vec::new(),
+            leader_commit: id(3),
+        });
+        let waiters = Arc::<CommitWaiters>::default();
+        let mut sent = group_entries(
+            2,
+            Arc::clone(&waiters),
+            || IS_LEARNER.load(Ordering::Relaxed),
+            requests,
+        );
+        let mut time_of_three = async || {
+            let begun = Instant::now();
+            assert_eq!(sent.by_ref().take(3).count().await, 3);
+            begun.elapsed()
+        };
+        assert_eq!(
+            time_of_three().await,
+            Duration::ZERO,
+            "it lacks committed entries"
+        );
+        assert_eq!(time_of_three().await, 3 * GROUP_INTERVAL);
+
+        let ask = async {
+            tokio::time::sleep(GROUP_INTERVAL / 4).await;
+            waiters.note(2);
+        };
+        assert_eq!(tokio::join!(time_of_three(), ask).0, GROUP_INTERVAL / 4);
+        waiters.note_blocked(2);
+        waiters.note(2);
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert_eq!(time_of_three().await, Duration::ZERO, "it waits for a lock");
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert_eq!(time_of_three().await, 2 * GROUP_INTERVAL);
+
+        IS_LEARNER.store(false, Ordering::Relaxed);
+        assert_eq!(
+            time_of_three().await,
+            GROUP_INTERVAL,
+            "only the running pause remains"
+        );
+    }
+}
