@@ -6,6 +6,8 @@ use std::time::Duration;
 use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Node, Options, run, sh, try_run, wait_for};
 
+use crate::copies::wait_for_summary;
+
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[test]
@@ -96,13 +98,6 @@ fn a_cluster_goes_on_from_its_last_store() {
     });
 }
 
-fn wait_for_status(node: &Node, parts: &[&str]) {
-    let text = wait_for(&format!("status to say {parts:?}"), PATIENCE, || {
-        Some(node.status_text()).filter(|text| parts.iter().all(|part| text.contains(part)))
-    });
-    println!("{text}");
-}
-
 #[test]
 fn a_witness_and_an_older_store_have_all_files_together() {
     let cluster = Cluster::own("witness_store", Options::default());
@@ -125,7 +120,8 @@ fn a_witness_and_an_older_store_have_all_files_together() {
             .then_some(())
     });
     write(last, "old");
-    wait_for_status(last, &["Any one node may fail", "up, witness"]);
+    wait_for_summary(last, "Any one node may fail");
+    wait_for_summary(last, "up, witness");
     assert!(last.cli_ok(&["node", "ls"]).ends_with("  witness\n"));
     let _ = last.cli_ok(&["volume", "create", "web"]);
     let volumes = last.cli_ok(&["volume", "ls", "--json"]);
@@ -134,14 +130,10 @@ fn a_witness_and_an_older_store_have_all_files_together() {
     cluster.wait_caught_up(1);
     older.stop();
     write(last, "new");
-    wait_for_status(
-        last,
-        &[
-            "NO other node may fail",
-            "node3 stands in",
-            "its space lasts about",
-        ],
-    );
+    wait_for_summary(last, "NO other node may fail");
+    wait_for_summary(last, "node3 stands in");
+    wait_for_summary(last, "its space lasts about");
+    println!("{}", last.status_text());
     last.kill9();
     witness.kill9();
 
@@ -184,7 +176,8 @@ fn a_witness_and_an_older_store_have_all_files_together() {
     older.wait_healthy();
     write(older, "recovered");
     sh(&older.mount, "grep -q old/large sums; sha256sum --quiet -c sums");
-    wait_for_status(older, &["only one node", "available and writable"]);
+    wait_for_summary(older, "only one node");
+    wait_for_summary(older, "available and writable");
 }
 
 #[test]
