@@ -69,6 +69,12 @@ fn a_home_beside_a_witness_is_replaced_under_writes() {
 }
 
 #[test]
+fn a_learner_takes_the_vote_of_a_silent_voter() {
+    play_scenario("silent-voter", " 1 votes moved");
+}
+
+#[test]
+#[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");
 }
