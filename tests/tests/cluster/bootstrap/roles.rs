@@ -83,11 +83,8 @@ fn a_small_third_device_becomes_the_witness_and_drain_counts_its_vote() {
     assert_success(&first.init(), || "init");
     cluster.start(0);
     first.wait_healthy();
-    assert_says(
-        &second.join(&first.listen, &first.token(&[])),
-        true,
-        "Afterwards:",
-    );
+    let joined = second.join(&first.listen, &first.token(&[]));
+    assert_success(&joined, || "join");
     cluster.start(1);
     second.wait_healthy();
     wait_for("two voters", PATIENCE, || {
@@ -105,6 +102,7 @@ fn a_small_third_device_becomes_the_witness_and_drain_counts_its_vote() {
     assert_says(&second.cli(&["drain"]), true, "1 of 2 votes");
     assert!(drained());
 
+    assert_says(&joined, true, "Afterwards:");
     let options = join_options(&cluster, 2);
     let bootstrap = format!(
         "bootstrap --start other --docker-plugin off --mount {} {options}",
@@ -140,7 +138,6 @@ fn swarm_follows_the_votes() {
         namespaces: true,
         docker: true,
         blank: true,
-        device_mib: Some(2000),
         limit: Duration::from_secs(1200),
         ..Options::default()
     };
@@ -155,10 +152,9 @@ fn swarm_follows_the_votes() {
         .end()
         .ok();
     bootstrap(1, "");
-    sh(
-        cluster.node(2).store.parent().unwrap(),
-        "fallocate -l 1300M other",
-    );
+    let small = cluster.node(2).store.parent().unwrap();
+    cluster.janitor().add_mount(small);
+    sh(small, "mount -t tmpfs -o size=600M small $PWD");
     let said = bootstrap(2, "");
     assert!(
         said.contains("makes it the witness") && keeps_data(cluster.node(2)),
