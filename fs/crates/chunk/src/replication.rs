@@ -19,6 +19,9 @@ use super::store::{ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
+/// Beside a full witness, a chunk waits this long for a silent home, which may only restart.
+const FULL_WITNESS_WAIT: Duration = Duration::from_secs(20);
+
 /// Result of one request: the node that was asked, and the nodes that now have the chunk.
 type Copied = (NodeId, Result<Vec<NodeId>, CopyError>);
 
@@ -43,6 +46,7 @@ pub(super) struct Replication<'a> {
     id: ChunkId,
     data: Bytes,
     origin: ChunkOrigin,
+    begun: Instant,
     attempts: u32,
     durable: BTreeSet<NodeId>,
     /// Nodes that cannot store the chunk: their device is full, or this node's own store has failed.
@@ -75,6 +79,7 @@ impl<'a> Replication<'a> {
             id,
             data,
             origin,
+            begun: Instant::now(),
             attempts: 0,
             durable: BTreeSet::new(),
             unable: BTreeSet::new(),
@@ -174,7 +179,15 @@ impl<'a> Replication<'a> {
     }
 
     fn check_room(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
-        let is_able = |node: &&NodeId| self.durable.contains(node) || !self.unable.contains(node);
+        let waits_for_silent = self.begun.elapsed() < FULL_WITNESS_WAIT
+            || self
+                .replicator
+                .view
+                .nodes_without_data()?
+                .is_disjoint(&self.unable);
+        let may_store =
+            |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));
+        let is_able = |node: &&NodeId| self.durable.contains(node) || may_store(**node);
         // Too few nodes alone are no lack of space: the leader is about to reduce the voters.
         if !self.unable.is_empty() && targets.nodes.iter().filter(is_able).count() < targets.needed {
             return Err(self

@@ -354,6 +354,7 @@ mod tests {
             voters: set(1..=3),
             learners: set([4]),
             caught_up: set([4]),
+            ..MembershipView::default()
         };
         assert_eq!(next_change(&view), None);
     }
