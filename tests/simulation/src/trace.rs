@@ -161,7 +161,7 @@ impl Subscriber for DaemonLog {
             .crashes_at_swap
             .take_if(|_| text.starts_with(SWAP_BEGINS));
         if let Some(daemon) = doomed {
-            os::die_after_calls(daemon, pick(0..100));
+            os::die_after_calls(daemon, pick(0..24));
         }
         if let Some(checksum) = checksum {
             compare_checksum(&checksum);
