@@ -213,6 +213,9 @@ impl Caller {
         self.views.truncate(prefix + 1);
         self.views.drain(..prefix);
         self.acked.store(0, Ordering::SeqCst);
+        // The crash may have undone a purge, and lost its entries.
+        let purged = view.purged.map_or(0, |id| id.index);
+        self.purged_terms.retain(|index, _| *index <= purged);
         self.committed = self.committed.min(view.last_index());
         // A node does the same at its start: its state machine knows what is committed.
         if let Some(term) = view.terms.get(&self.committed) {
@@ -231,8 +234,33 @@ impl Caller {
             match journal.payload(index).unwrap() {
                 // Payload below the floor may be gone already.
                 None if index < self.floor => {}
-                found => assert!(found == expected, "payload {index}, floor {}", self.floor),
+                found => assert!(
+                    found == expected,
+                    "payload {index}, floor {}, found: {}",
+                    self.floor,
+                    found.is_some()
+                ),
             }
         }
     }
+}
+
+#[test]
+fn the_model_forgets_a_purge_that_a_crash_has_undone() {
+    let mut caller = Caller::new(rand::SeedableRng::seed_from_u64(1));
+    let disk = SimDisk::new();
+    let journal = open(&disk);
+    disk.power_off();
+    while caller.view().last_index() < 10 {
+        let _ = caller.append(&journal);
+    }
+    caller.committed = 10;
+    caller.install_snapshot(&journal).unwrap_err();
+    drop(journal);
+    let journal = open(&disk.crash(1));
+    caller.verify(&journal);
+    while caller.view().last_index() < 10 {
+        caller.install_snapshot(&journal).unwrap();
+    }
+    caller.verify(&journal);
 }
