@@ -137,6 +137,8 @@ impl Worker {
             same / RECORD_BYTES,
             bytes.len()
         );
+        // Before the listing, because the worker may still run.
+        let acknowledged = self.acknowledged.names.load(Ordering::Acquire);
         let mut names: Vec<u64> = fs::read_dir(dir.join("names"))
             .unwrap()
             .map(|entry| entry.unwrap().file_name().to_str().unwrap().parse().unwrap())
@@ -148,7 +150,6 @@ impl Worker {
             "{}: names are missing: {names:?}",
             dir.display()
         );
-        let acknowledged = self.acknowledged.names.load(Ordering::Acquire);
         assert!(
             made >= acknowledged,
             "{}: {made} names are left of {acknowledged} synced ones",
