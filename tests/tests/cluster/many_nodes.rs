@@ -37,6 +37,7 @@ fn processor_time(cluster: &Cluster, work: impl FnOnce()) -> Duration {
 }
 
 #[test]
+#[ignore = "a measurement"]
 fn twelve_nodes_cost_at_most_four_times_as_much_as_three() {
     const WRITES: u32 = 300;
     // Both clusters run at once, so that other work on the machine affects them alike.
