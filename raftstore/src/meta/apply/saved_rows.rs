@@ -23,7 +23,7 @@ pub(super) type HistoryTail = Vec<HistoryPoint>;
 #[derive(Clone, Copy)]
 pub(super) struct RowOwner {
     pub(super) project: ProjectId,
-    /// The inode had lost its last name before the operation.
+    /// The inode had no name before the operation.
     pub(super) was_orphan: bool,
 }
 
@@ -169,7 +169,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// The newest snapshot that may show an inode which has lost its last name. Such an inode never gets a name again.
+    /// The newest snapshot that may show an inode which has no name now. An inode that has lost its names never gets one again.
     fn keeper_of_deleted(&self, ino: Ino) -> Result<Option<ProjectId>, Fail> {
         for version in history::versions(self.txn, &keys::inode(ino), NO_PROJECT, true) {
             let (named_until, saved) = version?;
@@ -205,9 +205,7 @@ impl Step<'_, '_> {
             history::versions(self.txn, row, NO_PROJECT, false).collect::<Result<_, _>>()?;
         self.spend_for_value(versions.iter().flat_map(|(_, saved)| saved).map(Bytes::len).sum());
         if let Some(ino) = keys::owner_of(row)
-            && self
-                .find(ino)?
-                .is_none_or(|inode| inode.nlink == 0 && !inode.awaits_name())
+            && self.find(ino)?.is_none_or(|inode| inode.nlink == 0)
         {
             let keeper = self.keeper_of_deleted(ino)?;
             let later = versions.split_off(versions.partition_point(|(number, _)| Some(*number) <= keeper));

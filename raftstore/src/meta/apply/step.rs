@@ -230,7 +230,7 @@ impl<'a, 'b> Step<'a, 'b> {
             self.inodes.insert(
                 ino,
                 LoadedInode {
-                    was_orphan: inode.nlink == 0 && !inode.awaits_name(),
+                    was_orphan: inode.nlink == 0,
                     inode,
                     changed: ChangedPart::None,
                 },
