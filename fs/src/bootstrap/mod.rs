@@ -314,16 +314,15 @@ impl Bootstrap<'_> {
     fn check_data(&self, store: &Path, status: &Status) -> CommandResult {
         let mut nodes = status.cluster.nodes.iter();
         let own = nodes.find(|node| node.id == status.node.id);
-        let (has, asked) = match (own.map(|own| !own.without_data), self.args.data.keeps_data()) {
-            (Some(true), Some(false)) => ("all", "none"),
-            (Some(false), Some(true)) => ("none", "all"),
+        let (name, store) = (&status.node.name, store_option(store));
+        let (has, command) = match (own.map(|own| !own.without_data), self.args.data.keeps_data()) {
+            (Some(true), Some(false)) => ("all", format!("`bramble node set {name} --data none{store}`")),
+            (Some(false), Some(true)) => ("none", format!("`bramble node set {name} --data all{store}`")),
             _ => return Ok(()),
         };
         Err(format!(
-            "{0} is already a node with --data {has}: it was left alone. Repeat the command without that option, or first \
-             run `bramble node set {0} --data {asked}{1}`",
-            status.node.name,
-            store_option(store)
+            "{name} is already a node with --data {has}: it was left alone. Repeat the command without that option, or first \
+             run {command}"
         ))
     }
 

@@ -20,7 +20,7 @@ pub fn too_small(
     Ok((room_bytes > 0 && room_bytes < needed_bytes).then(|| {
         format!(
             "its device has room for {}, and its share of the data would be {}: use a larger device, free space on this one, or \
-             delete files first. With --data none, the node needs no room for data",
+             delete files first. Beside two nodes with data, it can join with --data none",
             human_bytes(room_bytes),
             human_bytes(needed_bytes)
         )
