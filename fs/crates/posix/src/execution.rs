@@ -7,7 +7,7 @@ use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, Inode, LockKind};
 
 use super::{FsError, LockRange, LockRequest, Vfs};
 
-const ELF_MAGIC: &[u8] = b"\x7fELF";
+pub(super) const ELF_MAGIC: &[u8] = b"\x7fELF";
 /// The kernel reports the end of a program in the background. So a writer checks a few times before it fails.
 const BUSY_CHECKS_MAX: u32 = 5;
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);

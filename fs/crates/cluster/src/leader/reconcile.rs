@@ -425,8 +425,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Frees unlinked inodes that no node has open. The nodes are asked after the inodes were unlinked. No
-    /// node can open them any more, so the answers stay true. A node without a session is asked too: it still
+    /// Frees unlinked inodes that no node uses. The nodes are asked after the inodes were unlinked. A node opens none
+    /// that it has called unused, so the answers stay true. A node without a session is asked too: it still
     /// has its files open, and may be about to open another session. A silent node whose session has ended is
     /// not asked. Returns the number of inodes in the proposal.
     async fn reap_page(&self) -> Result<usize, RoundError> {

@@ -17,6 +17,7 @@ use super::replay::{FIRST_PHANTOM, PHANTOM_FILE, ReplayStage};
 use super::writers::wait_on;
 use super::{EntryPath, MountHost, Replay, ReplayError, SCRATCH_NAME};
 use crate::Vfs;
+use crate::execution::ELF_MAGIC;
 
 /// A program can look the name up between the check and the call, or have its file open for a moment.
 const REPLAY_TRIES: u32 = 4;
@@ -174,7 +175,7 @@ impl EventMaker {
         }
         let vfs = Arc::clone(&self.vfs);
         let head = wait_on(&self.runtime, async move { vfs.read(ino, 0, 4).await.ok() }).flatten();
-        Ok(head.is_none_or(|head| head.starts_with(b"#!") || head.starts_with(b"\x7fELF")))
+        Ok(head.is_none_or(|head| head.starts_with(b"#!") || head.starts_with(ELF_MAGIC)))
     }
 
     /// Makes the call if the kernel has the inode.
