@@ -303,6 +303,11 @@ fn synced_writes_go_on_while_the_leaders_device_hangs() {
     let victim = cluster.node(victim);
     let frozen = FrozenDevice::new(victim.store.parent().unwrap());
     wait_for("another node to lead", PATIENCE, || {
+        // The leader hands over once megabytes wait for its journal. The workers' small records can take minutes for that.
+        sh(
+            &cluster.node(other).mount,
+            "dd if=/dev/zero of=pages bs=16k count=2 oflag=dsync",
+        );
         let leader = cluster.node(other).try_status()?.leader()?;
         (leader != victim.name).then_some(())
     });
