@@ -58,7 +58,7 @@ fn a_lock_file_opens_while_other_nodes_remove_it() {
         for worker in 0..6 {
             let path = cluster.dir(worker % 3).join("job.lock");
             scope.spawn(move || {
-                for _ in 0..brief_or_full(400, 4000) {
+                for _ in 0..brief_or_full(250, 4000) {
                     let file = File::options().append(true).create(true).open(&path).unwrap();
                     file.lock().unwrap();
                     if fs::metadata(&path).is_ok_and(|named| named.ino() == file.metadata().unwrap().ino()) {

@@ -227,7 +227,7 @@ fn fifty_thousand_watched_directories() {
         let began = Instant::now();
         for number in 0..5000 {
             let directory = there.join(&directories[round * 500 + number / 10]);
-            fs::write(directory.join(format!("file{number}")), [7; 4096]).unwrap();
+            fs::write(directory.join(format!("{round}-{number}")), [7; 4096]).unwrap();
         }
         sh(there, "sync .");
         times[round % 2].push(began.elapsed());
@@ -237,7 +237,7 @@ fn fifty_thousand_watched_directories() {
                 closed += watcher
                     .events()
                     .iter()
-                    .filter(|event| event.starts_with("CLOSE_WRITE"))
+                    .filter(|event| event.starts_with(&format!("CLOSE_WRITE {round}-")))
                     .count();
                 closed
             });
