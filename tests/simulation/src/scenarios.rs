@@ -201,7 +201,7 @@ impl ScenarioRun<'_> {
             .find(|node| Some(node.name()) == leader)
             .unwrap();
         trace::crash_at_swap(leader.daemon().filter(|_| crashes_leader));
-        // The next leader counts the five minutes anew.
+        // A new leader restarts the timer of five minutes.
         let limit = VOTE_STAYS_MAX * (1 + u32::from(crashes_leader)) - VOTE_STAYS_MIN;
         wait_for(limit, "a silent voter keeps its vote", || {
             votes(&writer, &voter) == Some(false)

@@ -162,8 +162,8 @@ pub(super) fn space_with_stand_ins(
     }
 }
 
-/// Returns the space for file data on at most two `homes` beside nodes without data. These count only in place of a home
-/// that is away, because they would keep the chunks of a full one for ever.
+/// Returns the space for file data on at most two `homes` beside nodes without data.
+/// A witness counts only while a home is away. A full home cannot take its chunks back from the witness.
 pub(super) fn space_with_witness(
     view: &ClusterView,
     homes: &[NodeId],

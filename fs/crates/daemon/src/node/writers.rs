@@ -12,6 +12,7 @@ use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{UncommittedInodesRequest, UnfinishedFilesRequest};
 use raftstore::meta::{Ino, MetaStore, NodeId};
 use tokio::time::timeout;
+use tonic::transport::Channel;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -21,14 +22,20 @@ pub(super) struct PeerWriters {
     pub(super) peers: Arc<Peers>,
 }
 
+impl PeerWriters {
+    fn client(&self, node: NodeId) -> Option<MetaClient<Channel>> {
+        let listen = self.directory.listen(node)?;
+        self.peers
+            .channel(&listen, Lane::Urgent)
+            .ok()
+            .map(MetaClient::new)
+    }
+}
+
 #[async_trait]
 impl RemoteWriters for PeerWriters {
     async fn uncommitted(&self, node: NodeId) -> Option<Vec<Ino>> {
-        let mut client = MetaClient::new(
-            self.peers
-                .channel(&self.directory.listen(node)?, Lane::Urgent)
-                .ok()?,
-        );
+        let mut client = self.client(node)?;
         let answer = timeout(
             UNCOMMITTED_WAIT + ANSWER_TIMEOUT,
             client.uncommitted_inodes(UncommittedInodesRequest {}),
@@ -37,11 +44,7 @@ impl RemoteWriters for PeerWriters {
     }
 
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>> {
-        let mut client = MetaClient::new(
-            self.peers
-                .channel(&self.directory.listen(node)?, Lane::Urgent)
-                .ok()?,
-        );
+        let mut client = self.client(node)?;
         let ask = async {
             let request = UnfinishedFilesRequest {
                 inodes: inodes.to_vec(),
