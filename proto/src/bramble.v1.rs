@@ -328,8 +328,26 @@ pub struct HasChunksResponse {
     #[prost(message, repeated, tag = "1")]
     pub present: ::prost::alloc::vec::Vec<ChunkName>,
 }
+/// The parts of a status that a node collects only on request. Older programs ignore them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VitalsRequest {}
+pub struct StatusDetails {
+    /// The calls of programs, and the work of the device.
+    #[prost(bool, tag = "1")]
+    pub load: bool,
+    /// The names of these programs, and of their containers.
+    #[prost(bool, tag = "2")]
+    pub programs: bool,
+    /// The owners of the device's bytes.
+    #[prost(bool, tag = "3")]
+    pub space: bool,
+    #[prost(bool, tag = "4")]
+    pub events: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VitalsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub details: ::core::option::Option<StatusDetails>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VitalsResponse {
     /// The field `vitals` of this node in `bramble status --json`.
@@ -750,7 +768,10 @@ pub struct QuotaSet {
     >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
+pub struct StatusRequest {
+    #[prost(message, optional, tag = "1")]
+    pub details: ::core::option::Option<StatusDetails>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusResponse {
     /// The JSON document that `bramble status --json` prints.

@@ -7,7 +7,9 @@ use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
 use bramble_data_dir::memory_dir::served_layout;
 use bramble_proto::admin_client::AdminClient;
-use bramble_proto::{CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusRequest};
+use bramble_proto::{
+    CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusDetails, StatusRequest,
+};
 use bramble_status::Status;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
@@ -82,7 +84,7 @@ pub(crate) async fn ask_within<T>(
 }
 
 async fn status_json(mut client: AdminClient<Channel>) -> Result<String, tonic::Status> {
-    Ok(client.status(StatusRequest {}).await?.into_inner().json)
+    Ok(client.status(StatusRequest::default()).await?.into_inner().json)
 }
 
 pub(crate) fn fetch_status(store: &Path) -> Result<String, String> {
@@ -97,6 +99,17 @@ fn parse_status(json: &str) -> Result<Status, String> {
 
 pub(crate) fn parsed_status(store: &Path) -> Result<Status, String> {
     parse_status(&fetch_status(store)?)
+}
+
+pub(crate) fn detailed_status(store: &Path, details: StatusDetails) -> Result<Status, String> {
+    let request = StatusRequest {
+        details: Some(details),
+    };
+    parse_status(
+        &ask(store, TIMEOUT, async |mut client| client.status(request).await)?
+            .into_inner()
+            .json,
+    )
 }
 
 /// Like [`parsed_status`], for asynchronous code.

@@ -53,7 +53,12 @@ async fn client() -> CommandResult<AdminClient<Channel>> {
 
 pub fn status(node: &Node) -> CommandResult<Status> {
     run(node, || async {
-        let json = client().await?.status(StatusRequest {}).await?.into_inner().json;
+        let json = client()
+            .await?
+            .status(StatusRequest::default())
+            .await?
+            .into_inner()
+            .json;
         Ok(Status(serde_json::from_str(&json)?))
     })
 }

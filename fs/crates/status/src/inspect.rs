@@ -20,7 +20,7 @@ use bramble_cluster::session::{SessionKeeper, SessionState};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_fuse::request_times;
-use bramble_proto::NodeReport;
+use bramble_proto::{NodeReport, StatusDetails};
 use bramble_volumes::SnapshotShortage;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -130,12 +130,17 @@ impl Inspector {
     }
 
     pub async fn status(&self) -> Status {
+        self.status_with(StatusDetails::default()).await
+    }
+
+    pub async fn status_with(&self, details: StatusDetails) -> Status {
         let parts = &self.parts;
-        let (quorum, (mut probed, other_authority)) = tokio::join!(
+        let (quorum, vitals, (mut probed, other_authority)) = tokio::join!(
             self.quorum(),
-            probe_others(parts.id, &parts.directory, &parts.peers)
+            self.vitals_with(details),
+            probe_others(parts.id, &parts.directory, &parts.peers, details)
         );
-        probed.insert(parts.id, Some(self.vitals()));
+        probed.insert(parts.id, Some(vitals));
         let mut volume_warnings = parts.daemon.volume_warnings();
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
@@ -200,6 +205,12 @@ impl Inspector {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(WireError::NotNow("no majority confirms a leader".into())),
         }
+    }
+
+    /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
+    pub async fn vitals_with(&self, details: StatusDetails) -> NodeVitals {
+        let mut vitals = self.vitals();
+        vitals
     }
 
     /// Also adds a reading to the history of the device.

@@ -7,7 +7,7 @@ use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::client::wire::WireError;
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::{MembersRequest, VitalsRequest};
+use bramble_proto::{MembersRequest, StatusDetails, VitalsRequest};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
 use tonic::Code;
@@ -25,11 +25,12 @@ pub(super) async fn probe_others(
     own: NodeId,
     directory: &Directory,
     peers: &Peers,
+    details: StatusDetails,
 ) -> (ProbedNodes, Vec<String>) {
     let members = directory.members();
     let mut probes = Vec::new();
     for (id, member) in members.iter().filter(|(id, _)| **id != own) {
-        let answer = tokio::time::timeout(PROBE_TIMEOUT, probe(peers, &member.listen));
+        let answer = tokio::time::timeout(PROBE_TIMEOUT, probe(peers, &member.listen, details));
         probes.push(async move { Some((*id, &member.name, answer.await.ok()?)) });
     }
     let (mut probed, mut other_authority) = (ProbedNodes::new(), Vec::new());
@@ -43,9 +44,14 @@ pub(super) async fn probe_others(
     (probed, other_authority)
 }
 
-async fn probe(peers: &Peers, listen: &str) -> Result<Option<NodeVitals>, WireError> {
+async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeVitals>, WireError> {
     let mut client = ClusterClient::new(peers.channel(listen, Lane::Urgent)?);
-    match client.vitals(VitalsRequest {}).await {
+    match client
+        .vitals(VitalsRequest {
+            details: Some(details),
+        })
+        .await
+    {
         Err(status) if status.code() == Code::Unimplemented => {
             // This call also shows that the node accepts this one as a member.
             client.members(MembersRequest {}).await?;

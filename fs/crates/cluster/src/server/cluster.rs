@@ -17,9 +17,10 @@ use bramble_proto::{
     Member, MembersRequest, MembersResponse, NodeChange, RejoinRequest, RejoinResponse, RemoveNodeRequest,
     RemoveNodeResponse, RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SetNodeDataRequest,
     SetNodeDataResponse, SilentNodesRequest, SilentNodesResponse, StartNewProgramRequest,
-    StartNewProgramResponse, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest, SwarmRemoveResponse,
-    VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
+    StartNewProgramResponse, StatusDetails, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
+    SwarmRemoveResponse, VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::meta::{MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL};
 use tonic::transport::Channel;
@@ -44,7 +45,7 @@ use crate::raft::{self, Raft};
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the vitals of this node as JSON.
-pub type VitalsSource = Box<dyn Fn() -> String + Send + Sync>;
+pub type VitalsSource = Box<dyn Fn(StatusDetails) -> BoxFuture<'static, String> + Send + Sync>;
 
 pub struct ClusterService {
     raft: Raft,
@@ -351,7 +352,7 @@ impl Cluster for ClusterService {
     async fn vitals(&self, request: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(VitalsResponse {
-            json: (self.vitals)(),
+            json: (self.vitals)(request.into_inner().details.unwrap_or_default()).await,
         }))
     }
 

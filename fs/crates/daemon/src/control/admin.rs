@@ -35,8 +35,9 @@ const TOKEN_VALID_S_MAX: u64 = 30 * 24 * 3600;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    async fn status(&self, _request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let status = self.inspector.status().await;
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        let details = request.into_inner().details.unwrap_or_default();
+        let status = self.inspector.status_with(details).await;
         let json = status
             .to_json()
             .map_err(|error| WireError::NotNow(error.to_string()))?;

@@ -82,7 +82,12 @@ pub(crate) fn serve(
             Box::new(parts.swarm),
             parts.known_journals,
             parts.program,
-            Box::new(move || serde_json::to_string(&inspector.vitals()).unwrap_or_default()),
+            Box::new(move |details| {
+                let inspector = Arc::clone(&inspector);
+                Box::pin(async move {
+                    serde_json::to_string(&inspector.vitals_with(details).await).unwrap_or_default()
+                })
+            }),
         ),
     };
     let unusable = |error| StartError::Listen(store.config.listen.to_string(), error);
