@@ -19,6 +19,7 @@ pub mod corrupt;
 pub mod database;
 pub mod docker;
 pub mod failure;
+pub mod figure;
 pub mod gluster;
 pub mod guest;
 pub mod half_joins;

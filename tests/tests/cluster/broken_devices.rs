@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::break_device;
 use bramble_tests::janitor::Janitor;
-use bramble_tests::{Cluster, Node, Options, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, figure, run, sh, wait_for};
 
 use crate::machine_boot::START_TENANT;
 use crate::successors::Tenant;
@@ -80,10 +80,11 @@ fn break_and_check(cluster: &Cluster, victim: usize, tenants: &[Tenant]) -> std:
     tenants.iter().for_each(|tenant| tenant.wait_steps(50));
     let longest = tenants.iter().map(Tenant::longest).max().unwrap_or_default();
     eprintln!(
-        "{} lost its device: all programs continued after {:?}, longest pause {longest:?}",
+        "{} lost its device: all programs continued after {:?}",
         node.name,
         broken_at.elapsed()
     );
+    figure::time("longest pause", longest);
     wait_device(cluster, victim, true);
     let text = String::from_utf8(node.cli(&["status"]).stdout).unwrap();
     assert!(

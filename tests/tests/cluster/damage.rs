@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bramble_tests::corrupt::{damage_bytes, files_below, flip_bits};
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Node, Options, OwnCluster, Seed, assert_in_time, run, sh, try_run, wait_for};
+use bramble_tests::{
+    Cluster, Node, Options, OwnCluster, Seed, assert_in_time, figure, run, sh, try_run, wait_for,
+};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -314,7 +316,7 @@ fn synced_writes_go_on_while_the_leaders_device_hangs() {
     assert!(victim.log_contains("the device does not respond"));
     workers[other].wait_progress(50, PATIENCE);
     let gap = workers[other].take_longest_gap();
-    eprintln!("the leader's device hangs: a worker elsewhere waited at most {gap:?}");
+    figure::time("longest synced write", gap);
 
     drop(frozen);
     cluster.wait_healthy();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
 use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, figure, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -69,9 +69,9 @@ fn twelve_nodes_cost_at_most_four_times_as_much_as_three() {
     });
     let write = [0, 1].map(|cluster| median(rounds.iter().map(|round| round[cluster])));
     let [idle, write] = [("an idle second", idle), ("a synced write", write)].map(|(what, [few, many])| {
-        let ratio = many.div_duration_f64(few);
-        eprintln!("{what}: {few:.2?} on three nodes, {many:.2?} on twelve, {ratio:.2} x");
-        ratio
+        figure::time(format!("{what}, three nodes"), few);
+        figure::time(format!("{what}, twelve nodes"), many);
+        many.div_duration_f64(few)
     });
     assert_in_time!(
         idle <= 4.0 && write <= 3.0,

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, brief_or_full, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, brief_or_full, figure, sh, wait_for};
 use rand::Rng as _;
 use rand::seq::IteratorRandom as _;
 
@@ -130,14 +130,9 @@ fn a_week_of_snapshots_shows_what_was_there_and_gives_its_space_back() {
     let (mut commands, mut syncs): (Vec<_>, Vec<_>) = times.into_iter().unzip();
     commands.sort();
     syncs.sort();
-    eprintln!(
-        "{hours} snapshots of {files} files: the command took {:?} (median); the longest sync beside it took {:?} (median), \
-         {:?} (95 %), {:?} (worst)",
-        commands[hours / 2],
-        syncs[hours / 2],
-        syncs[hours * 95 / 100],
-        syncs[hours - 1]
-    );
+    figure::time("take a snapshot, median", commands[hours / 2]);
+    figure::time("longest synced write beside it, median", syncs[hours / 2]);
+    figure::time("longest synced write beside it, worst", syncs[hours - 1]);
 
     // Each snapshot: all files that have ever changed. One snapshot: all files.
     for (name, expected) in &snapshots {
@@ -174,13 +169,10 @@ fn a_week_of_snapshots_shows_what_was_there_and_gives_its_space_back() {
         brief_or_full(PATIENCE, 10 * PATIENCE),
         || (chunk_bytes() == 0).then_some(()),
     );
-    let peaks: Vec<u64> = nodes
-        .iter()
-        .map(|node| node.rss_peak_bytes() / 1_000_000)
-        .collect();
-    eprintln!(
-        "all {before} bytes of chunks were free after {:?}; peak memory {peaks:?} MB",
-        began.elapsed()
+    figure::time("remove all, until the space is free", began.elapsed());
+    figure::memory(
+        "largest daemon",
+        nodes.iter().map(Node::rss_peak_bytes).max().unwrap(),
     );
 }
 
@@ -198,9 +190,8 @@ fn a_removed_site_is_restored_while_other_programs_go_on() {
     let other = nodes[1].open("other");
     let restore = |what: &str| {
         let (time, sync) = beside_writer(&other, || drop(volume(&nodes[0], &["restore", "site", "s"])));
-        eprintln!(
-            "{what}: {files} files and {large_mb} MiB were restored in {time:?}; longest sync beside it {sync:?}"
-        );
+        figure::time(format!("restore {what}"), time);
+        figure::time(format!("longest sync beside the restore {what}"), sync);
         let restored = nodes[2].path("volumes/site");
         check_files(&restored, &Changes::new(), 0..files);
         assert_eq!(sh(&restored, "cksum upload"), sum);
@@ -253,9 +244,7 @@ fn snapshots_hardly_slow_down_synced_writes() {
         let mut ratios: Vec<f64> = (0..11).map(&mut round).collect();
         ratios.sort_by(f64::total_cmp);
         let median = ratios[ratios.len() / 2];
-        eprintln!(
-            "syncs a second against a volume without snapshots, {when}: {median:.2} (median of {ratios:.2?})"
-        );
-        assert_in_time!(median >= 0.85, "{median}");
+        figure::value(format!("rate of syncs, {when}"), format!("{median:.2} x"));
+        assert_in_time!(median >= 0.85, "{ratios:.2?}");
     }
 }

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use bramble_tests::keepalived::Hosts;
-use bramble_tests::{Cluster, Options, assert_in_time, assert_success, outcome, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, Options, assert_in_time, assert_success, figure, outcome, wait_for, wait_for_ok,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Longest time for a move: two failed checks, two seconds apart, that may take 5 s each, and 4 s for VRRP.
@@ -15,11 +17,7 @@ const BOOT_MAX: Duration = Duration::from_secs(40);
 fn moved(hosts: &Hosts, what: &str, since: Instant, not: &[usize], limit: Duration) -> usize {
     let wanted = |holders: &[usize]| holders.len() == 1 && !not.contains(&holders[0]);
     let (holders, took) = hosts.wait(what, since, wanted);
-    eprintln!(
-        "VIP: {what}: on host {} alone after {:.1} s",
-        holders[0] + 1,
-        took.as_secs_f64()
-    );
+    figure::time(what, took);
     assert_in_time!(took < limit, "{what}: {took:?}");
     holders[0]
 }
@@ -131,10 +129,7 @@ fn the_address_is_on_exactly_one_healthy_host() {
     let lost = [(holder + 1) % 3, (holder + 2) % 3];
     lost.iter().for_each(|node| cluster.node(*node).kill9());
     let (_, took) = hosts.wait("no quorum", since, <[usize]>::is_empty);
-    eprintln!(
-        "VIP: the tree has no quorum: on no host after {:.1} s",
-        took.as_secs_f64()
-    );
+    figure::time("no host has it after the quorum is lost", took);
     assert_in_time!(took < MOVE_MAX, "no quorum: {took:?}");
     let since = Instant::now();
     start_daemons(&cluster, &lost);

@@ -7,7 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bramble_tests::watcher::Watcher;
-use bramble_tests::{Cluster, Node, Options, OwnCluster, assert_in_time, run, sh, wait_for, wait_for_value};
+use bramble_tests::{
+    Cluster, Node, Options, OwnCluster, assert_in_time, figure, run, sh, wait_for, wait_for_value,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -218,7 +220,6 @@ fn fifty_thousand_watched_directories() {
     directories
         .iter()
         .for_each(|path| fs::create_dir_all(there.join(path)).unwrap());
-    let mut times = [Vec::new(), Vec::new()];
     for round in 0..6 {
         let paths = directories.iter().map(|path| node.path(path));
         // Both kinds of round leave the same leases on the watcher's node.
@@ -230,7 +231,10 @@ fn fifty_thousand_watched_directories() {
             fs::write(directory.join(format!("{round}-{number}")), [7; 4096]).unwrap();
         }
         sh(there, "sync .");
-        times[round % 2].push(began.elapsed());
+        figure::time(
+            ["writing without watches", "writing with watches"][round % 2],
+            began.elapsed(),
+        );
         let mut closed = 0;
         if let Some(watcher) = watcher {
             wait_for_value("all events", PATIENCE, 5000, || {
@@ -241,11 +245,8 @@ fn fifty_thousand_watched_directories() {
                     .count();
                 closed
             });
-            eprintln!("all events after {:.1?}", began.elapsed());
+            figure::time("until the last event", began.elapsed());
         }
     }
-    eprintln!(
-        "unwatched and watched: {times:.2?}; peak {} MB",
-        node.rss_peak_bytes() / 1_000_000
-    );
+    figure::memory("the watching daemon", node.rss_peak_bytes());
 }

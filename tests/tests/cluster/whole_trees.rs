@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Options, assert_in_time, sh};
+use bramble_tests::{Cluster, Options, assert_in_time, figure, sh};
 
 const FILES: u64 = 600;
 const DIRECTORY_FILES: u64 = 50;
@@ -100,7 +100,15 @@ fn check_counts(test: &str, commands: &[(&str, &str, &str)], readers: &[usize], 
             run(&format!("{command}; sync ."));
             let (time, after) = (start.elapsed(), counts());
             let (commits, requests) = (after.0 - before.0, after.1 - before.1);
-            println!("{command}: {commits} commits and {requests} lease requests in {time:.2?}");
+            let program = command.split(' ').next().unwrap();
+            let beside = if readers.is_empty() { "" } else { " beside readers" };
+            figure::value(
+                format!("{program}{beside}"),
+                format!(
+                    "{commits} commits, {requests} lease requests, {:.1} s",
+                    time.as_secs_f64()
+                ),
+            );
             if commits > commits_max || requests > FILES / 2 {
                 costly.push((command, commits, requests));
             }

@@ -158,7 +158,9 @@ fn is_complete(rig: &Rig, timeline: Timeline, pages: u64) -> bool {
     let lasted = |seconds: u64| timeline.seconds() >= seconds as f64;
     let wrote = |passes: u32| timeline.operations() >= f64::from(passes) * pages as f64;
     match (rig.options.seconds, rig.options.passes) {
-        _ if rig.system == System::Ext4 && lasted(rig.options.ext4_seconds) => true,
+        _ if matches!(rig.system, System::Ext4 | System::Glusterfs) && lasted(rig.options.ext4_seconds) => {
+            true
+        }
         (None, None) => timeline.is_steady(pages) || lasted(UNSTEADY_SECONDS_MAX),
         (seconds, passes) => seconds.is_some_and(lasted) || passes.is_some_and(wrote),
     }

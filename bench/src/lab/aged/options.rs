@@ -54,7 +54,7 @@ pub struct AgedOptions {
     /// Ends the load when it has written this multiple of the files' size, and not when the store is steady.
     #[arg(long)]
     pub(super) passes: Option<u32>,
-    /// Ends the load on ext4 after this time. It overwrites in place, so it does not age.
+    /// Ends the load on ext4 and GlusterFS after this time. They overwrite in place, so they do not age.
     #[arg(long, default_value_t = 60)]
     pub(super) ext4_seconds: u64,
     /// Seconds between the load and the last measurement of space.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, figure, wait_for};
 
 use super::{PATIENCE, admin, listing, switch_on, time_in, write_tree};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
@@ -36,11 +36,11 @@ fn visit_during_backup(cluster: &Cluster, site: &Site<'_>) {
     }
     for (step, (total, pages)) in &mut steps {
         pages.sort();
-        let (count, [median, p95]) = (pages.len(), [50, 95].map(|at| pages[pages.len() * at / 100]));
-        eprintln!("{step}: {total:.1?}; {count} pages, median {median:.1?}, p95 {p95:.1?}");
+        figure::time(step, *total);
+        figure::time(format!("p95 of a page, {step}"), pages[pages.len() * 95 / 100]);
     }
     let peak_bytes = cluster.nodes().iter().map(Node::rss_peak_bytes).max().unwrap();
-    eprintln!("largest daemon: {} MB", peak_bytes / 1_000_000);
+    figure::memory("largest daemon", peak_bytes);
     assert!(steps.contains_key("saving files"));
 }
 
@@ -77,13 +77,9 @@ fn a_wordpress_is_saved_at_night_and_comes_back() {
         wait_for("the removal", PATIENCE, || (!root.exists()).then_some(()));
         let began = Instant::now();
         admin(node, command, true);
-        let restored = began.elapsed();
         let site = Site::start(&cluster, &root);
         site.wait_for_page();
-        eprintln!(
-            "{command}: {restored:.1?}; first page after {:.1?}",
-            began.elapsed()
-        );
+        figure::time(format!("`{command}`, until the first page"), began.elapsed());
         site.assert_has(&posts);
         assert_eq!(listing(&root.join("html")), html);
     }

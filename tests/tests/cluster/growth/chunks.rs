@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Node, Options, OwnCluster, assert_in_time, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, assert_in_time, figure, run, sh, wait_for};
 use rustix::fs::{Advice, fadvise};
 
 use super::phases::Phases;
@@ -70,6 +70,7 @@ fn a_node_has_a_million_chunks() {
             file.sync_data().unwrap();
         }
     });
+    figure::memory("largest daemon under reads and writes", peak_bytes);
     assert!(peak_bytes < MEMORY_BYTES_MAX, "a daemon took {peak_bytes} bytes");
     assert_in_time!(
         starts.iter().all(|start| *start < START_TIME_MAX),
@@ -136,8 +137,9 @@ fn restart_cold(cluster: &Cluster, index: usize) -> Duration {
     cluster.start(index);
     node.wait_healthy();
     let (time, io) = (began.elapsed(), node.io());
+    figure::time("start of each daemon", time);
     eprintln!(
-        "start of {}: {time:.1?}, processor {:.2?}, {} MiB from the device, {} read calls",
+        "{}: processor {:.2?}, {} MiB from the device, {} read calls",
         node.name,
         node.cpu(),
         io.read_bytes >> 20,

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::gluster::GlusterPool;
-use bramble_tests::{Cluster, Options, brief_or_full, run, sh};
+use bramble_tests::{Cluster, Options, brief_or_full, figure, run, sh};
 
 use super::{Dialogue, assert_equal, import_command};
 use crate::wordpress::{SITE_NODE, Site, packages, publish};
@@ -62,8 +62,9 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
     site.wait_for_page();
     let away_s = stopped_at.elapsed().as_secs_f64();
     println!("{}", moving.finish());
+    figure::value("time without the site", format!("{away_s:.1} s"));
     println!(
-        "{away_s:.1} s without the site: stop {stop_s:.1} s, import {import_s:.1} s, start {start_s:.1} s, first page {:.1} s; \
+        "stop {stop_s:.1} s, import {import_s:.1} s, start {start_s:.1} s, first page {:.1} s; \
          {} posts during the passes",
         away_s - stop_s - import_s - start_s,
         posts.len()
