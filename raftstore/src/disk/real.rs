@@ -5,7 +5,7 @@ use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt as _, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -108,6 +108,28 @@ impl Disk for RealDisk {
             capacity_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
             available_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
         })
+    }
+
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        let stat = rustix::fs::statvfs(path)?;
+        let blocks = stat.f_blocks.saturating_sub(stat.f_bfree);
+        Ok(blocks.saturating_mul(stat.f_frsize))
+    }
+
+    fn tree_bytes(&self, dir: &Path) -> io::Result<u64> {
+        const STAT_BLOCK_BYTES: u64 = 512;
+        let device = fs::metadata(dir)?.dev();
+        let entry_bytes = |entry: fs::DirEntry| match entry.metadata()? {
+            found if !found.is_dir() => Ok(found.blocks() * STAT_BLOCK_BYTES),
+            found if found.dev() != device => Ok(0),
+            found => Ok(found.blocks() * STAT_BLOCK_BYTES + self.tree_bytes(&entry.path())?),
+        };
+        fs::read_dir(dir)?
+            .map(|entry| match entry.and_then(entry_bytes) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+                bytes => bytes,
+            })
+            .sum()
     }
 }
 

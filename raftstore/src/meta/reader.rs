@@ -36,6 +36,21 @@ pub struct ChunkUse {
     pub files: Vec<(Ino, u64)>,
 }
 
+impl ChunkUse {
+    /// How many of the chunk's `used_bytes` only snapshots show. Too few if several files show the same part.
+    #[must_use]
+    pub fn only_in_snapshots(&self, used_bytes: u64) -> u64 {
+        let (mut live_bytes, mut saved_bytes) = (0_u64, 0_u64);
+        for (ino, bytes) in &self.files {
+            match super::history::split_ino(*ino) {
+                Some(_) => saved_bytes = saved_bytes.saturating_add(*bytes),
+                None => live_bytes = live_bytes.saturating_add(*bytes),
+            }
+        }
+        used_bytes.saturating_sub(live_bytes).min(saved_bytes)
+    }
+}
+
 /// Reads the state: either always the newest, or one consistent snapshot.
 /// [`MetaStore::reader`](super::MetaStore::reader) and [`MetaStore::snapshot`](super::MetaStore::snapshot)
 /// return one or the other. Each call takes a few look-ups in the engine, which may read the device.

@@ -12,10 +12,10 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, brief_or_full, full, sh, wait_for};
+use bramble_tests::{Cluster, Node, assert_in_time, brief_or_full, full, sh, wait_for};
 use rustix::process::{Resource, getrlimit};
 
 use self::phases::Phases;
@@ -51,6 +51,24 @@ fn listed_bytes(node: &Node, dirs: Range<usize>, script: &str) -> usize {
     sizes.lines().map(|size| size.parse::<usize>().unwrap()).sum()
 }
 
+fn time_df(node: &Node, name: &str, outside_bytes_min: usize) {
+    let began = Instant::now();
+    let json = node.cli_ok(&["df", "--json"]);
+    let time = began.elapsed();
+    bramble_tests::figure::time(name, time);
+    let report: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert!(
+        report["files"][0]["bytes"].as_u64() >= Some(outside_bytes_min as u64),
+        "{json}"
+    );
+    // The short version runs on busy machines.
+    let has_all = (0..3).all(|index| report["devices"][index]["parts"].is_object());
+    assert_in_time!(
+        !is_large() || (has_all && time < Duration::from_secs(1)),
+        "{time:?}: {json}"
+    );
+}
+
 #[test]
 fn many_files_are_created_listed_and_removed() {
     const FIND: &str = "find $dirs -type f -printf '%s\\n'";
@@ -68,6 +86,11 @@ fn many_files_are_created_listed_and_removed() {
     phases.measure(&format!("create {} files", 10 * tenth_files), || {
         write_files(&phases, node, 0..10 * tenth_dirs, dir_files, first);
     });
+    time_df(
+        node,
+        "`bramble df` with all files",
+        10 * tenth_files * first.len(),
+    );
     let listings = [
         ("`find -printf %s` of a tenth, same node", node, FIND),
         ("`ls -l` of a tenth, same node", node, LS),
@@ -97,6 +120,7 @@ fn many_files_are_created_listed_and_removed() {
 
     phases.measure("`rm -rf`", || sh(&node.mount, "rm -rf tree; sync ."));
     assert!(!other.path("tree").exists());
+    time_df(node, "`bramble df` after `rm -rf`", 0);
     phases.check_limits();
 }
 

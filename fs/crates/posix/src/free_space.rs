@@ -120,6 +120,11 @@ impl Vfs {
         })
     }
 
+    /// Bytes that programs can still write. Waits until a leader has reported the devices.
+    pub async fn free_bytes(&self) -> Result<u64, FsError> {
+        Ok(self.measure_space().await?.free_bytes())
+    }
+
     /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
     /// reserve for the journal and the engine, and for removing files.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {

@@ -55,6 +55,12 @@ impl OpenInodes {
         inodes.iter().copied().filter(is_open).collect()
     }
 
+    /// In no particular order.
+    #[must_use]
+    pub fn list(&self) -> Vec<Ino> {
+        self.lock().inodes.keys().copied().collect()
+    }
+
     /// As [`OpenInodes::open_among`], for one inode.
     pub(super) fn is_open(&self, ino: Ino) -> bool {
         !self.open_among(&[ino]).is_empty()

@@ -15,9 +15,9 @@ const LEVELS: [(u64, &str, &str); 3] = [
     (
         URGENTLY_FULL_PERCENT,
         "URGENT",
-        ". It will soon take no more data: delete files, or what other programs keep on it",
+        ". It will soon take no more data: see `bramble df`",
     ),
-    (90, "WARNING", ". Delete files, or what other programs keep on it"),
+    (90, "WARNING", ". See `bramble df`"),
     (NEARLY_FULL_PERCENT, "NOTE", ""),
 ];
 
@@ -27,6 +27,14 @@ pub fn used_percent(node: &MemberStatus) -> Option<u64> {
     let used_bytes = node.capacity_bytes.saturating_sub(node.available_bytes);
     let percent = u128::from(used_bytes) * 100 / u128::from(node.capacity_bytes.max(1));
     (node.capacity_bytes > 0).then(|| u64::try_from(percent).unwrap_or(100))
+}
+
+/// Ends a sentence about a full device. Empty if the node has not reported the parts.
+pub(super) fn owners_suffix(node: &MemberStatus) -> String {
+    node.device_parts().map_or_else(String::new, |parts| {
+        let [bramble, others] = [parts.bramble_bytes(), parts.other_programs_bytes].map(human_bytes);
+        format!(": Bramble uses {bramble}, other programs {others}")
+    })
 }
 
 /// One line for each device that is nearly full, the fullest first.
@@ -48,9 +56,10 @@ pub fn full_devices(nodes: &[MemberStatus]) -> Vec<String> {
             *advice
         };
         format!(
-            "{urgency:<9} the device of {} is {percent} % full, {} are free{advice}",
+            "{urgency:<9} the device of {} is {percent} % full, {} are free{}{advice}",
             node.name,
-            human_bytes(node.available_bytes)
+            human_bytes(node.available_bytes),
+            owners_suffix(node)
         )
     };
     full.into_iter().map(line).collect()

@@ -84,7 +84,8 @@ impl ChunkStore {
     }
 
     /// The recorded number; `None` if the chunk is not here, or counts as dead.
-    pub(crate) fn used_bytes(&self, id: ChunkId) -> Option<u64> {
+    #[must_use]
+    pub fn used_bytes(&self, id: ChunkId) -> Option<u64> {
         self.shared.index().get(id)?.used_bytes()
     }
 
@@ -140,6 +141,12 @@ impl ChunkStore {
         if space.available_bytes < self.shared.options.kept_bytes(space, ChunkOrigin::Cleaner) / 2 {
             return 0;
         }
+        self.counted_garbage_bytes()
+    }
+
+    /// As [`ChunkStore::garbage_bytes`], but also if the cleaner has no room to work.
+    #[must_use]
+    pub fn counted_garbage_bytes(&self) -> u64 {
         self.shared
             .index()
             .packs()

@@ -1,0 +1,16 @@
+//! The owners of the devices' bytes, for `bramble df`.
+
+mod files;
+mod growth;
+mod meter;
+mod parts;
+mod reading;
+mod report;
+#[cfg(test)]
+mod tests;
+mod text;
+
+pub use files::{DeletedFile, FilesUse};
+pub use meter::{SpaceMeter, SpaceSources};
+pub use parts::DeviceParts;
+pub use report::{DeviceRow, FilesRow, SpaceReport};

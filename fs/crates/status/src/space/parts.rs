@@ -1,0 +1,55 @@
+//! The parts of one device.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceParts {
+    pub capacity_bytes: u64,
+    /// Data that several files share counts once.
+    pub files_bytes: u64,
+    /// Data that only snapshots use. Until the node has counted it, it is `null` and a part of `files_bytes`.
+    pub snapshots_bytes: Option<u64>,
+    /// The rest of the store: journal, metadata, caches and reserves.
+    pub internal_bytes: u64,
+    /// Deleted and overwritten data that the cleaner can free.
+    pub garbage_bytes: u64,
+    pub other_programs_bytes: u64,
+    /// Free blocks that the device's filesystem keeps for root or for itself.
+    pub reserved_bytes: u64,
+    pub free_bytes: u64,
+}
+
+impl DeviceParts {
+    /// Without the garbage, which counts as available.
+    #[must_use]
+    pub fn bramble_bytes(&self) -> u64 {
+        self.data_bytes().saturating_add(self.internal_bytes)
+    }
+
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.files_bytes.saturating_add(self.snapshots_bytes.unwrap_or(0))
+    }
+
+    pub(super) fn available_bytes(&self) -> u64 {
+        self.free_bytes.saturating_add(self.garbage_bytes)
+    }
+
+    pub(crate) fn is_mostly_other_programs(&self) -> bool {
+        self.other_programs_bytes > self.bramble_bytes()
+    }
+
+    /// The parts with their names. They add up to the capacity.
+    #[must_use]
+    pub fn columns(&self) -> [(&'static str, u64); 7] {
+        [
+            ("files", self.files_bytes),
+            ("snapshots", self.snapshots_bytes.unwrap_or(0)),
+            ("internal", self.internal_bytes),
+            ("reusable", self.garbage_bytes),
+            ("other programs", self.other_programs_bytes),
+            ("for root", self.reserved_bytes),
+            ("free", self.free_bytes),
+        ]
+    }
+}

@@ -1,0 +1,60 @@
+//! A value that a task measures in the background, so that no answer depends on a slow device.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Well below the time for which other nodes wait for the vitals.
+const REFRESH_WAIT_MAX: Duration = Duration::from_millis(200);
+
+pub(super) struct Reading<T> {
+    value: watch::Sender<Option<T>>,
+    wanted: Notify,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ReadingPace {
+    pub(super) first_after: Duration,
+    pub(super) interval: Duration,
+    /// A measurement is followed by a pause of this many times its duration, however many requests arrive.
+    pub(super) pause_factor: u32,
+}
+
+impl<T> Reading<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            value: watch::Sender::new(None),
+            wanted: Notify::new(),
+        }
+    }
+
+    /// `None` before the first measurement, and after a failed one.
+    pub(super) fn get<R>(&self, part: impl FnOnce(&T) -> R) -> Option<R> {
+        self.value.borrow().as_ref().map(part)
+    }
+
+    /// Asks for a measurement, and waits briefly for it.
+    pub(super) async fn refresh(&self) {
+        let mut values = self.value.subscribe();
+        self.wanted.notify_one();
+        let _ = timeout(REFRESH_WAIT_MAX, values.changed()).await;
+    }
+
+    pub(super) async fn keep_measured<E: Display, F: Future<Output = Result<T, E>>>(
+        &self,
+        pace: ReadingPace,
+        measure: impl Fn() -> F,
+    ) {
+        let mut delay = pace.first_after;
+        loop {
+            let _ = timeout(delay, self.wanted.notified()).await;
+            let begun = Instant::now();
+            let log = |error: E| tracing::debug!(%error, "cannot measure the use of the device");
+            self.value.send_replace(measure().await.map_err(log).ok());
+            sleep((begun.elapsed() * pace.pause_factor).min(pace.interval)).await;
+            delay = pace.interval;
+        }
+    }
+}

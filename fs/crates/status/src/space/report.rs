@@ -1,0 +1,176 @@
+//! The answer of `bramble df`. `df --json` prints it, so fields may be added but never changed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::files::FilesUse;
+use super::growth::FileSizes;
+use super::parts::DeviceParts;
+use crate::device_space::used_percent;
+use crate::document::{MemberStatus, Status};
+use crate::findings::{Finding, FindingKind};
+
+/// Contains no paths.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct SpaceReport {
+    pub answer: String,
+    /// Empty unless a device needs attention.
+    pub advice: String,
+    /// The size of all files. Replicas and snapshots do not count.
+    pub data_bytes: u64,
+    /// Bytes that programs can still write. `null` without a majority.
+    pub free_bytes: Option<u64>,
+    pub devices: Vec<DeviceRow>,
+    /// The largest first.
+    pub files: Vec<FilesRow>,
+    /// The time that `grown_bytes` covers.
+    pub growth_s: Option<u64>,
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct DeviceRow {
+    pub node: String,
+    pub parts: Option<DeviceParts>,
+    pub unknown_because: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct FilesRow {
+    /// `null` for the files outside of volumes.
+    pub volume: Option<String>,
+    pub bytes: u64,
+    pub grown_bytes: Option<i64>,
+    /// Removing all its snapshots frees at most this.
+    pub snapshots_bytes_max: u64,
+    /// The part of `bytes` in deleted files that programs have open.
+    pub deleted_open_bytes: u64,
+    /// The nodes of these programs.
+    pub open_on: BTreeSet<String>,
+}
+
+impl MemberStatus {
+    pub(crate) fn device_parts(&self) -> Option<DeviceParts> {
+        self.vitals.as_ref()?.space
+    }
+}
+
+impl Status {
+    #[must_use]
+    pub fn space_report(&self) -> SpaceReport {
+        let (cluster, files) = (&self.cluster, self.files.as_ref());
+        let mut report = SpaceReport {
+            data_bytes: cluster.data_bytes,
+            free_bytes: cluster.free_bytes,
+            devices: cluster.nodes.iter().map(device_row).collect(),
+            files: files.map_or_else(Vec::new, |files| files_rows(files, &cluster.nodes)),
+            growth_s: files.and_then(|files| files.growth_s),
+            ..SpaceReport::default()
+        };
+        let mut full = self.full_device_findings().into_iter();
+        (report.answer, report.advice) = match full.next() {
+            Some(fullest) => (fullest.text, fullest.advice),
+            None => (report.calm_answer(), String::new()),
+        };
+        report.notes.extend(full.map(|finding| finding.text));
+        report.notes.extend(self.note_on_copies());
+        if !cluster.quorum {
+            report
+                .notes
+                .push("The cluster has no majority, so the sizes of the files may be out of date.".into());
+        }
+        if files.is_none() {
+            report
+                .notes
+                .push("The daemon does not report the files. It may be an older program.".into());
+        }
+        report
+    }
+
+    /// The fullest device first.
+    fn full_device_findings(&self) -> Vec<Finding> {
+        let mut status = self.clone();
+        // The leader's figures are seconds old, and much older without a majority.
+        for node in &mut status.cluster.nodes {
+            if let Some(parts) = node.device_parts() {
+                (node.capacity_bytes, node.available_bytes) = (parts.capacity_bytes, parts.available_bytes());
+            }
+        }
+        let mut findings = status.findings();
+        findings.retain(|finding| finding.kind == FindingKind::DeviceFull);
+        findings.sort_by_key(|finding| {
+            let node = status
+                .cluster
+                .nodes
+                .iter()
+                .find(|node| node.name == finding.subject);
+            Reverse(node.and_then(used_percent))
+        });
+        findings
+    }
+
+    /// Writes go on while one of three devices is full, but no other node can take its copies.
+    fn note_on_copies(&self) -> Option<String> {
+        let nodes: [_; 3] = Vec::from_iter(self.cluster.data_nodes()).try_into().ok()?;
+        let room = |node: &MemberStatus| Some((node.device_parts()?.available_bytes(), node.name.clone()));
+        let (bytes, name) = nodes.into_iter().filter_map(room).min()?;
+        let is_home_of_all = self.cluster.copies.as_ref()?.reachable_homes_min == nodes.len();
+        (is_home_of_all && bytes < self.cluster.free_bytes?)
+            .then(|| format!("{name} fills up before the cluster does. New data then has no copy there."))
+    }
+}
+
+fn device_row(node: &MemberStatus) -> DeviceRow {
+    let parts = node.device_parts();
+    DeviceRow {
+        node: node.name.clone(),
+        parts,
+        unknown_because: match parts {
+            Some(_) => None,
+            None if node.lacks_device => Some("its device has failed"),
+            None if !node.reachable => Some("it does not answer"),
+            None => Some("it runs an older program, or has not read its store yet"),
+        },
+    }
+}
+
+fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
+    let row = |volume: Option<&String>| {
+        let size = |sizes: &FileSizes| match volume {
+            Some(name) => sizes.volumes.get(name).copied().unwrap_or(0),
+            None => sizes.outside_bytes,
+        };
+        let bytes = size(&files.now);
+        // Several nodes can have the same file open.
+        let (mut deleted, mut open_on) = (BTreeMap::new(), BTreeSet::new());
+        for node in nodes {
+            let open = node
+                .vitals
+                .iter()
+                .flat_map(|vitals| vitals.deleted_files.iter().flatten());
+            for file in open.filter(|file| file.volume.as_ref() == volume) {
+                deleted.insert(file.inode, file.bytes);
+                open_on.insert(node.name.clone());
+            }
+        }
+        let saved = volume.and_then(|name| files.snapshots_bytes_max.get(name));
+        FilesRow {
+            volume: volume.cloned(),
+            bytes,
+            grown_bytes: files
+                .earlier
+                .as_ref()
+                .map(|then| bytes.wrapping_sub(size(then)).cast_signed()),
+            snapshots_bytes_max: saved.copied().unwrap_or(0),
+            deleted_open_bytes: deleted.into_values().fold(0, u64::saturating_add),
+            open_on,
+        }
+    };
+    // Snapshots outlive their volume.
+    let names = BTreeSet::from_iter(files.now.volumes.keys().chain(files.snapshots_bytes_max.keys()));
+    let mut rows: Vec<_> = names.into_iter().map(Some).chain([None]).map(row).collect();
+    rows.sort_by_key(|row| Reverse(row.bytes.saturating_add(row.snapshots_bytes_max)));
+    rows
+}
