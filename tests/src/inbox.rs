@@ -2,13 +2,12 @@
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 #[derive(Default)]
 struct Mailbox {
     messages: Mutex<Vec<String>>,
-    refuses: AtomicBool,
+    refusal: Mutex<Option<(u16, &'static str)>>,
 }
 
 /// A server that keeps each message with its headers. Dropping it ends the server.
@@ -24,7 +23,7 @@ impl Inbox {
         Self::start(listener, receive_request)
     }
 
-    /// Takes mail for any recipient. It offers a login, but no TLS.
+    /// Takes mail for any recipient. It offers a login and TLS, but then refuses TLS.
     #[must_use]
     pub fn smtp(listener: TcpListener) -> Self {
         Self::start(listener, receive_mail)
@@ -50,7 +49,12 @@ impl Inbox {
 
     /// Makes the HTTP server answer with status 503, or ends that.
     pub fn refuse(&self, refuses: bool) {
-        self.mailbox.refuses.store(refuses, Ordering::Relaxed);
+        *self.mailbox.refusal.lock().unwrap() = refuses.then_some((503, ""));
+    }
+
+    /// Makes the server drop each message, and answer with this code and text.
+    pub fn refuse_with(&self, code: u16, text: &'static str) {
+        *self.mailbox.refusal.lock().unwrap() = Some((code, text));
     }
 
     /// Removes and returns the messages so far.
@@ -82,10 +86,13 @@ fn receive_request(mut stream: &TcpStream, mailbox: &Mailbox) -> io::Result<()> 
         .lines()
         .find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
     reader.take(length.unwrap_or(0)).read_to_string(&mut text)?;
-    if mailbox.refuses.load(Ordering::Relaxed) {
-        return stream.write_all(b"HTTP/1.0 503 Later\r\n\r\n");
+    if let Some((code, reason)) = *mailbox.refusal.lock().unwrap() {
+        return write!(stream, "HTTP/1.0 {code} No\r\n\r\n{reason}");
     }
-    mailbox.messages.lock().unwrap().push(text);
+    // A node without a majority probes its network with this request.
+    if !text.starts_with("HEAD / ") {
+        mailbox.messages.lock().unwrap().push(text);
+    }
     stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n")
 }
 
@@ -96,13 +103,18 @@ fn receive_mail(mut stream: &TcpStream, mailbox: &Mailbox) -> io::Result<()> {
         let line = read_through(&mut reader, "\r\n")?;
         text += &line;
         let answer = match line.get(..4) {
-            Some("EHLO") => "250-inbox\r\n250 AUTH PLAIN",
+            Some("EHLO") => "250-inbox\r\n250-STARTTLS\r\n250 AUTH PLAIN",
             Some("DATA") => {
                 stream.write_all(b"354 go on\r\n")?;
                 text += &read_through(&mut reader, "\r\n.\r\n")?;
                 mailbox.messages.lock().unwrap().push(std::mem::take(&mut text));
                 "250 kept"
             }
+            Some("MAIL") => {
+                let (code, reason) = mailbox.refusal.lock().unwrap().unwrap_or((250, "OK"));
+                &format!("{code} {reason}")
+            }
+            Some("STAR") => "454 TLS is not available",
             Some("QUIT") => "221 bye",
             _ => "250 OK",
         };

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bramble_base::human::parse;
 use bramble_proto::AlertRequest;
-use bramble_status::alerts::{AlertCommand, AlertTarget, MailAccount, WebAddress};
+use bramble_status::alerts::{AlertCommand, AlertTarget, MailAccount, NEVER_S, WebAddress, unquoted};
 use clap::{Args, Subcommand};
+use rand::TryRngCore as _;
 
 use crate::command::admin::ask;
 use crate::command::store_arg::StoreArg;
@@ -22,11 +23,12 @@ pub(super) enum AlertArgs {
     To {
         #[command(flatten)]
         store: StoreArg,
-        /// ntfy:TOPIC for a phone, an address that begins with https: for a webhook, mail:NAME@DOMAIN, or
-        /// run:/PATH/TO/PROGRAM.
+        /// ntfy for a phone (makes a random topic), ntfy:TOPIC, an address that begins with https: for a webhook,
+        /// mail:NAME@DOMAIN, or run:/PATH/TO/PROGRAM.
+        #[arg(value_parser = new_target)]
         address: AlertTarget,
         #[command(flatten)]
-        mail: MailArgs,
+        account: AccountArgs,
     },
     /// List the addresses, and the alerts with their delays.
     Ls {
@@ -52,25 +54,38 @@ pub(super) enum AlertArgs {
         /// The web address, or off.
         address: String,
     },
-    /// Set how long a problem must last before its alert is sent.
+    /// Set how long a problem must last before its alert is sent, or switch the alert off.
     Delay {
         #[command(flatten)]
         store: StoreArg,
         /// The name of the alert from `bramble alert ls`, such as node_away.
         alert: String,
-        /// A time such as 30min, or default.
+        /// A time such as 30min, off, or default.
         time: String,
+    },
+    /// Acknowledge a known finding, so that the status is OK until the finding gets worse or returns.
+    #[command(alias = "acknowledge")]
+    Ack {
+        #[command(flatten)]
+        store: StoreArg,
+        /// The name of the finding, such as damage_repeated. Without it, the command lists the findings.
+        finding: Option<String>,
+        /// The node or volume [default: all that have this finding now].
+        subject: Option<String>,
+        /// Take the acknowledgement back.
+        #[arg(long, requires = "finding")]
+        undo: bool,
     },
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options for mail")]
-pub(super) struct MailArgs {
+#[command(next_help_heading = "Options for mail and logins")]
+pub(super) struct AccountArgs {
     /// The mail server [default: localhost:25 on each node].
     #[arg(long, value_name = "HOST:PORT")]
     server: Option<String>,
-    /// Log in as this user. The server must then offer TLS.
-    #[arg(long, requires_all = ["server", "password_file"])]
+    /// Log in as this user, also for ntfy or a webhook. A mail server must then offer TLS.
+    #[arg(long, requires = "password_file")]
     user: Option<String>,
     /// File that contains the password, or - for the standard input.
     #[arg(long, value_name = "FILE", requires = "user")]
@@ -80,14 +95,8 @@ pub(super) struct MailArgs {
     from: Option<String>,
 }
 
-impl MailArgs {
+impl AccountArgs {
     fn apply(self, target: AlertTarget) -> Result<AlertTarget, String> {
-        let AlertTarget::Mail { to, .. } = target else {
-            return match (self.server, self.from) {
-                (None, None) => Ok(target),
-                _ => Err("--server, --user and --from are only for an address that begins with mail:".into()),
-            };
-        };
         let read = |path: PathBuf| match read_secret(&path) {
             Ok(password) => Ok(parse::trim(&password).to_owned()),
             Err(error) => Err(format!(
@@ -95,22 +104,86 @@ impl MailArgs {
                 path.display()
             )),
         };
-        let login = self.user.zip(self.password_file.map(read).transpose()?);
-        let account = MailAccount::new(self.server.as_deref(), login, self.from.as_deref()).map_err(text)?;
-        Ok(AlertTarget::Mail { to, account })
+        let user = self.user.map(|user| unquoted(&user).to_owned());
+        let login = user.zip(self.password_file.map(read).transpose()?);
+        match (target, login) {
+            (AlertTarget::Mail { .. }, Some(_)) if self.server.is_none() => {
+                Err("a login for mail needs --server".into())
+            }
+            (AlertTarget::Mail { to, .. }, login) => {
+                let account =
+                    MailAccount::new(self.server.as_deref(), login, self.from.as_deref()).map_err(text)?;
+                Ok(AlertTarget::Mail { to, account })
+            }
+            _ if self.server.is_some() || self.from.is_some() => {
+                Err("--server and --from are only for an address that begins with mail:".into())
+            }
+            (target, None) => Ok(target),
+            (AlertTarget::Ntfy(address), Some((user, password))) => address
+                .with_login(&user, &password)
+                .map(AlertTarget::Ntfy)
+                .map_err(text),
+            (AlertTarget::Webhook(address), Some((user, password))) => address
+                .with_login(&user, &password)
+                .map(AlertTarget::Webhook)
+                .map_err(text),
+            (AlertTarget::Program(_), Some(_)) => Err("a program takes no --user".into()),
+        }
+    }
+}
+
+fn new_target(typed: &str) -> Result<AlertTarget, String> {
+    if parse::keyword(typed) == "ntfy" {
+        let secret = rand::rngs::OsRng.try_next_u64().map_err(text)?;
+        return format!("ntfy:bramble-{secret:016x}").parse().map_err(text);
+    }
+    let target: AlertTarget = typed.parse().map_err(text)?;
+    if target.is_placeholder() {
+        return Err(
+            "everybody can read the topic of the example: `bramble alert to ntfy` makes a random one".into(),
+        );
+    }
+    Ok(target)
+}
+
+fn is_off(typed: &str) -> bool {
+    matches!(parse::keyword(typed).as_str(), "off" | "never" | "none")
+}
+
+fn delay_s(typed: &str) -> Result<Option<u64>, String> {
+    match parse::keyword(typed).as_str() {
+        "default" | "on" => Ok(None),
+        _ if is_off(typed) => Ok(Some(NEVER_S)),
+        _ => Ok(Some(parse::duration(typed).map_err(text)?.as_secs())),
     }
 }
 
 pub(super) fn run(args: AlertArgs) -> CommandResult {
-    let unless =
-        |word: &str, value: String| (!parse::trim(&value).eq_ignore_ascii_case(word)).then_some(value);
     let (store, command) = match args {
-        AlertArgs::To { store, address, mail } => (store, AlertCommand::Add(mail.apply(address)?)),
+        AlertArgs::To {
+            store,
+            address,
+            account,
+        } => (store, AlertCommand::Add(account.apply(address)?)),
+        AlertArgs::Ack {
+            store,
+            finding: Some(finding),
+            subject,
+            undo,
+        } => (
+            store,
+            AlertCommand::Acknowledge {
+                finding,
+                subject,
+                undo,
+            },
+        ),
+        AlertArgs::Ack { store, .. } => (store, AlertCommand::ListFindings),
         AlertArgs::Ls { store } => (store, AlertCommand::List),
         AlertArgs::Rm { store, address } => (store, AlertCommand::Remove(address)),
         AlertArgs::Test { store } => (store, AlertCommand::Test),
         AlertArgs::Heartbeat { store, address } => {
-            let address = unless("off", address).map(|address| address.parse::<WebAddress>());
+            let address = (!is_off(&address)).then(|| address.parse::<WebAddress>());
             (store, AlertCommand::Heartbeat(address.transpose().map_err(text)?))
         }
         AlertArgs::Delay {
@@ -118,8 +191,7 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
             alert: finding,
             time,
         } => {
-            let delay = unless("default", time).map(|time| parse::duration(&time));
-            let delay_s = delay.transpose().map_err(text)?.map(|delay| delay.as_secs());
+            let delay_s = delay_s(&time)?;
             (store, AlertCommand::Delay { finding, delay_s })
         }
     };
@@ -127,12 +199,27 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
     let answer = ask(&store, ALERT_TIMEOUT, async |mut client| {
         match client.alert(AlertRequest { json }).await {
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+            Err(status) if status.message().contains("unknown variant") => Ok(None),
             answer => Ok(Some(answer?.into_inner().text)),
         }
     })?;
     println!(
         "{}",
-        answer.ok_or("the daemon still runs a version without alerts: run `bramble upgrade`")?
+        answer.ok_or("the daemon still runs a version without this command: run `bramble upgrade`")?
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_is_random_and_never_the_example() {
+        let [one, other] = ["ntfy", " 'NTFY' "].map(|typed| new_target(typed).unwrap().to_string());
+        assert!(one != other && other.starts_with("ntfy:https://ntfy.sh/bramble-"));
+        for typed in ["ntfy:TOPIC", "ntfy:topic", "https://ntfy.sh/TOPIC/"] {
+            assert!(new_target(typed).is_err(), "{typed}");
+        }
+    }
 }

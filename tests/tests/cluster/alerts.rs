@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::corrupt::damage_bytes;
 use bramble_tests::inbox::Inbox;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, Options, Seed, bramble, brief_or_full, full, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, Seed, bramble, brief_or_full, full, sh, wait_for};
 use rand::Rng as _;
 use serde_json::{Value, json};
 
@@ -29,15 +29,22 @@ impl Webhook {
         Self(inbox)
     }
 
+    fn take(&self) -> Vec<Value> {
+        let parse = |request: String| {
+            let message: Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
+            eprintln!("{}", message["text"].as_str().unwrap());
+            message
+        };
+        self.0.take().into_iter().map(parse).collect()
+    }
+
     /// Waits for exactly these events, each as urgency, name and subject. Returns the text of their messages.
     fn expect(&self, expected: &[&str]) -> String {
         let (start, mut events, mut texts) = (Instant::now(), Vec::new(), String::new());
         wait_for(&format!("{expected:?}"), MINUTE * brief_or_full(2, 13), || {
-            for request in self.0.take() {
-                let message: Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
-                let text = message["text"].as_str().unwrap();
-                eprintln!("after {} s:\n{text}", start.elapsed().as_secs());
-                texts += text;
+            for message in self.take() {
+                eprintln!("arrived after {} s", start.elapsed().as_secs());
+                texts += message["text"].as_str().unwrap();
                 for event in message["events"].as_array().unwrap() {
                     let fields = ["urgency", "name", "subject"].map(|field| event[field].as_str().unwrap());
                     events.push(fields.join(" ").trim().to_owned());
@@ -73,12 +80,7 @@ fn wear(cluster: &Cluster, index: usize, field: &str) -> Option<u64> {
 
 #[test]
 fn each_kind_of_address_is_tested_when_it_is_given() {
-    let options = Options {
-        nodes: 1,
-        namespaces: true,
-        ..Options::default()
-    };
-    let cluster = Cluster::own("alert_addresses", options);
+    let cluster = isolated_node("alert_addresses");
     let (node, network, dir) = (cluster.node(0), cluster.network(), cluster.local_dir("alerts"));
     let (web, mail) = (
         Inbox::http(network.listen_at_switch()),
@@ -147,6 +149,187 @@ fn each_kind_of_address_is_tested_when_it_is_given() {
     }
     assert_eq!(node.cli_ok(&["alert", "ls"]).matches("address ").count(), 2);
     assert_eq!(node.cli_ok(&["alert", "test"]).matches("sent ").count(), 3);
+}
+
+/// One node whose network has no route to other machines.
+fn isolated_node(name: &str) -> OwnCluster {
+    Cluster::own(
+        name,
+        Options {
+            namespaces: true,
+            ..Options::one_node()
+        },
+    )
+}
+
+#[test]
+fn services_get_what_they_expect_and_their_reasons_are_shown() {
+    let cluster = isolated_node("alert_services");
+    let [web, mail] = [Inbox::http, Inbox::smtp].map(|start| start(cluster.network().listen_at_switch()));
+    let password = cluster.local_dir("alerts").join("password");
+    fs::write(&password, "#@/^\r\n").unwrap();
+    let url = format!("http://{}", web.address());
+    let to_mail = format!("to mail:me@example.org --server {}", mail.address());
+    let mut failures = Vec::new();
+    for (inbox, words, refusal, expected) in [
+        (
+            &web,
+            format!("heartbeat {url}/uuid"),
+            Some((200, "OK (not found)")),
+            "look at the check",
+        ),
+        (
+            &web,
+            format!("to {url}/bot"),
+            Some((400, "{\n\x1b chat_id is empty")),
+            "400: { chat_id is empty",
+        ),
+        (&web, format!("to {url}/message?token=a"), None, r#""priority":5"#),
+        (
+            &web,
+            format!(
+                "to ntfy:{url}/a --user 'me' --password-file {}",
+                password.display()
+            ),
+            None,
+            "Basic bWU6I0AvXg==",
+        ),
+        (&web, format!("to '{}/A'", url.to_uppercase()), None, "POST /A "),
+        (
+            &web,
+            "delay 'Device_Slow' \"OFF\"".into(),
+            None,
+            "device_slow is off",
+        ),
+        (
+            &mail,
+            to_mail.clone(),
+            Some((550, "unknown sender")),
+            "550 unknown sender",
+        ),
+        (&mail, to_mail, None, "STARTTLS\r\nMAIL"),
+    ] {
+        match refusal {
+            Some((code, text)) => inbox.refuse_with(code, text),
+            None => inbox.refuse(false),
+        }
+        let output = cluster
+            .node(0)
+            .cli(&format!("alert {words}").split(' ').collect::<Vec<_>>());
+        let seen = describe(&output) + &inbox.take().concat();
+        if output.status.success() != refusal.is_none() || !seen.contains(expected) {
+            failures.push(format!("{words}: {seen}"));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_warning_is_sent_and_can_be_acknowledged() {
+    let cluster = Cluster::own(
+        "alert_warning",
+        Options {
+            namespaces: true,
+            ..Options::default()
+        },
+    );
+    let (hook, node, dir) = (
+        Webhook::add(&cluster),
+        cluster.node(0),
+        cluster.local_dir("alerts"),
+    );
+    sh(&dir, "cp /bin/true notify");
+    let _ = node.cli_ok(&["alert", "to", &format!("run:{}/notify", dir.display())]);
+    let _ = node.cli_ok(&["alert", "delay", "node_warning", "5s"]);
+    sh(&dir, "rm notify");
+    hook.expect(&[
+        "LOOK node_warning node1",
+        "LOOK node_warning node2",
+        "LOOK node_warning node3",
+    ]);
+    wait_for("the failed message", MINUTE, || {
+        node.cli_ok(&["alert", "ack"])
+            .contains("ack alerts_failing 'address 2 (program)'")
+            .then_some(())
+    });
+    for finding in ["node_warning", "alerts_failing"] {
+        let _ = node.cli_ok(&["alert", "ack", finding]);
+    }
+    let status = |word| {
+        wait_for(word, MINUTE, || {
+            Some(cluster.node(1).status_text()).filter(|text| text.starts_with(word))
+        })
+    };
+    assert_eq!(status("OK:").matches("Acknowledged: ").count(), 4);
+    let _ = node.cli_ok(&["alert", "ack", "--undo", "Node_Warning", " 'NODE3' "]);
+    status("LOOK: On node3, alerts to address 2");
+}
+
+/// Cuts the network until the nodes that it isolates have recorded an alert. Returns the messages that follow.
+fn messages_after_outage(name: &str, is_switch: bool) -> Vec<Value> {
+    let cluster = Cluster::own(
+        name,
+        Options {
+            namespaces: true,
+            ..Options::default()
+        },
+    );
+    let (hook, network, follower) = (Webhook::add(&cluster), cluster.network(), cluster.follower());
+    shorten(&cluster, "no_quorum", "6s");
+    let isolated: Vec<_> = (0..3)
+        .filter(|index| is_switch || *index == follower)
+        .map(|index| cluster.node(index))
+        .collect();
+    for node in &isolated {
+        // Before its first check with a majority, a node waits longer. That check saves this file.
+        wait_for("the first check", MINUTE, || {
+            node.store.join("alerts").exists().then_some(())
+        });
+    }
+    if is_switch {
+        network.cut_all()
+    } else {
+        network.cut(follower)
+    }
+    assert!(!network.reaches(follower, (follower + 1) % 3));
+    for node in &isolated {
+        wait_for("the alert", MINUTE * 3, || {
+            node.log_contains("alert: Only 1 of 3").then_some(())
+        });
+    }
+    if is_switch {
+        network.heal_all()
+    } else {
+        network.heal(follower)
+    }
+    for node in &isolated {
+        wait_for("the end, and an empty outbox", MINUTE * 4, || {
+            let history: Value = serde_json::from_slice(&fs::read(node.store.join("alerts")).ok()?).ok()?;
+            (history["receipts"]["1"]["count"] == 2).then_some(())
+        });
+    }
+    hook.take()
+}
+
+#[test]
+fn a_loose_cable_sends_nothing() {
+    assert_eq!(messages_after_outage("alert_cable", false).len(), 0);
+}
+
+#[test]
+#[ignore = "waits for minutes"]
+fn a_restart_of_the_switch_sends_one_calm_message() {
+    let messages = messages_after_outage("alert_switch", true);
+    assert_eq!(
+        Vec::from_iter(messages.iter().map(|message| &message["urgency"])),
+        ["OK"]
+    );
+    assert!(
+        messages[0]["text"]
+            .as_str()
+            .unwrap()
+            .contains("no majority of the nodes from ")
+    );
 }
 
 #[test]
@@ -302,6 +485,7 @@ fn an_hour_of_upgrades_restarts_and_short_outages_is_silent() {
     let faults = [
         "upgrade", "restart", "crash", "reboot", "cable", "switch", "blackout",
     ];
+    let mut unplanned = [0; 3];
     for fault in faults
         .into_iter()
         .cycle()
@@ -348,11 +532,26 @@ fn an_hour_of_upgrades_restarts_and_short_outages_is_silent() {
         }
         cluster.wait_healthy();
         sh(&node.mount, "date >>log; sync log");
-        wait_for("OK", MINUTE * 2, || {
-            (node.try_status()?.0["urgency"] == "OK").then_some(())
+        for (other, count) in unplanned.iter_mut().enumerate() {
+            *count +=
+                u32::from(fault == "blackout" || (other == index && matches!(fault, "crash" | "cable")));
+        }
+        // The third unplanned absence of a node deserves its message.
+        let are_deserved = |findings: &Value| {
+            findings.as_array().unwrap().iter().all(|finding| {
+                let mut nodes = cluster.nodes().iter().zip(unplanned);
+                finding["name"] == "node_unstable"
+                    && nodes.any(|(node, count)| count >= 3 && finding["subject"] == node.name)
+            })
+        };
+        wait_for("the findings to end", MINUTE * 2, || {
+            are_deserved(&node.try_status()?.0["findings"]).then_some(())
         });
         pause(10, 25);
-        assert_eq!(hook.0.take(), [""; 0]);
+        for request in hook.0.take() {
+            let message: Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
+            assert!(are_deserved(&message["events"]), "{message}");
+        }
     }
     // The silence counts only if a real failure is still reported.
     let _ = cluster.node(0).cli_ok(&["alert", "delay", "node_away", "10s"]);

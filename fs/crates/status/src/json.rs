@@ -9,6 +9,7 @@ use super::findings::Finding;
 struct JudgedStatus<'a> {
     urgency: Urgency,
     findings: Vec<Finding>,
+    acknowledged_findings: Vec<Finding>,
     nodes_may_fail: usize,
     #[serde(flatten)]
     status: &'a Status,
@@ -20,6 +21,7 @@ impl Status {
         serde_json::to_string_pretty(&JudgedStatus {
             urgency: Urgency::of(&findings),
             findings,
+            acknowledged_findings: self.acknowledged_findings(),
             nodes_may_fail: self.cluster.nodes_may_fail(),
             status: self,
         })

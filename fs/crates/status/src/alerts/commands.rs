@@ -3,14 +3,15 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use bramble_base::human::{human_time, parse};
+use bramble_base::human::{human_table, human_time, parse};
 use bramble_cluster::client::wire::WireError;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
+use super::acknowledge::{self, ACKNOWLEDGEMENTS_MAX};
 use super::message::AlertMessage;
 use super::program::SendError;
-use super::rules::{AlertRule, RULES};
+use super::rules::{AlertRule, NEVER_S, OTHER_DELAY_S, RULES, URGENT_DELAY_S_MAX};
 use super::sender::AlertSender;
 use super::settings::AlertSettings;
 use super::state::AlertState;
@@ -31,6 +32,12 @@ pub enum AlertCommand {
         finding: String,
         delay_s: Option<u64>,
     },
+    Acknowledge {
+        finding: String,
+        subject: Option<String>,
+        undo: bool,
+    },
+    ListFindings,
     Test,
     List,
 }
@@ -49,7 +56,13 @@ pub enum AlertError {
     UnknownTarget,
     #[error("there is no alert {0:?}: `bramble alert ls` lists them")]
     UnknownFinding(String),
-    #[error("alerts go nowhere yet: add an address, for example with `bramble alert to ntfy:TOPIC`")]
+    #[error("the status has no such finding now: `bramble alert ack` lists the findings")]
+    AbsentFinding,
+    #[error("a finding with the urgency ACT cannot be acknowledged: {0}")]
+    Urgent(String),
+    #[error("at most {ACKNOWLEDGEMENTS_MAX} findings can be acknowledged")]
+    TooManyAcknowledgements,
+    #[error("alerts go nowhere yet: add an address, for example with `bramble alert to ntfy`")]
     NoTargets,
     #[error("not all test messages arrived:\n{0}")]
     TestFailed(String),
@@ -67,7 +80,12 @@ impl AlertCommands {
     pub async fn run(&self, command: AlertCommand, status: &Status) -> Result<String, AlertError> {
         let records = &*self.state.records;
         // Reading and testing also work without a quorum.
-        if status.cluster.quorum || !matches!(command, AlertCommand::List | AlertCommand::Test) {
+        if status.cluster.quorum
+            || !matches!(
+                command,
+                AlertCommand::List | AlertCommand::ListFindings | AlertCommand::Test
+            )
+        {
             records.refresh().await?;
         }
         if !records.are_supported() {
@@ -91,7 +109,18 @@ impl AlertCommands {
                 settings.heartbeat = None;
                 "The heartbeat is off.".into()
             }
-            AlertCommand::Delay { finding, delay_s } => set_delay(settings, finding, delay_s)?,
+            AlertCommand::Delay { finding, delay_s } => set_delay(settings, &finding, delay_s)?,
+            AlertCommand::Acknowledge {
+                finding,
+                subject,
+                undo,
+            } => {
+                let mut known = self.state.acknowledgements()?;
+                let text = acknowledge::change(&mut known.value, status, &finding, subject.as_deref(), undo)?;
+                known.commit(records).await?;
+                text
+            }
+            AlertCommand::ListFindings => acknowledge::list(status),
             AlertCommand::Test => self.test(settings, status).await?,
             AlertCommand::List => list(settings),
         };
@@ -114,7 +143,11 @@ impl AlertCommands {
             }
         };
         self.sender.send(&target, &AlertMessage::test(status)).await?;
-        let hint = match target {
+        let hint = match &target {
+            AlertTarget::Ntfy(address) => &format!(
+                "Subscribe to the topic {} in the ntfy app, and check that the test message has reached you.",
+                address.path().rsplit('/').next().unwrap_or_default()
+            ),
             AlertTarget::Program(_) => "Each node needs this program at the same path.",
             _ => "Check that the test message has reached you.",
         };
@@ -157,26 +190,31 @@ fn remove(settings: &mut AlertSettings, text: &str) -> Result<String, AlertError
     Ok(format!("The address {target} was removed."))
 }
 
+pub(super) fn typed_rule(name: &str) -> Result<AlertRule, AlertError> {
+    AlertRule::named(&parse::keyword(name).replace(['-', ' '], "_"))
+        .ok_or_else(|| AlertError::UnknownFinding(name.into()))
+}
+
 fn set_delay(
     settings: &mut AlertSettings,
-    finding: String,
+    finding: &str,
     delay_s: Option<u64>,
 ) -> Result<String, AlertError> {
-    let name = parse::trim(&finding).to_ascii_lowercase().replace('-', "_");
-    let rule = AlertRule::named(&name).ok_or(AlertError::UnknownFinding(finding))?;
+    let rule = typed_rule(finding)?;
+    let name = rule.kind.name();
     match delay_s.filter(|delay_s| *delay_s != rule.delay_s) {
-        Some(delay_s) => settings.delays_s.insert(name, delay_s),
-        None => settings.delays_s.remove(&name),
+        Some(delay_s) => settings.delays_s.insert(name.into(), delay_s),
+        None => settings.delays_s.remove(name),
     };
-    Ok(format!(
-        "The alert {} is sent {}.",
-        rule.kind.name(),
-        when(settings.delay_s(rule))
-    ))
+    Ok(match settings.delay_s(&rule) {
+        NEVER_S => format!("The alert {name} is off. `bramble alert delay {name} default` switches it on."),
+        delay_s => format!("The alert {name} is sent {}.", when(delay_s)),
+    })
 }
 
 fn when(delay_s: u64) -> String {
     match delay_s {
+        NEVER_S => "off".into(),
         0 => "at once".into(),
         _ => format!("after {}", human_time(delay_s)),
     }
@@ -197,8 +235,17 @@ fn list(settings: &AlertSettings) -> String {
     }
     let heartbeat = settings.heartbeat.as_ref().map_or("off", |address| &address.0);
     let _ = writeln!(text, "{:<17}{heartbeat}", "heartbeat");
-    for rule in &RULES {
-        let _ = write!(text, "\n{:<17}{}", rule.kind.name(), when(settings.delay_s(rule)));
-    }
-    text
+    let changed = settings.delays_s.keys().filter_map(|name| AlertRule::named(name));
+    let rules = RULES
+        .iter()
+        .copied()
+        .chain(changed.filter(|rule| rule.over.is_none()));
+    let mut rows: Vec<_> = rules
+        .map(|rule| [rule.kind.name().into(), when(settings.delay_s(&rule))])
+        .collect();
+    rows.push([
+        "other findings".into(),
+        format!("{}, with ACT {}", when(OTHER_DELAY_S), when(URGENT_DELAY_S_MAX)),
+    ]);
+    format!("{text}\n{}", human_table(&rows, "  ").trim_end())
 }

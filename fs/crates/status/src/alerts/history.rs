@@ -81,6 +81,22 @@ impl AlertHistory {
         self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
     }
 
+    /// The event that has opened this alert, or has made it more urgent.
+    pub(super) fn last_of(&self, open: &OpenAlert) -> Option<&AlertEvent> {
+        self.events
+            .iter()
+            .rfind(|event| event.name == open.name && event.subject == open.subject)
+    }
+
+    /// The last two events are an alert and its end. An address that lacks exactly these will get neither.
+    pub(super) fn withdraw_last_alert(&mut self) {
+        for receipt in self.receipts.values_mut() {
+            if self.count.saturating_sub(receipt.count) == 2 {
+                (receipt.count, receipt.error) = (self.count, None);
+            }
+        }
+    }
+
     /// The kept events that follow the first `count`.
     pub(super) fn after(&self, count: u64) -> Vec<AlertEvent> {
         let missing = usize::try_from(self.count.saturating_sub(count)).unwrap_or(usize::MAX);

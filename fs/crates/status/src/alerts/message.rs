@@ -2,7 +2,10 @@
 
 use std::fmt::Write as _;
 
+use bramble_base::human::calendar::shown_time;
+
 use crate::document::{AlertEvent, Status, Urgency};
+use crate::findings::FindingKind;
 
 /// Leaves room for the last lines within the 2,000 characters that chat services take.
 const LIST_BYTES_MAX: usize = 1200;
@@ -19,14 +22,26 @@ pub struct AlertMessage {
 }
 
 impl AlertMessage {
-    pub(super) fn of(events: &[AlertEvent], status: &Status) -> Self {
-        let message = match events {
+    /// An outdated event gets neither its urgency nor its advice.
+    pub(super) fn of(events: &[AlertEvent], is_outdated: bool, status: &Status) -> Self {
+        // The end of an outage tells all of it. Its beginning would blame the nodes that this one could not reach.
+        let told = events.iter().enumerate().filter(|(at, event)| {
+            event.name != FindingKind::NoQuorum.name()
+                || event.urgency == Urgency::Ok
+                || at + 1 == events.len()
+        });
+        let told: Vec<_> = told.map(|(_, event)| event).collect();
+        let message = match told[..] {
+            [event] if is_outdated && event.urgency > Urgency::Ok => {
+                Self::of_state("1 event", &list(&told), status)
+            }
             [event] => {
                 let mut text = format!("{}: {}\n", word(event), event.text);
                 for (prefix, line) in [
                     ("", &status.state().unwrap_or_default()),
                     ("", &event.advice),
                     ("Command: ", &event.command),
+                    ("Time: ", &shown_time(event.at_s)),
                 ] {
                     if !line.is_empty() {
                         let _ = writeln!(text, "{prefix}{line}");
@@ -40,7 +55,7 @@ impl AlertMessage {
                     .trim_end_matches('.');
                 Self::new(event.urgency, &format!("{}: {first}", word(event)), &text, status)
             }
-            _ => Self::of_state(&format!("{} events", events.len()), &list(events), status),
+            _ => Self::of_state(&format!("{} events", told.len()), &list(&told), status),
         };
         Self {
             events: events.to_vec(),
@@ -91,10 +106,10 @@ fn word(event: &AlertEvent) -> &'static str {
 }
 
 /// A line for each of the newest events, in the order in which they happened.
-fn list(events: &[AlertEvent]) -> String {
+fn list(events: &[&AlertEvent]) -> String {
     let mut text = String::new();
     for (at, event) in events.iter().enumerate().rev() {
-        let line = format!("{}: {}\n", word(event), event.text);
+        let line = format!("{}: {} ({})\n", word(event), event.text, shown_time(event.at_s));
         if text.len() + line.len() > LIST_BYTES_MAX {
             return format!("Earlier events that are left out here: {}.\n{text}", at + 1);
         }

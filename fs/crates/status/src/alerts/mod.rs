@@ -3,8 +3,10 @@
 //! On each node, `watch` feeds the status to the `tracker`, which times the findings. It records events in the `history`.
 //! The `outbox` sends each address the events that it lacks.
 
+mod acknowledge;
 mod commands;
 mod history;
+mod majority;
 mod message;
 mod outbox;
 mod program;
@@ -18,8 +20,10 @@ mod tests;
 mod tracker;
 mod watch;
 
-pub use self::commands::{AlertCommand, AlertCommands};
+pub use self::commands::{AlertCommand, AlertCommands, AlertError};
+pub use self::majority::MajorityReport;
+pub use self::rules::NEVER_S;
 pub use self::sender::ProcessSender;
 pub use self::state::AlertState;
-pub use self::target::{AlertTarget, MailAccount, WebAddress};
+pub use self::target::{AlertTarget, MailAccount, WebAddress, unquoted};
 pub use self::watch::AlertWatch;

@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
 pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(20);
 const OUTPUT_BYTES_MAX: usize = 400;
+/// Enough for all answers of a mail server.
+const ANSWER_BYTES_MAX: usize = 8192;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// The other variables of the daemon would let a program speak for it to systemd.
 const PASSED_VARIABLES: [&str; 6] = [
@@ -37,6 +39,10 @@ pub enum SendError {
     Timeout,
     #[error("the server answered with HTTP status {0}")]
     Http(String),
+    #[error(
+        "the service answered \"{0}\" and ignored the request: look at the check there, and compare its address"
+    )]
+    Ignored(String),
     /// The program's own words.
     #[error("{0}")]
     Failed(String),
@@ -71,7 +77,11 @@ pub(super) fn command(program: impl AsRef<Path>) -> Command {
     let passed = PASSED_VARIABLES
         .iter()
         .filter_map(|name| Some((name, std::env::var_os(name)?)));
-    command.env_clear().envs(passed).current_dir("/");
+    command
+        .env_clear()
+        .envs(passed)
+        .current_dir("/")
+        .stdout(Stdio::null());
     command
 }
 
@@ -83,32 +93,40 @@ pub(super) fn in_memory(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
+/// Reads to the end, so that the program does not block.
+async fn keep_beginning(mut pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
+    let mut buffer = [0; 1024];
+    while let Some(pipe) = &mut pipe
+        && let Ok(len @ 1..) = pipe.read(&mut buffer).await
+    {
+        kept.extend(&buffer[..len.min(bytes_max.saturating_sub(kept.len()))]);
+    }
+}
+
 /// Runs the command with this standard input. Returns the beginning of its error output, as one line.
-pub(super) async fn run(mut command: Command, input: &str) -> Result<String, SendError> {
+/// `answer` gets the beginning of its standard output, if that is a pipe.
+pub(super) async fn run(
+    mut command: Command,
+    input: &str,
+    answer: &mut Vec<u8>,
+) -> Result<String, SendError> {
     let program = PathBuf::from(command.as_std().get_program());
-    command
-        .stdin(in_memory(input)?)
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
+    command.stdin(in_memory(input)?).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
     // Starting a program waits for the device that holds it.
     let started = tokio::task::spawn_blocking(move || command.spawn())
         .await
         .map_err(io::Error::other)?;
     let mut child = started.map_err(|error| SendError::Start(program, error))?;
-    let (mut pipe, mut output) = (child.stderr.take(), Vec::new());
-    let read = async {
-        let mut buffer = [0; 1024];
-        while let Some(pipe) = &mut pipe
-            && let Ok(len @ 1..) = pipe.read(&mut buffer).await
-        {
-            output.extend(&buffer[..len.min(OUTPUT_BYTES_MAX - output.len())]);
-        }
-    };
+    let mut output = Vec::new();
+    let read = futures::future::join(
+        keep_beginning(child.stderr.take(), &mut output, OUTPUT_BYTES_MAX),
+        keep_beginning(child.stdout.take(), answer, ANSWER_BYTES_MAX),
+    );
     let ended = tokio::time::timeout(RUN_TIMEOUT, async {
         let mut read = std::pin::pin!(read);
         tokio::select! {
-            () = &mut read => {}
+            _ = &mut read => {}
             // A process that the program has left in the background keeps the pipe open.
             _ = child.wait() => drop(tokio::time::timeout(Duration::from_secs(1), read).await),
         }
@@ -140,7 +158,9 @@ mod tests {
     async fn shell(script: &str) -> Result<String, String> {
         let mut shell = command("sh");
         shell.args(["-c", script]);
-        run(shell, "two\nlines").await.map_err(|error| error.to_string())
+        run(shell, "two\nlines", &mut Vec::new())
+            .await
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]

@@ -4,27 +4,43 @@ use bramble_base::human::DAY_S;
 
 use crate::findings::FindingKind;
 
+/// The delay of an alert that is switched off. Older programs obey it too.
+pub const NEVER_S: u64 = u64::MAX;
+/// The delay of the findings that [`RULES`] lacks.
+pub(super) const OTHER_DELAY_S: u64 = DAY_S;
+/// Shortens the default delay of an urgent finding.
+pub(super) const URGENT_DELAY_S_MAX: u64 = 600;
+
+#[derive(Clone, Copy)]
 pub(super) struct AlertRule {
     pub(super) kind: FindingKind,
     /// The finding must last this long, unless the administrator has set another time.
     pub(super) delay_s: u64,
     /// The text when the finding is over. `{}` stands for its subject.
-    pub(super) over: &'static str,
+    pub(super) over: Option<&'static str>,
 }
 
 const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule {
-    AlertRule { kind, delay_s, over }
+    AlertRule {
+        kind,
+        delay_s,
+        over: Some(over),
+    }
 }
 
 #[rustfmt::skip]
-pub(super) const RULES: [AlertRule; 22] = [
+pub(super) const RULES: &[AlertRule] = &[
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
+    rule(FindingKind::ContainersCutOff, 600, "No container on {} waits for a restart."),
+    rule(FindingKind::VolumeShadowed, 600,   "No local volume on {} has the name of a cluster volume."),
     rule(FindingKind::DeviceFailed,   60,    "{} has a working device again."),
     rule(FindingKind::StoreInMemory,  60,    "The store of {} is on a device now."),
+    rule(FindingKind::NodeUnstable,   0,     "{} was away fewer than three times in the last day."),
+    rule(FindingKind::FilesystemErrors, 0,   "ext4 has recorded no new errors on {}."),
     rule(FindingKind::LowVoltage,     0,     "The voltage of {} has not dropped again."),
     rule(FindingKind::ClockDiffers,   600,   "The clock of {} agrees with the others."),
     rule(FindingKind::DeviceFull,     600,   "The device of {} has enough space again."),
@@ -43,29 +59,25 @@ pub(super) const RULES: [AlertRule; 22] = [
 ];
 
 impl AlertRule {
-    pub(super) fn named(name: &str) -> Option<&'static Self> {
-        RULES.iter().find(|rule| rule.kind.name() == name)
+    /// Each finding has a rule, because people take silence for health. `None` if only a newer program knows the name.
+    pub(super) fn named(name: &str) -> Option<Self> {
+        let listed = RULES.iter().find(|rule| rule.kind.name() == name);
+        listed.copied().or_else(|| {
+            Some(Self {
+                kind: FindingKind::named(name)?,
+                delay_s: OTHER_DELAY_S,
+                over: None,
+            })
+        })
     }
 
-    pub(super) fn is_about_node(&self) -> bool {
-        use FindingKind::{
-            AlertsFailing, BackupFailing, BackupOverdue, BackupUnproven, DataUnreachable, FilesNotSaved,
-            NoQuorum, SecondCluster, SnapshotsGivenUp, VolumeFull,
-        };
-        let is_about_backups = matches!(
-            self.kind,
-            BackupFailing | BackupOverdue | BackupUnproven | FilesNotSaved
-        );
-        !is_about_backups
-            && !matches!(
-                self.kind,
-                NoQuorum | SecondCluster | DataUnreachable | VolumeFull | SnapshotsGivenUp | AlertsFailing
-            )
+    pub(super) fn is_about_node(&self, subject: &str) -> bool {
+        !subject.is_empty() && !matches!(self.kind, FindingKind::VolumeFull | FindingKind::AlertsFailing)
     }
 
     /// Whether the finding compares a measured value with a threshold, which the value can cross each day.
     pub(super) fn has_threshold(&self) -> bool {
-        use FindingKind::{DeviceFull, DeviceSlow, VolumeFull};
-        matches!(self.kind, DeviceFull | VolumeFull | DeviceSlow)
+        use FindingKind::{DeviceFull, DeviceSlow, NodeUnstable, VolumeFull};
+        matches!(self.kind, DeviceFull | VolumeFull | DeviceSlow | NodeUnstable)
     }
 }

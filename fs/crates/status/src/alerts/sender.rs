@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,10 +18,20 @@ use super::program::{self, RUN_TIMEOUT, SendError};
 use super::target::{AlertTarget, MailAccount, WebAddress};
 use crate::document::Urgency;
 
+const REASON_CHARS_MAX: usize = 200;
+/// curl's codes for an unknown proxy, an unknown host, a failed connection and a timeout.
+const CURL_UNREACHABLE: [u8; 4] = [5, 6, 7, 28];
+const CURL_HANDSHAKE_FAILED: u8 = 35;
+/// Healthchecks.io sends these with status 200.
+const IGNORED_ANSWERS: [&str; 2] = ["OK (not found)", "OK (rate limited)"];
+
 #[async_trait::async_trait]
 pub trait AlertSender: Send + Sync + 'static {
     /// Checks, without a message, that this machine has the program for the address.
     async fn check(&self, target: &AlertTarget) -> Result<(), SendError>;
+
+    /// Whether the network leads to the address's server. Sends no message.
+    async fn reaches(&self, target: &AlertTarget) -> bool;
 
     async fn send(&self, target: &AlertTarget, message: &AlertMessage) -> Result<(), SendError>;
 }
@@ -41,6 +52,19 @@ impl AlertSender for ProcessSender {
         tokio::task::spawn_blocking(move || program::check(&path, &mount))
             .await
             .map_err(io::Error::other)?
+    }
+
+    async fn reaches(&self, target: &AlertTarget) -> bool {
+        let options = match target {
+            // Any request for the address's own path could count as a message.
+            AlertTarget::Ntfy(address) | AlertTarget::Webhook(address) => {
+                option("url", &address.origin()) + "head\n"
+            }
+            AlertTarget::Mail { account, .. } => option("url", &account.server) + &option("request", "NOOP"),
+            AlertTarget::Program(_) => return true,
+        };
+        let outcome = curl(&options, "", &mut Vec::new()).await;
+        !CURL_UNREACHABLE.iter().any(|code| has_code(&outcome, *code))
     }
 
     async fn send(&self, target: &AlertTarget, message: &AlertMessage) -> Result<(), SendError> {
@@ -64,13 +88,20 @@ impl AlertSender for ProcessSender {
                 .await
             }
             AlertTarget::Webhook(address) => {
-                post(address, &["Content-Type: application/json"], &as_json(message)).await
+                post(
+                    address,
+                    &["Content-Type: application/json"],
+                    &as_json(message, Some(address)),
+                )
+                .await
             }
             AlertTarget::Mail { to, account } => self.mail(to, account, message).await,
             AlertTarget::Program(path) => {
                 let mut command = program::command(path);
                 command.args([&message.title, &message.text]);
-                program::run(command, &as_json(message)).await.map(drop)
+                program::run(command, &as_json(message, None), &mut Vec::new())
+                    .await
+                    .map(drop)
             }
         }
     }
@@ -96,19 +127,50 @@ impl ProcessSender {
             option("mail-from", from),
             option("mail-rcpt", to),
             option("upload-file", "-"),
+            option("dump-header", "-"),
         ]
         .concat();
-        if let Some((user, password)) = &account.login {
-            options += &option("user", &format!("{user}:{password}"));
+        let is_tls_optional = account.login.is_none() && account.server.starts_with("smtp:");
+        let security = match &account.login {
             // A password never travels unencrypted.
-            options += "ssl-reqd\n";
+            Some((user, password)) => option("user", &format!("{user}:{password}")) + "ssl-reqd\n",
+            // Most relays sign their own certificate, and the alternative is no encryption at all.
+            None if is_tls_optional => "ssl\ninsecure\n".into(),
+            None => String::new(),
+        };
+        let (mail, mut answers) = (mail.replace('\n', "\r\n"), Vec::new());
+        let mut outcome = curl(&(security + &options), &mail, &mut answers).await;
+        if is_tls_optional && has_code(&outcome, CURL_HANDSHAKE_FAILED) {
+            outcome = curl(&options, &mail, &mut answers).await;
         }
-        curl(&options, &mail.replace('\n', "\r\n")).await.map(drop)
+        let answers = String::from_utf8_lossy(&answers);
+        let refusal: Vec<_> = answers
+            .lines()
+            .filter(|line| line.starts_with(['4', '5']))
+            .collect();
+        match outcome {
+            Err(SendError::Failed(words)) => Err(SendError::Failed(with_reason(words, &refusal.join(" ")))),
+            outcome => outcome.map(drop),
+        }
     }
 }
 
+fn has_code(outcome: &Result<String, SendError>, code: u8) -> bool {
+    matches!(outcome, Err(SendError::Failed(words)) if words.starts_with(&format!("curl: ({code})")))
+}
+
+/// Joins the lines of the answer, because the first line of JSON can be a lone brace. A web page begins with no reason.
+fn with_reason(error: String, answer: &str) -> String {
+    let answer = answer.replace(char::is_control, " ");
+    let reason = answer.split_whitespace().collect::<Vec<_>>().join(" ");
+    if reason.is_empty() || reason.starts_with('<') {
+        return error;
+    }
+    format!("{error}: {reason:.REASON_CHARS_MAX$}")
+}
+
 /// Chat services look for the text under different names.
-fn as_json(message: &AlertMessage) -> String {
+fn as_json(message: &AlertMessage, address: Option<&WebAddress>) -> String {
     let AlertMessage {
         urgency,
         title,
@@ -116,10 +178,14 @@ fn as_json(message: &AlertMessage) -> String {
         node,
         events,
     } = message;
-    let fields = json!({
+    let mut fields = json!({
         "title": title, "text": text, "message": text, "content": text,
         "urgency": urgency, "node": node, "events": events,
     });
+    // Gotify's app shows no notification without a priority.
+    if address.is_some_and(|address| address.path().ends_with("/message")) {
+        fields["priority"] = json!(if *urgency == Urgency::Act { 8 } else { 5 });
+    }
     format!("{fields}\n")
 }
 
@@ -127,10 +193,14 @@ async fn post(address: &WebAddress, headers: &[&str], body: &str) -> Result<(), 
     let mut options = option("url", &address.0) + &option("data-binary", "@-");
     options += &option("write-out", "%{stderr}%{response_code}");
     options.extend(headers.iter().map(|header| option("header", header)));
-    match curl(&options, body).await {
+    let mut answer = Vec::new();
+    let outcome = curl(&options, body, &mut answer).await;
+    let answer = String::from_utf8_lossy(&answer);
+    match outcome {
+        Ok(_) if IGNORED_ANSWERS.contains(&answer.trim()) => Err(SendError::Ignored(answer.trim().into())),
         Ok(code) if code.starts_with('2') => Ok(()),
         // A redirection counts as a failure, because its target would get no body.
-        Ok(code) => Err(SendError::Http(code)),
+        Ok(code) => Err(SendError::Http(with_reason(code, &answer))),
         Err(SendError::Failed(words)) => Err(SendError::Failed(words.trim_end_matches(" 000").into())),
         Err(error) => Err(error),
     }
@@ -145,7 +215,7 @@ fn option(name: &str, value: &str) -> String {
     format!("{name} = \"{value}\"\n")
 }
 
-async fn curl(options: &str, body: &str) -> Result<String, SendError> {
+async fn curl(options: &str, body: &str, answer: &mut Vec<u8>) -> Result<String, SendError> {
     // All users can read a command line, so addresses and passwords go through a file.
     let file = program::in_memory(options)?;
     let path = Path::new("/proc/self/fd")
@@ -164,6 +234,7 @@ async fn curl(options: &str, body: &str) -> Result<String, SendError> {
             &timeout_s,
             "--config",
         ])
-        .arg(path);
-    program::run(command, body).await
+        .arg(path)
+        .stdout(Stdio::piped());
+    program::run(command, body, answer).await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::rules::AlertRule;
+use super::rules::{AlertRule, URGENT_DELAY_S_MAX};
 use super::target::{AlertTarget, WebAddress};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -26,7 +26,12 @@ impl AlertSettings {
             .unwrap_or(rule.delay_s)
     }
 
-    /// The number of the same address. A mail address can have another account there.
+    pub(super) fn urgent_delay_s(&self, rule: &AlertRule) -> u64 {
+        let chosen_s = self.delays_s.get(rule.kind.name()).copied();
+        chosen_s.unwrap_or(rule.delay_s.min(URGENT_DELAY_S_MAX))
+    }
+
+    /// The number of the same address. It can have another mail account or password there.
     pub(super) fn number_of(&self, target: &AlertTarget) -> Option<u64> {
         let mut targets = self.targets.iter();
         targets.find_map(|(number, known)| (known.to_string() == target.to_string()).then_some(*number))

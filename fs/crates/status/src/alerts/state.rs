@@ -12,8 +12,10 @@ use bramble_data_dir::layout::Layout;
 use parking_lot::Mutex;
 
 use super::history::AlertHistory;
+use super::majority::{MajorityReport, MajorityTimes};
 use super::settings::AlertSettings;
 use crate::document::{AlertsStatus, TargetStatus};
+use crate::findings::Acknowledgement;
 
 const EVENTS_SHOWN: usize = 20;
 
@@ -21,6 +23,7 @@ pub struct AlertState {
     pub(super) records: Arc<dyn SharedRecords>,
     layout: Layout,
     own: Mutex<AlertHistory>,
+    pub(super) majority: Mutex<MajorityTimes>,
     pub(super) warning: Mutex<Option<String>>,
 }
 
@@ -33,6 +36,7 @@ impl AlertState {
             records,
             layout,
             own: Mutex::new(own),
+            majority: Mutex::default(),
             warning: Mutex::default(),
         }
     }
@@ -43,6 +47,15 @@ impl AlertState {
 
     pub(super) fn cluster_history(&self) -> Result<RecordCopy<AlertHistory>, WireError> {
         RecordCopy::read(&*self.records, "alert-history")
+    }
+
+    /// A record of its own, because an older program drops the fields that it does not know when it changes the settings.
+    pub(super) fn acknowledgements(&self) -> Result<RecordCopy<Vec<Acknowledgement>>, WireError> {
+        RecordCopy::read(&*self.records, "alert-acknowledgements")
+    }
+
+    pub(crate) fn majority_report(&self, now_s: u64) -> MajorityReport {
+        self.majority.lock().report(now_s)
     }
 
     pub(super) fn own_history(&self) -> AlertHistory {
@@ -69,12 +82,17 @@ impl AlertState {
     /// Empty if the records cannot be read. [`AlertState::warning`] then says so.
     #[must_use]
     pub fn status(&self) -> AlertsStatus {
+        self.status_with(false)
+    }
+
+    pub(crate) fn status_with(&self, has_all_events: bool) -> AlertsStatus {
+        let events_max = if has_all_events { usize::MAX } else { EVENTS_SHOWN };
         let (Ok(settings), Ok(cluster)) = (self.settings(), self.cluster_history()) else {
             return AlertsStatus::default();
         };
         let (settings, cluster, own) = (settings.value, cluster.value, self.own_history());
         let targets = settings.targets.iter().map(|(number, target)| TargetStatus {
-            label: format!("address {number} ({})", target.kind()),
+            label: target.label(*number),
             error: [&cluster, &own]
                 .iter()
                 .find_map(|history| history.receipts.get(number)?.error.clone()),
@@ -88,7 +106,11 @@ impl AlertState {
         events.sort_by_key(|event| event.at_s);
         AlertsStatus {
             targets,
-            events: events.into_iter().rev().take(EVENTS_SHOWN).collect(),
+            acknowledgements: self
+                .acknowledgements()
+                .map(|known| known.value)
+                .unwrap_or_default(),
+            events: events.into_iter().rev().take(events_max).collect(),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use bramble_base::human::parse::trim;
+use bramble_base::human::parse::{QUOTES, keyword, trim};
 use hyper::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +16,16 @@ const SMTPS_PORT: u16 = 465;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
-    #[error("give ntfy:TOPIC, https://HOST/PATH, mail:NAME@DOMAIN or run:/PATH/TO/PROGRAM")]
+    #[error("give ntfy, ntfy:TOPIC, https://HOST/PATH, mail:NAME@DOMAIN or run:/PATH/TO/PROGRAM")]
     Kind,
     #[error(
         "a web address begins with https:// or http://, has no spaces, and at most {ADDRESS_BYTES_MAX} characters"
     )]
     Web,
+    #[error(
+        "a password in an address needs percent-encoding, such as %23 for #. Or give --user and --password-file"
+    )]
+    Login,
     #[error(
         "a topic has up to {NTFY_TOPIC_BYTES_MAX} letters, digits, - and _. For your own server, give ntfy:https://HOST/TOPIC"
     )]
@@ -34,6 +38,15 @@ pub enum TargetError {
     Program,
 }
 
+/// Removes spaces and a pair of quotes. A `#` stays, because addresses and paths can contain one.
+#[must_use]
+pub fn unquoted(text: &str) -> &str {
+    let inner = trim(text)
+        .strip_prefix(QUOTES)
+        .and_then(|rest| rest.strip_suffix(QUOTES));
+    trim(inner.unwrap_or(text))
+}
+
 /// An address for HTTP or HTTPS. All of it but the host can be secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebAddress(pub(super) String);
@@ -42,10 +55,75 @@ impl FromStr for WebAddress {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, TargetError> {
-        let text = trim(text);
-        let uri: Uri = text.parse().map_err(|_| TargetError::Web)?;
-        let is_valid = matches!(uri.scheme_str(), Some("http" | "https")) && text.len() <= ADDRESS_BYTES_MAX;
-        is_valid.then(|| Self(text.into())).ok_or(TargetError::Web)
+        let address = Self(unquoted(text).into());
+        let (_, login, host, _) = address.parts();
+        let scheme = address
+            .0
+            .parse::<Uri>()
+            .ok()
+            .and_then(|uri| uri.into_parts().scheme);
+        // A `/`, `?` or `#` in a password ends the host early, so the password's beginning looks like a port.
+        let port = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
+        let has_bad_port = port.is_some_and(|(_, port)| port.contains(|c: char| !c.is_ascii_digit()));
+        if login.contains('@')
+            || (!login.is_empty() && scheme.is_none())
+            || (has_bad_port && text.contains('@'))
+        {
+            return Err(TargetError::Login);
+        }
+        let is_valid = scheme.is_some_and(|scheme| matches!(scheme.as_str(), "http" | "https"))
+            && text.len() <= ADDRESS_BYTES_MAX;
+        is_valid.then_some(address).ok_or(TargetError::Web)
+    }
+}
+
+impl WebAddress {
+    /// The scheme, the login, the host with its port, and the rest.
+    fn parts(&self) -> (&str, &str, &str, &str) {
+        let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
+        let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+        (scheme, login, host, rest)
+    }
+
+    pub(super) fn origin(&self) -> String {
+        let (scheme, _, host, _) = self.parts();
+        format!("{scheme}://{host}").to_ascii_lowercase()
+    }
+
+    pub(super) fn path(&self) -> &str {
+        let (.., rest) = self.parts();
+        rest.split(['?', '#'])
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/')
+    }
+
+    /// The login becomes a part of the address, where older programs find it too.
+    pub fn with_login(&self, user: &str, password: &str) -> Result<Self, TargetError> {
+        let encode = |byte: u8| {
+            if byte.is_ascii_alphanumeric() {
+                char::from(byte).to_string()
+            } else {
+                format!("%{byte:02X}")
+            }
+        };
+        let [user, password] = [user, password].map(|text| text.bytes().map(encode).collect::<String>());
+        let (scheme, _, host, rest) = self.parts();
+        format!("{scheme}://{user}:{password}@{host}{rest}").parse()
+    }
+}
+
+/// Hides the password.
+impl fmt::Display for WebAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (scheme, login, host, rest) = self.parts();
+        let (scheme, host) = (scheme.to_ascii_lowercase(), host.to_ascii_lowercase());
+        match login.split_once(':') {
+            Some((user, _)) => write!(f, "{scheme}://{user}:***@{host}{rest}"),
+            None if login.is_empty() => write!(f, "{scheme}://{host}{rest}"),
+            None => write!(f, "{scheme}://{login}@{host}{rest}"),
+        }
     }
 }
 
@@ -67,7 +145,7 @@ impl MailAccount {
         login: Option<(String, String)>,
         from: Option<&str>,
     ) -> Result<Self, TargetError> {
-        let uri: Uri = trim(server.unwrap_or("localhost:25"))
+        let uri: Uri = keyword(server.unwrap_or("localhost:25"))
             .parse()
             .map_err(|_| TargetError::MailServer)?;
         let authority = uri
@@ -89,7 +167,7 @@ impl MailAccount {
 }
 
 fn mailbox(text: &str) -> Result<String, TargetError> {
-    let address = trim(text).trim_start_matches('<').trim_end_matches('>');
+    let address = unquoted(text).trim_start_matches('<').trim_end_matches('>');
     let is_allowed = |c: char| c.is_ascii_graphic() && !"@<>()\\\",;:".contains(c);
     let is_part = |part: &str| (1..=255).contains(&part.len()) && part.chars().all(is_allowed);
     match address.split_once('@') {
@@ -108,6 +186,17 @@ pub enum AlertTarget {
 }
 
 impl AlertTarget {
+    /// Whether this is the manual's example, which everybody can read.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        matches!(self, Self::Ntfy(address) if address.origin() == NTFY_SERVER && address.path().eq_ignore_ascii_case("/topic"))
+    }
+
+    /// The name in the status, without secrets.
+    pub(super) fn label(&self, number: u64) -> String {
+        format!("address {number} ({})", self.kind())
+    }
+
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Ntfy(_) => "ntfy",
@@ -122,11 +211,11 @@ impl FromStr for AlertTarget {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, TargetError> {
-        let (kind, rest) = trim(text).split_once(':').ok_or(TargetError::Kind)?;
-        let rest = trim(rest);
-        match kind.to_ascii_lowercase().as_str() {
+        let (kind, rest) = unquoted(text).split_once(':').ok_or(TargetError::Kind)?;
+        let rest = unquoted(rest);
+        match keyword(kind).as_str() {
             // The app shows a topic in this form. As a webhook, it would display raw JSON.
-            "https" if rest.starts_with("//ntfy.sh/") => text.parse().map(Self::Ntfy),
+            "https" if rest.to_ascii_lowercase().starts_with("//ntfy.sh/") => text.parse().map(Self::Ntfy),
             "http" | "https" => text.parse().map(Self::Webhook),
             "ntfy" if rest.contains("://") => rest.parse().map(Self::Ntfy),
             "ntfy" => {
@@ -149,12 +238,12 @@ impl FromStr for AlertTarget {
     }
 }
 
-/// The address as the administrator can type it, with its secrets.
+/// The address as `alert rm` takes it. Its path can be secret.
 impl fmt::Display for AlertTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ntfy(address) => write!(f, "ntfy:{}", address.0),
-            Self::Webhook(address) => f.write_str(&address.0),
+            Self::Ntfy(address) => write!(f, "ntfy:{address}"),
+            Self::Webhook(address) => address.fmt(f),
             Self::Mail { to, .. } => write!(f, "mail:{to}"),
             Self::Program(path) => write!(f, "run:{}", path.display()),
         }
@@ -172,7 +261,7 @@ mod tests {
             ("https://ntfy.sh/my-pis", Ok("ntfy:https://ntfy.sh/my-pis")),
             (
                 "ntfy:http://me:pw@192.0.2.1:81/a",
-                Ok("ntfy:http://me:pw@192.0.2.1:81/a"),
+                Ok("ntfy:http://me:***@192.0.2.1:81/a"),
             ),
             (
                 "\u{feff}https://example.org/a?b=c",
@@ -180,6 +269,13 @@ mod tests {
             ),
             ("mailto:<me+pi@example.org>", Ok("mail:me+pi@example.org")),
             ("run:/opt/my tools/notify", Ok("run:/opt/my tools/notify")),
+            (" “HTTPS://Ntfy.sh/Pis” ", Ok("ntfy:https://ntfy.sh/Pis")),
+            ("Run : '/opt/a#b'", Ok("run:/opt/a#b")),
+            ("http://[fd00::1]/a@b", Ok("http://[fd00::1]/a@b")),
+            ("ntfy:https://me:a#b@example.org/a", Err(TargetError::Login)),
+            ("ntfy:https://me:a@b@example.org/a", Err(TargetError::Login)),
+            ("ntfy:https://me:a/b@example.org/a", Err(TargetError::Login)),
+            ("ntfy:https://me:a^b@example.org/a", Err(TargetError::Login)),
             ("ntfy:my pis", Err(TargetError::Topic)),
             ("ntfy:file:///etc/passwd", Err(TargetError::Web)),
             ("https://example.org/a b", Err(TargetError::Web)),
@@ -197,7 +293,7 @@ mod tests {
         for (typed, server) in [
             ("example.org", Ok("smtp://example.org:587")),
             ("example.org:465", Ok("smtps://example.org:465")),
-            ("smtps://example.org:2465", Ok("smtps://example.org:2465")),
+            (" 'SMTPS://Example.org:2465'", Ok("smtps://example.org:2465")),
             ("smtp://me:pw@example.org", Err(TargetError::MailServer)),
             ("https://example.org", Err(TargetError::MailServer)),
         ] {

@@ -17,7 +17,7 @@ use super::message::AlertMessage;
 use super::program::SendError;
 use super::sender::AlertSender;
 use super::*;
-use crate::document::{Status, VolumeUse};
+use crate::document::{Status, Urgency, VolumeUse};
 use crate::testing::{switch_off, three, vitals_of};
 
 /// The clock, the cluster's records, and the receiver of all messages.
@@ -80,6 +80,10 @@ impl AlertSender for World {
         Ok(())
     }
 
+    async fn reaches(&self, _target: &AlertTarget) -> bool {
+        !self.0.lock().is_offline
+    }
+
     async fn send(&self, _target: &AlertTarget, message: &AlertMessage) -> Result<(), SendError> {
         let mut world = self.0.lock();
         world.attempts += 1;
@@ -129,12 +133,16 @@ impl Lab {
     }
 
     async fn command(&self, command: AlertCommand) -> Result<String, String> {
+        self.command_in(&three(), command).await
+    }
+
+    async fn command_in(&self, status: &Status, command: AlertCommand) -> Result<String, String> {
         let commands = AlertCommands {
             state: self.nodes[0].0.clone(),
             sender: self.world.clone(),
         };
         commands
-            .run(command, &three())
+            .run(command, status)
             .await
             .map_err(|error| error.to_string())
     }
@@ -142,9 +150,9 @@ impl Lab {
     /// Each node that is up checks once a minute. Returns the titles of the messages.
     async fn pass(&mut self, minutes: u64, status: &Status) -> String {
         self.world.0.lock().received.clear();
-        let mut seen = status.clone();
         for _ in 0..minutes {
             self.world.0.lock().now_s += 60;
+            let mut seen = self.completed(status);
             for ((_, watch), node) in self.nodes.iter_mut().zip(&status.cluster.nodes) {
                 (seen.node.id, seen.node.name, seen.node.draining) =
                     (node.id, node.name.clone(), node.draining);
@@ -160,6 +168,37 @@ impl Lab {
             .map(|message| message.title.replace("Bramble ", ""))
             .collect();
         titles.join(" | ")
+    }
+
+    /// Adds the parts that the alerts contribute to a status.
+    fn completed(&self, status: &Status) -> Status {
+        let mut status = status.clone();
+        status.alerts = self.nodes[0].0.status();
+        for ((state, _), node) in self.nodes.iter().zip(&mut status.cluster.nodes) {
+            if let Some(vitals) = &mut node.vitals {
+                vitals.majority = state.majority_report(self.world.0.lock().now_s);
+            }
+        }
+        status
+    }
+
+    async fn acknowledge(&self, status: &Status, finding: &str, undo: bool) -> Result<String, String> {
+        let (finding, subject) = (finding.into(), None);
+        self.command_in(
+            status,
+            AlertCommand::Acknowledge {
+                finding,
+                subject,
+                undo,
+            },
+        )
+        .await
+    }
+
+    async fn pass_offline(&mut self, minutes: u64, status: &Status) {
+        self.world.0.lock().is_offline = true;
+        self.pass(minutes, status).await;
+        self.world.0.lock().is_offline = false;
     }
 
     fn last_text(&self) -> String {
@@ -215,6 +254,7 @@ LOOK: pi-3 is away.
 All files are available and writable. NO other node may fail now.
 Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine with the name pi-3.
 Command: bramble bootstrap --name pi-3 --peer 192.0.2.1:7400 --token TOKEN
+Time: 1970-01-01 00:12 UTC
 Sent by Bramble on pi-2.
 ";
     assert_eq!(lab.last_text(), text);
@@ -332,10 +372,9 @@ async fn a_silent_address_gets_few_attempts_and_then_one_message() {
     assert_eq!(lab.errors(), 1);
     lab.world.0.lock().is_offline = false;
     assert_eq!(lab.pass(15, &three()).await, "OK: 2 events");
-    assert!(
-        lab.last_text()
-            .starts_with("LOOK: pi-3 is away.\nOVER: pi-3 is back.\nNow OK: ")
-    );
+    assert!(lab.last_text().starts_with(
+        "LOOK: pi-3 is away. (1970-01-01 00:12 UTC)\nOVER: pi-3 is back. (1970-01-01 05:03 UTC)\nNow OK: "
+    ));
     assert_eq!(lab.errors(), 0);
 }
 
@@ -380,6 +419,136 @@ async fn damage_is_reported_only_if_its_repair_fails() {
     );
 }
 
+#[tokio::test]
+async fn a_node_that_was_cut_off_leaves_the_report_to_the_majority() {
+    let mut lab = Lab::new().await;
+    for minutes in [2, 30] {
+        lab.pass_offline(minutes, &first_alone()).await;
+        assert_eq!(lab.pass(2, &three()).await, "");
+        assert_eq!(lab.nodes[0].0.status().targets[0].error, None);
+    }
+    assert!(lab.pass(2, &first_alone()).await.starts_with("ACT: Only 1"));
+}
+
+#[tokio::test]
+async fn one_node_reports_an_outage_of_all_afterwards() {
+    let (mut lab, mut apart) = (Lab::new().await, first_alone());
+    apart.cluster.nodes = three().cluster.nodes;
+    lab.pass_offline(3, &apart).await;
+    assert_eq!(
+        lab.pass(30, &three()).await,
+        "OVER: The files can be used again on pi-1"
+    );
+    assert!(lab.last_text().contains("from 00:02 UTC to 00:05 UTC"));
+}
+
+#[tokio::test]
+async fn the_alert_waits_for_the_election_when_the_network_returns() {
+    let mut lab = Lab::new().await;
+    lab.pass_offline(2, &first_alone()).await;
+    for messages in [0, 0, 1] {
+        lab.world.0.lock().now_s += 20;
+        lab.nodes[0].1.check(&first_alone()).await;
+        assert_eq!(lab.world.0.lock().received.len(), messages);
+    }
+}
+
+#[tokio::test]
+async fn a_late_alert_waits_for_its_end() {
+    let mut lab = Lab::new().await;
+    lab.pass_offline(11, &third_away("pi-1")).await;
+    assert_eq!(lab.pass(5, &three()).await, "OK: 2 events");
+}
+
+#[tokio::test]
+async fn each_finding_that_lasts_sends_a_message() {
+    let mut lab = Lab::new().await;
+    for (warning, has_stopped, minutes, title) in [
+        (
+            "these containers cannot use the filesystem: secret",
+            false,
+            10,
+            "LOOK: Containers on pi-1 cannot",
+        ),
+        (
+            "Docker has volumes on this machine's own disk: secret",
+            false,
+            10,
+            "LOOK: Containers on pi-1 may",
+        ),
+        ("secret", false, 24 * 60, "LOOK: pi-1 has a warning"),
+        ("secret", true, 10, "ACT: pi-1 has a warning"),
+    ] {
+        let mut status = three();
+        status.warnings.push(warning.into());
+        status.journal.poisoned = has_stopped.then(String::new);
+        assert_eq!(lab.pass(minutes, &status).await, "");
+        assert!(lab.pass(1, &status).await.starts_with(title));
+        assert!(!lab.last_text().contains("secret"));
+        assert!(lab.pass(2, &three()).await.starts_with("OVER: "));
+    }
+}
+
+#[tokio::test]
+async fn an_alert_that_is_off_stays_silent() {
+    let mut lab = Lab::new().await;
+    for (delay_s, titles) in [(Some(NEVER_S), ""), (None, "LOOK: pi-3 is away")] {
+        let finding = " 'Node-Away'".into();
+        lab.command(AlertCommand::Delay { finding, delay_s })
+            .await
+            .unwrap();
+        assert_eq!(lab.pass(25 * 60, &third_away("pi-1")).await, titles);
+    }
+}
+
+#[tokio::test]
+async fn an_acknowledgement_outlasts_a_reboot_but_no_new_damage() {
+    let (mut lab, mut status) = (Lab::new().await, three());
+    let wear = &mut vitals_of(&mut status, 2).wear;
+    (wear.repair_days, wear.repaired_s_ago) = (2, Some(0));
+    let title = "LOOK: pi-3 has repaired damage again";
+    assert_eq!(lab.pass(1, &status).await, title);
+    lab.acknowledge(&status, "damage_repeated", false).await.unwrap();
+    for status in [&status, &third_away("pi-2"), &status] {
+        assert_eq!(lab.pass(5, status).await, "");
+        lab.restart_all();
+    }
+    let text = lab.completed(&status).headline();
+    assert!(
+        text.starts_with("OK:") && text.contains("Acknowledged: pi-3 has repaired"),
+        "{text}"
+    );
+    vitals_of(&mut status, 2).wear.chunks_repaired += 1;
+    assert_eq!(lab.completed(&status).urgency(), Urgency::Look);
+    assert_eq!(lab.pass(5, &status).await, title);
+}
+
+#[tokio::test]
+async fn an_acknowledgement_covers_one_occurrence_of_one_warning() {
+    let mut lab = Lab::new().await;
+    let [one, both] = [&["a"][..], &["a", "b"]].map(|warnings| {
+        let mut status = three();
+        vitals_of(&mut status, 2).warnings = warnings.iter().map(ToString::to_string).collect();
+        status
+    });
+    for (status, undo, left) in [(&one, false, 1), (&one, true, 2), (&both, false, 0)] {
+        lab.acknowledge(status, "node_warning", undo).await.unwrap();
+        assert_eq!(lab.completed(&both).findings().len(), left);
+    }
+    lab.pass(2, &one).await;
+    assert_eq!(lab.completed(&both).findings()[0].text, "On pi-3, b.");
+}
+
+#[tokio::test]
+async fn no_acknowledgement_hides_an_urgent_finding() {
+    let (lab, mut status) = (Lab::new().await, three());
+    status.cluster.nodes[1].available_bytes = 4 << 30;
+    lab.acknowledge(&status, "device_full", false).await.unwrap();
+    status.cluster.nodes[1].lacks_space = true;
+    assert_eq!(lab.completed(&status).urgency(), Urgency::Act);
+    assert!(lab.acknowledge(&status, "device_full", false).await.is_err());
+}
+
 #[test]
 fn the_manual_and_the_templates_have_each_alert() {
     for path in [
@@ -388,7 +557,7 @@ fn the_manual_and_the_templates_have_each_alert() {
         "scripts/monitoring/zabbix-template.yaml",
     ] {
         let text = std::fs::read_to_string(Path::new("../../..").join(path)).unwrap();
-        for name in rules::RULES.map(|rule| rule.kind.name()) {
+        for name in rules::RULES.iter().map(|rule| rule.kind.name()) {
             assert!(text.contains(name), "{path} lacks {name}");
         }
     }

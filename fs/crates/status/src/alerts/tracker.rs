@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::DAY_S;
+use bramble_base::human::calendar::{day_number, format_time, shown_time};
 
 use super::history::{AlertHistory, OpenAlert};
 use super::rules::AlertRule;
 use super::settings::AlertSettings;
 use crate::document::{AlertEvent, Status, Urgency};
-use crate::findings::{Finding, FindingKind};
+use crate::findings::{Acknowledgement, Finding, FindingKind};
 
 /// An alert ends when its finding has been absent for its delay, but at most this long.
 const CALM_S: u64 = 60;
@@ -32,6 +33,8 @@ struct CauseTimer {
     present_s: u64,
     urgent_s: u64,
     absent_s: u64,
+    /// The first check that had the finding. `None` if the alert is older than this process.
+    began_s: Option<u64>,
 }
 
 impl CauseTimer {
@@ -56,6 +59,10 @@ impl CauseTimer {
 pub(super) struct AlertTracker {
     timers: BTreeMap<AlertCause, CauseTimer>,
     findings: BTreeMap<AlertCause, Finding>,
+    /// The causes of which all findings are acknowledged.
+    acknowledged: BTreeSet<AlertCause>,
+    /// Here, `Act` stands for a finding that has become worse.
+    acknowledgement_timers: BTreeMap<Acknowledgement, CauseTimer>,
     /// A new leader does not know that a node which is away was drained.
     drained: BTreeSet<String>,
     had_quorum: bool,
@@ -80,16 +87,28 @@ impl AlertTracker {
             .filter(|node| node.draining || (!node.reachable && self.drained.contains(&node.name)));
         self.drained = drained.map(|node| node.name.clone()).collect();
 
-        let with_rule = status
-            .findings()
-            .into_iter()
-            .filter(|finding| AlertRule::named(finding.kind.name()).is_some());
-        self.findings = with_rule
-            .map(|finding| ((finding.kind.name().into(), finding.subject.clone()), finding))
+        let findings = status.all_findings();
+        self.time_acknowledgements(status, &findings, elapsed_s);
+        // The most urgent finding of a cause comes last, and so stays.
+        let by_cause = findings.into_iter().rev().map(|finding| {
+            (
+                (finding.kind.name().into(), finding.common_subject().into()),
+                finding,
+            )
+        });
+        let (known, others): (BTreeMap<_, _>, _) =
+            by_cause.partition(|(_, finding)| status.is_acknowledged(finding));
+        self.acknowledged = known
+            .into_keys()
+            .filter(|cause| !others.contains_key(cause))
             .collect();
+        self.findings = others;
         let open: BTreeSet<_> = open.map(cause_of).collect();
         for cause in open.iter().chain(self.findings.keys()) {
-            self.timers.entry(cause.clone()).or_default();
+            self.timers.entry(cause.clone()).or_insert_with(|| CauseTimer {
+                began_s: (!open.contains(cause)).then_some(now_s),
+                ..CauseTimer::default()
+            });
         }
         self.timers.retain(|cause, timer| {
             let found = self.findings.get(cause).map(|finding| finding.urgency);
@@ -99,6 +118,70 @@ impl AlertTracker {
             );
             timer.seen != Some(Urgency::Ok) || open.contains(cause)
         });
+    }
+
+    fn time_acknowledgements(&mut self, status: &Status, findings: &[Finding], elapsed_s: u64) {
+        let mut before = std::mem::take(&mut self.acknowledgement_timers);
+        for known in &status.alerts.acknowledgements {
+            let seen = match findings.iter().find(|finding| known.is_about(finding)) {
+                Some(finding) if known.covers(finding) => Some(Urgency::Look),
+                Some(_) => Some(Urgency::Act),
+                None => can_tell(status, &(known.name.clone(), known.subject.clone())).then_some(Urgency::Ok),
+            };
+            let mut timer = before.remove(known).unwrap_or_default();
+            timer.advance(seen, elapsed_s);
+            self.acknowledgement_timers.insert(known.clone(), timer);
+        }
+    }
+
+    /// Whether its finding is over, or has become worse.
+    pub(super) fn has_expired(&self, known: &Acknowledgement) -> bool {
+        self.acknowledgement_timers
+            .get(known)
+            .is_some_and(|timer| timer.seen == Some(Urgency::Act) || timer.absent_s >= CALM_S)
+    }
+
+    pub(super) fn is_acknowledged(&self, open: &OpenAlert) -> bool {
+        self.acknowledged.contains(&cause_of(open))
+    }
+
+    fn timer(&self, name: &str, subject: &str) -> Option<&CauseTimer> {
+        self.timers.get(&(name.into(), subject.into()))
+    }
+
+    /// Whether the event reports a problem that the last check has found, too.
+    pub(super) fn is_present(&self, event: &AlertEvent) -> bool {
+        event.urgency > Urgency::Ok
+            && self
+                .timer(&event.name, &event.subject)
+                .is_some_and(|timer| timer.seen >= Some(event.urgency))
+    }
+
+    /// Whether the event reports a problem that has gone, and whose end is about to be recorded.
+    pub(super) fn is_ending(&self, event: &AlertEvent, history: &AlertHistory) -> bool {
+        history
+            .open
+            .iter()
+            .any(|open| history.last_of(open) == Some(event))
+            && self
+                .timer(&event.name, &event.subject)
+                .is_some_and(|timer| timer.seen == Some(Urgency::Ok) && timer.absent_s < CALM_S)
+    }
+
+    /// For how long this node has had no majority. `None` while it has one.
+    pub(super) fn outage_s(&self) -> Option<u64> {
+        let timer = self.timer(FindingKind::NoQuorum.name(), "")?;
+        (timer.seen > Some(Urgency::Ok)).then_some(timer.present_s)
+    }
+
+    /// Time since the finding began. After a restart, only the wall clock of its event is left.
+    pub(super) fn age_s(&self, open: &OpenAlert, history: &AlertHistory, at_s: i64) -> u64 {
+        match self.timers.get(&cause_of(open)).and_then(|timer| timer.began_s) {
+            Some(began_s) => self.checked_s.saturating_sub(began_s),
+            None => history
+                .last_of(open)
+                .map_or(0, |event| at_s.saturating_sub(event.at_s).max(0).unsigned_abs()),
+        }
     }
 
     /// Whether a finding has begun or ended lately. Frequent checks then tell one long outage from several short ones.
@@ -112,8 +195,7 @@ impl AlertTracker {
     pub(super) fn due(&self, status: &Status, settings: &AlertSettings, at_s: i64) -> Vec<AlertEvent> {
         let due = |(cause, finding): (&AlertCause, &Finding)| {
             let (rule, timer) = (AlertRule::named(&cause.0)?, self.timers.get(cause)?);
-            let delay_s = settings.delay_s(rule);
-            let delay_s = match rule.kind {
+            let extended_s = |delay_s: u64| match rule.kind {
                 FindingKind::NoQuorum if status.node.draining => delay_s.max(PLANNED_WORK_S),
                 FindingKind::NoQuorum if !self.had_quorum => delay_s.saturating_mul(START_FACTOR),
                 FindingKind::NodeAway | FindingKind::NotMounted | FindingKind::DeviceFailed
@@ -123,15 +205,13 @@ impl AlertTracker {
                 }
                 _ => delay_s,
             };
-            (timer.present_s >= delay_s).then(|| AlertEvent {
+            let is_urgent = finding.urgency == Urgency::Act
+                && timer.urgent_s >= extended_s(settings.urgent_delay_s(&rule));
+            (is_urgent || timer.present_s >= extended_s(settings.delay_s(&rule))).then(|| AlertEvent {
                 at_s,
                 name: cause.0.clone(),
                 subject: cause.1.clone(),
-                urgency: if timer.urgent_s >= delay_s {
-                    finding.urgency
-                } else {
-                    Urgency::Look
-                },
+                urgency: if is_urgent { Urgency::Act } else { Urgency::Look },
                 text: finding.public_text().to_owned(),
                 advice: finding.advice.clone(),
                 command: finding.command.clone(),
@@ -153,14 +233,20 @@ impl AlertTracker {
             let calm_s = if rule.has_threshold() && is_repeat(history, open) {
                 REPEAT_S
             } else {
-                settings.delay_s(rule).min(CALM_S)
+                settings.delay_s(&rule).min(CALM_S)
             };
             (timer.seen == Some(Urgency::Ok) && timer.absent_s >= calm_s).then(|| AlertEvent {
                 at_s,
                 name: open.name.clone(),
                 subject: open.subject.clone(),
                 urgency: Urgency::Ok,
-                text: over_text(status, rule, &open.subject),
+                text: over_text(status, &rule, open, history)
+                    + &match rule.kind {
+                        FindingKind::NoQuorum => {
+                            outage_text(at_s, self.age_s(open, history, at_s), timer.absent_s)
+                        }
+                        _ => String::new(),
+                    },
                 advice: String::new(),
                 command: String::new(),
             })
@@ -175,7 +261,7 @@ fn cause_of(open: &OpenAlert) -> AlertCause {
 
 /// Whether the absence of a finding means that its cause is over. A worn device does not recover while its node is off.
 fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
-    let is_about_node = AlertRule::named(name).is_some_and(AlertRule::is_about_node);
+    let is_about_node = AlertRule::named(name).is_some_and(|rule| rule.is_about_node(subject));
     let node = status
         .cluster
         .nodes
@@ -202,11 +288,35 @@ fn is_repeat(history: &AlertHistory, open: &OpenAlert) -> bool {
         .is_some_and(|(began, ended)| began.at_s.abs_diff(ended.at_s) < REPEAT_S)
 }
 
-fn over_text(status: &Status, rule: &AlertRule, subject: &str) -> String {
-    if rule.is_about_node() && status.cluster.nodes.iter().all(|node| node.name != subject) {
+fn outage_text(now_s: i64, began_s_ago: u64, ended_s_ago: u64) -> String {
+    let [from_s, to_s] =
+        [began_s_ago.max(ended_s_ago), ended_s_ago].map(|ago_s| now_s.saturating_sub_unsigned(ago_s));
+    let show = |at_s| {
+        if day_number(from_s) == day_number(now_s) {
+            format_time(at_s, "%H:%M UTC")
+        } else {
+            shown_time(at_s)
+        }
+    };
+    format!(
+        " It reached no majority of the nodes from {} to {}.",
+        show(from_s),
+        show(to_s)
+    )
+}
+
+fn over_text(status: &Status, rule: &AlertRule, open: &OpenAlert, history: &AlertHistory) -> String {
+    let subject = open.subject.as_str();
+    if rule.is_about_node(subject) && status.cluster.nodes.iter().all(|node| node.name != subject) {
         return format!("{subject} has left the cluster.");
     }
-    rule.over.replace(
+    let Some(over) = rule.over else {
+        return format!(
+            "This has ended: {}",
+            history.last_of(open).map_or(&open.name, |event| &event.text)
+        );
+    };
+    over.replace(
         "{}",
         if subject.is_empty() {
             &status.node.name

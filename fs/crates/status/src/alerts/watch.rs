@@ -7,8 +7,10 @@ use bramble_cluster::client::wire::WireError;
 use raftstore::clock::Clock;
 
 use super::history::AlertHistory;
+use super::majority::is_left_to_others;
 use super::message::AlertMessage;
 use super::outbox::AlertOutbox;
+use super::rules::AlertRule;
 use super::sender::AlertSender;
 use super::settings::AlertSettings;
 use super::state::AlertState;
@@ -19,6 +21,8 @@ use crate::findings::FindingKind;
 
 const CHECK_INTERVAL_S: u64 = 20;
 const CHANGING_INTERVAL_S: u64 = 5;
+/// Probes hold back the alert about a lost majority for about this long, in case they fail where a message would pass.
+const PROBING_S_MAX: u64 = 600;
 const HEARTBEAT_INTERVAL_S: u64 = 300;
 const HEARTBEAT_RETRY_S: u64 = 60;
 /// A home connection drops for a moment now and then. `status` reports the heartbeat after this many failures in a row.
@@ -38,6 +42,7 @@ pub struct AlertWatch {
 impl AlertWatch {
     #[must_use]
     pub fn new(state: Arc<AlertState>, sender: Arc<dyn AlertSender>, clock: Arc<dyn Clock>) -> Self {
+        state.majority.lock().kept_since_s = Some(clock.monotonic().as_secs());
         Self {
             state,
             sender,
@@ -82,18 +87,10 @@ impl AlertWatch {
 
     async fn record_and_send(&mut self, status: &Status) -> Result<AlertSettings, WireError> {
         let (settings, cluster) = (self.state.settings()?.value, self.state.cluster_history()?.value);
-        let (mut own, now_s) = (self.state.own_history(), self.clock.monotonic().as_secs());
+        let (own, now_s) = (self.state.own_history(), self.clock.monotonic().as_secs());
         self.tracker
             .observe(status, own.open.iter().chain(&cluster.open), now_s);
-
-        self.record(status, &settings, &mut own, |name| {
-            name == FindingKind::NoQuorum.name()
-        });
-        // Send before saving, because a hanging device may be why there is no quorum.
-        self.own_outbox
-            .send(&*self.sender, &settings, &mut own, status, now_s)
-            .await;
-        self.state.set_own_history(own).await;
+        self.watch_majority(status, &settings, own, now_s).await;
 
         let leads = status.cluster.quorum && status.cluster.leader.as_ref() == Some(&status.node.name);
         if leads
@@ -105,17 +102,71 @@ impl AlertWatch {
         Ok(settings)
     }
 
+    async fn watch_majority(
+        &mut self,
+        status: &Status,
+        settings: &AlertSettings,
+        mut own: AlertHistory,
+        now_s: u64,
+    ) {
+        if let Some((outage_s, rule)) = self
+            .tracker
+            .outage_s()
+            .zip(AlertRule::named(FindingKind::NoQuorum.name()))
+        {
+            let delay_s = settings.delay_s(&rule);
+            if outage_s >= delay_s {
+                self.state.majority.lock().kept_since_s = Some(now_s);
+            }
+            if (delay_s / 2..delay_s.saturating_add(PROBING_S_MAX)).contains(&outage_s) {
+                self.own_outbox.probe(&*self.sender, settings, &own, now_s).await;
+            }
+        }
+        let age_s = own
+            .open
+            .first()
+            .map(|open| self.tracker.age_s(open, &own, self.clock.wall().sec));
+        self.record(status, settings, &mut own, |name| {
+            name == FindingKind::NoQuorum.name()
+        });
+        if !own.open.is_empty() {
+            self.state.majority.lock().alerted_at_s = Some(now_s);
+        } else if age_s.is_some_and(|age_s| is_left_to_others(status, age_s)) {
+            own.withdraw_last_alert();
+        }
+        // Send before saving, because a hanging device may be why there is no quorum.
+        self.own_outbox
+            .send(&*self.sender, settings, &mut own, &self.tracker, status, now_s)
+            .await;
+        self.state.set_own_history(own).await;
+    }
+
     async fn lead(&mut self, status: &Status, settings: &AlertSettings, now_s: u64) -> Result<(), WireError> {
         let records = Arc::clone(&self.state.records);
         // A new leader may not have applied the last receipts of its predecessor yet.
         records.refresh().await?;
         let mut history = self.state.cluster_history()?;
+        let mut known = self.state.acknowledgements()?;
+        known.value.retain(|known| !self.tracker.has_expired(known));
+        known.commit(&*records).await?;
+        // An acknowledged alert closes without a message, so that a worse finding opens a new one.
+        history
+            .value
+            .open
+            .retain(|open| !self.tracker.is_acknowledged(open));
         self.record(status, settings, &mut history.value, |name| {
             name != FindingKind::NoQuorum.name()
         });
         history.commit(&*records).await?;
         self.cluster_outbox
-            .send(&*self.sender, settings, &mut history.value, status, now_s)
+            .send(
+                &*self.sender,
+                settings,
+                &mut history.value,
+                &self.tracker,
+                status,
+                now_s,
+            )
             .await;
         history.commit(&*records).await?;
         self.beat(status, settings, &mut history.value, now_s).await;

@@ -44,7 +44,13 @@ fn failing(backups: &BackupsStatus) -> Option<Finding> {
     };
     let advice = "Is the repository reachable, and does it have space? `bramble backup now` tries again";
     let finding = Finding::new(FindingKind::BackupFailing, "", format!("{text}: {error}"));
-    Some(finding.in_public(text).advise(advice).run("bramble backup now"))
+    Some(
+        finding
+            .about(&text)
+            .in_public(text)
+            .advise(advice)
+            .run("bramble backup now"),
+    )
 }
 
 fn overdue(status: &Status) -> Option<Finding> {
@@ -62,7 +68,8 @@ fn overdue(status: &Status) -> Option<Finding> {
         FindingKind::BackupOverdue,
         "",
         format!("There has been no backup of {} for {time}", names(late())),
-    );
+    )
+    .extent(late().count() as u64, 0);
     Some(match &backups.running_on {
         Some(node) => finding.advise(format!(
             "{node} still works on a backup. Is the connection to the repository too slow?"
@@ -95,12 +102,14 @@ fn damaged(backups: &BackupsStatus) -> Option<Finding> {
          `bramble backup to REPOSITORY`"
     );
     let finding = Finding::new(FindingKind::BackupUnproven, "", format!("{text}: {error}"));
-    Some(finding.in_public(text).advise(advice).run(command))
+    Some(finding.about(&text).in_public(text).advise(advice).run(command))
 }
 
 fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
     (!backups.warnings.is_empty()).then(|| {
         Finding::new(FindingKind::BackupUnproven, "", backups.warnings.join(" "))
+            .about("doubtful")
+            .extent(backups.warnings.len() as u64, 0)
             .in_public("The backup repository is locked, is on a node's own disk, or has a doubtful backup")
             .advise("`bramble backup now` checks again")
             .run("bramble backup now")
@@ -130,6 +139,7 @@ fn outside(backups: &BackupsStatus) -> Option<Finding> {
             "",
             format!("{text}: {}", backups.outside.join(", ")),
         )
+        .about(&backups.outside.concat())
         .in_public(text)
         .advise(advice)
     })

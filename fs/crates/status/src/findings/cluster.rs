@@ -90,7 +90,8 @@ pub(super) fn one_data_node(status: &Status) -> Option<Finding> {
         witness.name
     );
     Some(
-        Finding::new(FindingKind::TooFewNodes, "", text)
+        Finding::new(FindingKind::TooFewNodes, "", &text)
+            .about(&text)
             .advise(advice)
             .run("bramble token"),
     )
@@ -104,7 +105,8 @@ pub(super) fn too_small(status: &Status) -> Option<Finding> {
     };
     let advice = "With three nodes, one may fail: `bramble token` prints a token for another one";
     Some(
-        Finding::new(FindingKind::TooFewNodes, "", text)
+        Finding::new(FindingKind::TooFewNodes, "", &text)
+            .about(&text)
             .advise(advice)
             .run("bramble token"),
     )

@@ -1,21 +1,26 @@
 //! Something that an administrator should know.
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
 
 use crate::document::Urgency;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum FindingKind {
     NoQuorum,
     SecondCluster,
     DataUnreachable,
     NotMounted,
     NodeAway,
+    NodeUnstable,
     NodeJoining,
     NodeCopying,
     NodeDrained,
     NodeLeaving,
     NodeWarning,
+    ContainersCutOff,
+    VolumeShadowed,
     WitnessStandingIn,
     TooFewNodes,
     VersionDiffers,
@@ -26,6 +31,7 @@ pub enum FindingKind {
     DeviceFull,
     DeviceSlow,
     DeviceWorn,
+    FilesystemErrors,
     ChunksDamaged,
     DamageRepeated,
     FilesDamaged,
@@ -39,6 +45,10 @@ pub enum FindingKind {
 }
 
 impl FindingKind {
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        serde_json::from_value(name.into()).ok()
+    }
+
     /// Monitoring systems and the settings for alerts depend on these names, so they never change.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -48,11 +58,14 @@ impl FindingKind {
             Self::DataUnreachable => "data_unreachable",
             Self::NotMounted => "not_mounted",
             Self::NodeAway => "node_away",
+            Self::NodeUnstable => "node_unstable",
             Self::NodeJoining => "node_joining",
             Self::NodeCopying => "node_copying",
             Self::NodeDrained => "node_drained",
             Self::NodeLeaving => "node_leaving",
             Self::NodeWarning => "node_warning",
+            Self::ContainersCutOff => "containers_cut_off",
+            Self::VolumeShadowed => "volume_shadowed",
             Self::WitnessStandingIn => "witness_standing_in",
             Self::TooFewNodes => "too_few_nodes",
             Self::VersionDiffers => "version_differs",
@@ -63,6 +76,7 @@ impl FindingKind {
             Self::DeviceFull => "device_full",
             Self::DeviceSlow => "device_slow",
             Self::DeviceWorn => "device_worn",
+            Self::FilesystemErrors => "filesystem_errors",
             Self::ChunksDamaged => "chunks_damaged",
             Self::DamageRepeated => "damage_repeated",
             Self::FilesDamaged => "files_damaged",
@@ -99,6 +113,12 @@ pub struct Finding {
     pub command: String,
     #[serde(skip)]
     public_text: Option<String>,
+    #[serde(skip)]
+    pub(super) fingerprint: u32,
+    #[serde(skip)]
+    pub(super) extent: u64,
+    #[serde(skip)]
+    pub(super) extent_margin: u64,
 }
 
 impl Finding {
@@ -111,6 +131,9 @@ impl Finding {
             advice: String::new(),
             command: "bramble status".into(),
             public_text: None,
+            fingerprint: 0,
+            extent: 0,
+            extent_margin: 0,
         }
     }
 
@@ -135,10 +158,31 @@ impl Finding {
         self
     }
 
+    /// An acknowledgement ends when `extent` has grown by more than `margin`.
+    pub(super) fn extent(mut self, extent: u64, margin: u64) -> Self {
+        (self.extent, self.extent_margin) = (extent, margin);
+        self
+    }
+
+    /// An acknowledgement covers only the finding with this detail, which must be the same on all nodes.
+    pub(super) fn about(mut self, detail: &str) -> Self {
+        let hash = Sha256::digest(detail);
+        self.fingerprint = u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]);
+        self
+    }
+
     /// For a finding whose text quotes an error, which can contain paths or secrets.
     pub(super) fn in_public(mut self, text: impl Into<String>) -> Self {
         self.public_text = Some(sentence(text.into()));
         self
+    }
+
+    /// The subject on which all nodes agree. Of two nodes with different versions, each names the other.
+    pub(crate) fn common_subject(&self) -> &str {
+        match self.kind {
+            FindingKind::VersionDiffers => "",
+            _ => &self.subject,
+        }
     }
 
     /// The text without paths and secrets.

@@ -60,13 +60,19 @@ impl Status {
 
 fn low_voltage(node: &MemberStatus) -> Option<Finding> {
     let name = &node.name;
-    let text = match node.machine?.low_voltage_s_ago? {
+    let ago_s = node.machine?.low_voltage_s_ago?;
+    let dropped_at_s = node.machine?.clock_s.unsigned_abs().saturating_sub(ago_s);
+    let text = match ago_s {
         0 => format!("The voltage of {name} is too low"),
         LOW_VOLTAGE_REPORTED_S.. => return None,
         ago_s => format!("The voltage of {name} was too low {} ago", human_time(ago_s)),
     };
     let advice = "USB disks fail then. Use the Pi's official power supply, or give the disk a powered hub";
-    Some(Finding::new(FindingKind::LowVoltage, name, text).advise(advice))
+    Some(
+        Finding::new(FindingKind::LowVoltage, name, text)
+            .extent(dropped_at_s, CLOCK_DIFFERENCE_S_MAX)
+            .advise(advice),
+    )
 }
 
 /// A clock counts as right if most clocks agree with it. So of two that differ, both are named.
@@ -84,6 +90,7 @@ fn wrong_clock(node: &MemberStatus, nodes: &[MemberStatus]) -> Option<Finding> {
         format!("The clock of {name} is {difference} {direction} that of {other}, so files get wrong times");
     Some(
         Finding::new(FindingKind::ClockDiffers, name, text)
+            .extent(own_s.abs_diff(other_s), own_s.abs_diff(other_s))
             .advise(CLOCK_ADVICE)
             .run("timedatectl"),
     )

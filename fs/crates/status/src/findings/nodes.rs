@@ -7,6 +7,10 @@ use super::devices::unrepaired;
 use super::finding::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 
+/// The first words of two warnings. Nodes of all versions send their warnings as plain text.
+const CUT_OFF_WORDS: &str = "these containers cannot use the filesystem";
+const SHADOWED_WORDS: &str = "Docker has volumes on this machine's own disk";
+
 pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
     if node.reachable {
         return None;
@@ -122,7 +126,11 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     if vitals.files_damaged > 0 {
         let text = format!("{name} has found damaged files of which no node has a good copy");
         let advice = "Restore them from a backup. `bramble status` says how to find them";
-        findings.push(Finding::new(FindingKind::FilesDamaged, name, text).advise(advice));
+        findings.push(
+            Finding::new(FindingKind::FilesDamaged, name, text)
+                .extent(vitals.files_damaged, 0)
+                .advise(advice),
+        );
     }
     // The status has the rest about this node itself, even if its daemon is too old for vitals.
     if node.id == status.node.id {
@@ -136,7 +144,7 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
         vitals
             .warnings
             .iter()
-            .map(|text| warning(name, &format!("On {name}, {text}"))),
+            .map(|text| warning(name, &format!("On {name}, "), text)),
     );
     findings
 }
@@ -146,15 +154,48 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
     let of_node = status
         .warnings
         .iter()
-        .map(move |text| warning(name, text).urgent_if(has_stopped));
+        .map(move |text| warning(name, "", text).urgent_if(has_stopped));
     let others = status
         .volume_warnings
         .iter()
         .cloned()
         .chain(status.scrub_problem());
-    of_node.chain(others.map(|text| warning(name, &text)))
+    of_node.chain(others.map(|text| warning(name, "", &text)))
 }
 
-fn warning(name: &str, text: &str) -> Finding {
-    Finding::new(FindingKind::NodeWarning, name, text).in_public(format!("{name} has a warning"))
+fn warning(name: &str, prefix: &str, text: &str) -> Finding {
+    let (kind, public) = if text.starts_with(CUT_OFF_WORDS) {
+        (
+            FindingKind::ContainersCutOff,
+            format!("Containers on {name} cannot use the filesystem until they are restarted"),
+        )
+    } else if text.starts_with(SHADOWED_WORDS) {
+        (
+            FindingKind::VolumeShadowed,
+            format!("Containers on {name} may write to a local volume in place of the cluster's"),
+        )
+    } else {
+        (FindingKind::NodeWarning, format!("{name} has a warning"))
+    };
+    Finding::new(kind, name, format!("{prefix}{text}"))
+        .in_public(public)
+        .about(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warnings_about_containers_begin_with_the_known_words() {
+        for (source, words) in [
+            (include_str!("../../../docker/src/cut_off.rs"), CUT_OFF_WORDS),
+            (
+                include_str!("../../../docker/src/local_volumes.rs"),
+                SHADOWED_WORDS,
+            ),
+        ] {
+            assert!(source.contains(&format!("\"{words}")), "{words}");
+        }
+    }
 }

@@ -47,6 +47,7 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
     );
     Some(
         finding
+            .extent(volume.is_full().into(), 0)
             .advise(format!("Delete files in it, or run `{command}`"))
             .run(command),
     )
@@ -67,6 +68,7 @@ pub(super) fn given_up(shortage: SnapshotShortage) -> Option<Finding> {
     let advice = "Keep more room on the devices. `bramble volume ls` shows the snapshots that are left";
     Some(
         Finding::new(FindingKind::SnapshotsGivenUp, "", text)
+            .extent(shortage.removed_at_s.unwrap_or(0).unsigned_abs(), 0)
             .advise(advice)
             .run("bramble volume ls"),
     )

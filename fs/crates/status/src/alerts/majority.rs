@@ -1,0 +1,46 @@
+//! Decides which node reports a lost majority afterwards, if no message could leave during the outage.
+
+use serde::{Deserialize, Serialize};
+
+use crate::document::Status;
+
+/// Durations, because the clocks of the nodes can differ.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MajorityReport {
+    /// Time since the daemon has started, or has lacked a majority for the delay of the alert.
+    pub kept_s: u64,
+    /// Time since the node last had an open alert about its majority.
+    pub alerted_s_ago: Option<u64>,
+}
+
+/// The source of a [`MajorityReport`], by the monotonic clock.
+#[derive(Default)]
+pub(super) struct MajorityTimes {
+    pub(super) kept_since_s: Option<u64>,
+    pub(super) alerted_at_s: Option<u64>,
+}
+
+impl MajorityTimes {
+    pub(super) fn report(&self, now_s: u64) -> MajorityReport {
+        let ago_s = |at_s| now_s.saturating_sub(at_s);
+        MajorityReport {
+            kept_s: self.kept_since_s.map_or(0, ago_s),
+            alerted_s_ago: self.alerted_at_s.map(ago_s),
+        }
+    }
+}
+
+/// If the others kept their majority, `node_away` covers the outage. Otherwise the first node that noticed it reports it.
+pub(super) fn is_left_to_others(status: &Status, began_s_ago: u64) -> bool {
+    let others = status
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| node.id != status.node.id);
+    let mut reports = others.filter_map(|node| Some((node.id, node.vitals.as_ref()?.majority)));
+    reports.any(|(id, report)| {
+        let has_noticed = report.alerted_s_ago.is_some_and(|ago_s| ago_s < began_s_ago);
+        report.kept_s > began_s_ago || (has_noticed && id < status.node.id)
+    })
+}
