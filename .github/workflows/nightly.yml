@@ -42,7 +42,7 @@ jobs:
           apt-get update
           apt-get install -y --no-install-recommends ca-certificates git
           git config --system safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0
       - name: Choose the small WordPress, because the large one needs 35 GB
@@ -50,13 +50,13 @@ jobs:
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
       - name: Install micromamba, which fetches the S3 server and Traefik
         if: matrix.command == 'full backups' || matrix.command == 'full traefik'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: scripts/test ${{ matrix.command }}
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.command }} ${{ github.run_attempt }}
           path: |

@@ -13,7 +13,7 @@ jobs:
   dependencies:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check advisories licenses sources
@@ -29,14 +29,14 @@ jobs:
           apt-get update
           apt-get install -y --no-install-recommends ca-certificates git
           git config --system safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: Compare the tag with Cargo.toml and CHANGELOG.md
         run: |
           . scripts/lib.sh
           [ "$GITHUB_REF_NAME" = "v$(program_version)" ] || die "the tag of this commit must be v$(program_version)"
           check_changelog
       - run: scripts/package amd64 arm64
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: target/packages/*.deb
@@ -50,14 +50,14 @@ jobs:
       options: --privileged
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v7
         with:
           name: packages
           path: target/packages
       - run: BRAMBLE_TEST_ARM64_PACKAGE=$(ls target/packages/*_arm64.deb) scripts/test full guests arm64
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: arm64 guests ${{ github.run_attempt }}
           path: target/test-logs
@@ -70,12 +70,12 @@ jobs:
       contents: write
       pages: read
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v7
         with:
           name: packages
           path: target/packages
-      - uses: actions/configure-pages@v5
+      - uses: actions/configure-pages@v6
         id: pages
       - run: sudo apt-get update && sudo apt-get install -y apt-utils gnupg
       - name: Get the earlier versions from the branch apt
@@ -94,7 +94,7 @@ jobs:
         run: |
           echo "${APT_SIGNING_KEY:?add this secret as CONTRIBUTING.md describes}" | gpg --batch --import
           scripts/release --url "$REPOSITORY" --key "Bramble releases" target/packages/*.deb
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/repository
       - name: Save the repository in the branch apt
@@ -112,4 +112,4 @@ jobs:
       pages: write
     environment: github-pages
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5

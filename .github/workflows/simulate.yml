@@ -13,5 +13,5 @@ jobs:
       image: debian:12
     timeout-minutes: 330
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: BRAMBLE_PROFILE=simulation scripts/simulate --minutes 270 --failures 10

@@ -21,11 +21,11 @@ jobs:
       matrix:
         part: [quick, rest]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: scripts/test ${{ matrix.part }}
       # Also after a success, because a test may have passed only in its second attempt.
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-logs-${{ matrix.part }}-${{ github.run_attempt }}
           path: target/test-logs
