@@ -5,11 +5,11 @@
 #   ansible-playbook -i inventory.yml bramble.yml
 #
 # You can set these variables for all machines or for single ones. inventory.example.yml has examples.
-# Defaults are in brackets.
+# Defaults are in brackets. An empty variable has its default, except for bramble_data.
 #
 #   bramble_apt_url    address of the apt repository from which to install the package
 #   bramble_deb        package file on this machine. Leave out both if the package is already installed
-#   bramble_address    address at which the other nodes reach the machine [ansible_host]
+#   bramble_address    address at which the other nodes reach the machine [ansible_host, or its name]
 #   bramble_name       name of the node [inventory_hostname]. Use the machine's host name, as Docker does
 #   bramble_vip        virtual address that is always on a healthy node, such as 192.168.1.100/24.
 #                      Installs keepalived if bramble_apt_url or bramble_deb is set
@@ -17,7 +17,7 @@
 #                      For an existing node, first run `bramble node set`
 #   bramble_disk       partition or disk for the store. A disk with data is an error
 #   bramble_yes_erase  true if the disk may be erased although it has data
-#   bramble_options    list of other options for `bramble bootstrap`
+#   bramble_options    other options for `bramble bootstrap`: a list, or words without quotes
 #   bramble_store      store [/var/lib/bramble/store]. The package's systemd unit works only with the default
 #   bramble_program    program [bramble]
 #
@@ -31,51 +31,69 @@
   any_errors_fatal: true
   become: true
   vars: &vars
-    program: "{{ bramble_program | default('bramble') }}"
-    store: "{{ bramble_store | default('/var/lib/bramble/store') }}"
-    port: 7400
-    options: >-
-      {{ ['--name', bramble_name | default(inventory_hostname), '--store', store]
-      + (['--vip', bramble_vip] if bramble_vip is defined else [])
-      + (['--data', bramble_data] if bramble_data is defined else [])
-      + (['--disk', bramble_disk] if bramble_disk is defined else [])
-      + (['--yes-erase', bramble_disk] if bramble_disk is defined and (bramble_yes_erase | default(false) | bool) else [])
-      + bramble_options | default([]) }}
+    program: "{{ bramble_program | default('bramble', true) }}"
+    store: "{{ bramble_store | default('/var/lib/bramble/store', true) }}"
+    apt_url: "{{ bramble_apt_url | default('', true) | trim }}"
+    package_file: "{{ bramble_deb | default('', true) | trim }}"
+    vip: "{{ bramble_vip | default('', true) | trim }}"
+    disk: "{{ bramble_disk | default('', true) | trim }}"
+    data_role: "{{ bramble_data | default('') | trim | lower }}"
+    other_options: "{{ bramble_options | default([], true) }}"
     # Messages of `bramble bootstrap` that report a change.
     changes: >-
       joined the cluster|first node of a new|joining the Swarm as|making a |removing the dead|and started|is started|now and
       at each boot|is written
   tasks:
+    # Ansible reads an empty value in YAML and `None` in an INI file alike. Only the second means a witness.
+    - name: Check bramble_data
+      ansible.builtin.fail:
+        msg: Set bramble_data to all or none, in lower case, or remove it.
+      when: bramble_data | default('') is none or data_role not in ['', 'all', 'none']
+
+    # A task with no_log would hide a mistake in the inventory.
+    - name: Read the inventory
+      ansible.builtin.set_fact:
+        bramble_listen: "{{ bramble_address | default(ansible_host, true) | default(inventory_hostname, true) | trim }}"
+        bramble_keeps_data: "{{ data_role != 'none' }}"
+        bramble_token_command: ["{{ program }}", token, --store, "{{ store }}"]
+        bramble_command: >-
+          {{ [program, 'bootstrap', '--name', bramble_name | default(inventory_hostname, true) | trim, '--store', store]
+          + (['--vip', vip] if vip else [])
+          + (['--data', data_role] if data_role else [])
+          + (['--disk', disk] if disk else [])
+          + (['--yes-erase', disk] if disk and (bramble_yes_erase | default(false, true) | bool) else [])
+          + (other_options.split() if other_options is string else other_options) }}
+
     - name: Add the apt repository
       ansible.builtin.get_url:
-        url: "{{ bramble_apt_url }}/bramble.sources"
+        url: "{{ apt_url }}/bramble.sources"
         dest: /etc/apt/sources.list.d/bramble.sources
         mode: "0644"
-      when: bramble_apt_url is defined
+      when: apt_url != ''
 
     - name: Install the package from the repository
       ansible.builtin.apt:
         name: bramble
         update_cache: true
-      when: bramble_apt_url is defined
+      when: apt_url != ''
 
     - name: Copy the package
       ansible.builtin.copy:
-        src: "{{ bramble_deb }}"
-        dest: "/var/cache/{{ bramble_deb | basename }}"
+        src: "{{ package_file }}"
+        dest: "/var/cache/{{ package_file | basename }}"
         mode: "0644"
-      when: bramble_deb is defined
+      when: package_file != ''
 
     - name: Install the package
       ansible.builtin.apt:
-        deb: "/var/cache/{{ bramble_deb | basename }}"
-      when: bramble_deb is defined
+        deb: "/var/cache/{{ package_file | basename }}"
+      when: package_file != ''
 
     - name: Install keepalived
       ansible.builtin.apt:
         name: keepalived
         install_recommends: false
-      when: bramble_vip is defined and (bramble_apt_url is defined or bramble_deb is defined)
+      when: vip != '' and (apt_url != '' or package_file != '')
 
     # This does not find a store on a disk that is not mounted yet. The playbook then treats the machine as
     # new, and `bramble bootstrap` finds the store.
@@ -83,10 +101,6 @@
       ansible.builtin.stat:
         path: "{{ store }}/identity"
       register: bramble_found
-
-    - name: Note which machines keep data
-      ansible.builtin.set_fact:
-        bramble_keeps_data: "{{ bramble_data | default('all') | lower != 'none' }}"
 
 - name: Start the machines that have a store, or the first machine of a new cluster
   hosts: bramble
@@ -110,9 +124,7 @@
     # runs.
     - name: Bootstrap
       ansible.builtin.command:
-        argv: >-
-          {{ [program, 'bootstrap'] + options
-          + ([] if bramble_found.stat.exists else ['--listen', bramble_address | default(ansible_host)]) }}
+        argv: "{{ bramble_command + ([] if bramble_found.stat.exists else ['--listen', bramble_listen]) }}"
       when: inventory_hostname in bramble_seeds
       register: bramble_done
       changed_when: bramble_done.stdout is search(changes)
@@ -136,11 +148,7 @@
   tasks: &join
     - name: Create a join token for each machine
       ansible.builtin.command:
-        argv:
-          - "{{ hostvars[bramble_seeds[0]].bramble_program | default('bramble') }}"
-          - token
-          - --store
-          - "{{ hostvars[bramble_seeds[0]].bramble_store | default('/var/lib/bramble/store') }}"
+        argv: "{{ hostvars[bramble_seeds[0]].bramble_token_command }}"
       delegate_to: "{{ bramble_seeds[0] }}"
       when: joins
       register: bramble_made
@@ -150,15 +158,13 @@
     - name: Pass the token to the machine
       ansible.builtin.set_fact:
         bramble_token: "{{ bramble_made.stdout }}"
-        bramble_peer: >-
-          {{ hostvars[bramble_seeds[0]].bramble_address | default(hostvars[bramble_seeds[0]].ansible_host) }}:{{ port }}
       when: joins
       no_log: true
 
     - name: Bootstrap
       ansible.builtin.command:
         argv: >-
-          {{ [program, 'bootstrap'] + options + ['--listen', bramble_address | default(ansible_host), '--peer', bramble_peer,
+          {{ bramble_command + ['--listen', bramble_listen, '--peer', hostvars[bramble_seeds[0]].bramble_listen,
           '--token-file', '-'] }}
         # Other users of the machine could see an argument.
         stdin: "{{ bramble_token }}"

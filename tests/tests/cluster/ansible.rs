@@ -46,21 +46,23 @@ fn inventory(cluster: &Cluster) -> std::path::PathBuf {
     path
 }
 
+fn playbook(inventory: &Path) -> Command {
+    let mut command = Command::new("ansible-playbook");
+    command
+        .args(["-vv", "-i"])
+        .arg(inventory)
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/ansible/bramble.yml"))
+        .env("ANSIBLE_NOCOLOR", "1")
+        .env("ANSIBLE_LOCAL_TEMP", inventory.with_file_name("temp"))
+        .env("ANSIBLE_REMOTE_TEMP", inventory.with_file_name("temp"))
+        .env("ANSIBLE_HOME", inventory.with_file_name("home"));
+    command
+}
+
 /// Runs the playbook. Returns the number of changes on each host, and the output.
 fn play(cluster: &Cluster, inventory: &Path) -> (Vec<u32>, String) {
-    let playbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/ansible/bramble.yml");
     let begun = Instant::now();
-    let output = Command::new("ansible-playbook")
-        .arg("-vv")
-        .arg("-i")
-        .arg(inventory)
-        .arg(playbook)
-        .env("ANSIBLE_NOCOLOR", "1")
-        .env("ANSIBLE_LOCAL_TEMP", cluster.local_dir("ansible-temp"))
-        .env("ANSIBLE_REMOTE_TEMP", cluster.local_dir("ansible-temp"))
-        .env("ANSIBLE_HOME", cluster.local_dir("ansible-home"))
-        .output()
-        .unwrap();
+    let output = playbook(inventory).output().unwrap();
     for node in cluster.nodes() {
         let pid = fs::read_to_string(node.store.join("run.pid")).unwrap_or_default();
         if let Ok(pid) = pid.trim().parse() {
@@ -132,4 +134,36 @@ fn the_playbook_begins_repeats_and_replaces() {
         let healthy = |node: &bramble_tests::Node| node.cli(&["health"]).status.success();
         cluster.nodes().iter().all(healthy).then_some(())
     });
+}
+
+#[test]
+fn inventories_as_people_write_them() {
+    for (first, peer) in [
+        (json!(null), "a.invalid"),
+        (json!({"ansible_host": "2001:db8::11"}), "2001:db8::11"),
+        (json!({"bramble_address": "192.0.2.1:7500 "}), "192.0.2.1:7500"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let [program, calls, store, inventory] =
+            ["program", "program.calls", "store", "inventory.yml"].map(|name| dir.path().join(name));
+        fs::write(&program, "#!/bin/sh\necho \"$*\" >>\"$0.calls\"\n").unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let variables = json!({
+            "ansible_connection": "local",
+            "ansible_python_interpreter": "/usr/bin/python3",
+            "ansible_become": false,
+            "bramble_program": program,
+            "bramble_store": store,
+            "bramble_vip": null,
+            "bramble_disk": "",
+            "bramble_options": "--no-swarm",
+        });
+        let group = json!({"bramble": {"hosts": {"a.invalid": first, "b.invalid": null}, "vars": variables}});
+        fs::write(&inventory, group.to_string()).unwrap();
+        let output = playbook(&inventory).output().unwrap();
+        assert!(output.status.success(), "{}", describe(&output));
+        let calls = fs::read_to_string(calls).unwrap();
+        let join = format!("/store --no-swarm --listen b.invalid --peer {peer} --token-file -\n");
+        assert!(calls.contains(&join), "{calls}");
+    }
 }
