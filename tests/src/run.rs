@@ -9,12 +9,14 @@ use crate::assert_in_time;
 /// The exit status of timeout(1) when its limit has passed.
 const TIMED_OUT: i32 = 124;
 /// The words with which programs report their own time limits.
-const TIME_LIMIT_MESSAGES: [&str; 7] = [
+const TIME_LIMIT_MESSAGES: [&str; 9] = [
     // Bramble's commands.
     "did not answer within",
     "no answer within",
     "is not healthy after",
     "the filesystem does not answer",
+    "no majority confirms a leader",
+    "Programs that use the files wait",
     // scripts/demo and scripts/drill.
     "not all are ready after",
     "timed out while waiting for",

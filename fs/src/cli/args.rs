@@ -3,15 +3,18 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bramble_base::human::parse::{self, ValueError};
+use bramble_base::human::parse;
+use bramble_daemon::process::variables::parse_wait_limit;
 use bramble_data_dir::address::NodeAddress;
 use bramble_docker::PluginSocket;
 use clap::{Parser, Subcommand};
 
 use super::alert::AlertArgs;
 use super::backup::BackupArgs;
+use super::events::EventsArgs;
 use super::rekey::RekeyArgs;
 use super::token::TokenCommand;
+use super::top::TopArgs;
 use super::undelete::UndeleteArgs;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
@@ -73,6 +76,7 @@ pub(super) enum Command {
     Card(CardArgs),
     Backup(BackupArgs),
     Undelete(UndeleteArgs),
+    Top(TopArgs),
     /// Do the backup run that this node has claimed. The daemon runs this command.
     #[command(hide = true)]
     BackupWorker {
@@ -118,6 +122,18 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Show what fills the devices, and how much more fits.
+    ///
+    /// The first line is the answer. The tables show the parts of each device, and the largest volumes with
+    /// their growth.
+    Df {
+        #[command(flatten)]
+        store: StoreArg,
+        /// Print all figures and all volumes as JSON, for programs.
+        #[arg(long)]
+        json: bool,
+    },
+    Events(EventsArgs),
     /// Print a join token, which admits one node to the cluster. Or list or remove tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -156,11 +172,11 @@ pub(super) enum Command {
         #[command(flatten)]
         docker: DockerArgs,
     },
-    /// Write keepalived's configuration, so that a virtual IP address is always on a healthy node.
+    /// Configure keepalived, so that a virtual IP address is always on a healthy node.
     ///
     /// Run the command on every node, with the same address. Then reload keepalived.
     Vip(VipArgs),
-    /// Prepare this node for a shutdown: move leadership and the virtual address to other nodes.
+    /// Prepare this node for a shutdown: hand over leadership and the virtual address.
     ///
     /// The data stays on the node, and the files stay available there. The node stays drained after a
     /// restart, until you run `bramble drain --undo`.
@@ -190,9 +206,9 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: AlertArgs,
     },
-    /// Show the progress of the scrub, which reads all data of this node every few days to find damage.
+    /// Show the progress of the scrub, which looks for damaged data.
     ///
-    /// The node repairs damaged data from other nodes.
+    /// The scrub reads all data of this node every few days. The node repairs damaged data from other nodes.
     Scrub {
         #[command(flatten)]
         store: StoreArg,
@@ -203,7 +219,7 @@ pub(super) enum Command {
         #[arg(long, hide = true, conflicts_with = "now")]
         status: bool,
     },
-    /// Restart the cluster from this node alone, after the majority of the nodes was lost for good.
+    /// Restart the cluster from this node alone, after most nodes were lost for good.
     ///
     /// All other nodes are removed from the cluster, and what only they have is lost. The command first shows
     /// how recent this node's data is and what is missing, and asks you to confirm.
@@ -287,8 +303,9 @@ pub(super) enum Command {
     Wait {
         #[command(flatten)]
         store: StoreArg,
-        /// Wait at most this long, for example 10m. `no` does not wait [default: without a limit].
-        #[arg(long, value_name = "TIME", env = "BRAMBLE_DOCKER_WAIT", value_parser = wait_limit)]
+        /// Wait at most this long, for example 10m. `no` does not wait, and `none` sets no limit [default: the variable
+        /// BRAMBLE_DOCKER_WAIT, or none].
+        #[arg(long, value_name = "TIME", value_parser = parse_wait_limit)]
         limit: Option<Duration>,
         /// Only print the limit, in the form that timeout(1) takes.
         #[arg(long, hide = true)]
@@ -367,23 +384,13 @@ pub(super) enum NodeCommand {
     },
 }
 
-/// Parses a duration, or `no` for none.
-fn wait_limit(text: &str) -> Result<Duration, ValueError> {
-    match parse::trim(text) {
-        // The variable is set, but has no value.
-        "" => Ok(Duration::MAX),
-        text if parse::boolean(text) == Ok(false) => Ok(Duration::ZERO),
-        text => parse::duration(text),
-    }
-}
-
 /// The limit of `bramble wait` as an argument of timeout(1), which knows fewer spellings.
-pub(super) fn timeout_argument(limit: Option<Duration>) -> String {
+pub(super) fn timeout_argument(limit: Duration) -> String {
     match limit {
-        None | Some(Duration::MAX) => "infinity".into(),
+        Duration::MAX => "infinity".into(),
         // For timeout(1), 0 means no limit.
-        Some(Duration::ZERO) => "0.001".into(),
-        Some(limit) => limit.as_secs().to_string(),
+        Duration::ZERO => "0.001".into(),
+        limit => limit.as_secs().to_string(),
     }
 }
 
@@ -398,9 +405,21 @@ mod tests {
     }
 
     #[test]
+    fn the_help_lists_each_visible_command_once() {
+        let help = crate::cli::help::grouped(Cli::command())
+            .render_help()
+            .to_string();
+        for command in Cli::command().get_subcommands() {
+            let lines = help.matches(&format!("\n  {} ", command.get_name())).count();
+            assert_eq!(lines, usize::from(!command.is_hide_set()), "{command}");
+        }
+        assert!(help.lines().all(|line| line.len() <= 100), "{help}");
+    }
+
+    #[test]
     fn both_waits_of_docker_get_the_same_limit() {
         for (typed, argument) in [("10 min", "600"), ("1", "1"), ("No", "0.001"), ("", "infinity")] {
-            assert_eq!(timeout_argument(Some(wait_limit(typed).unwrap())), argument);
+            assert_eq!(timeout_argument(parse_wait_limit(typed).unwrap()), argument);
         }
     }
 }

@@ -4,15 +4,19 @@ mod alert;
 mod args;
 mod backup;
 mod demo;
+mod df;
 #[cfg(test)]
 mod documented;
 mod drain;
+mod events;
 mod generate;
+mod help;
 mod node;
 mod parent;
 mod recover;
 mod rekey;
 mod token;
+mod top;
 mod trusted_dir;
 mod undelete;
 mod upgrade;
@@ -31,7 +35,7 @@ use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_docker::{PluginSocket, describe};
 use bramble_fuse::{notify_process, replay_process};
 use bramble_status::Urgency;
-use clap::Parser;
+use clap::{CommandFactory as _, FromArgMatches as _};
 use raftstore::disk::RealDisk;
 
 use self::args::{Cli, Command, NodeCommand};
@@ -40,26 +44,27 @@ use crate::command::runtime::Runtime;
 use crate::command::store_arg::store_option;
 use crate::command::token::TokenSource;
 use crate::command::{CommandResult, text};
-use crate::{bootstrap, import, vip};
+use crate::{bootstrap, import, output, vip};
 
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
     bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
-    let cli = Cli::parse();
+    let matches = help::grouped(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let (outcome, failure) = match cli.command {
         Command::Status {
             store,
             verbose,
             json: false,
-        } => match node::status(&store, verbose) {
+        } => match node::status(&store, verbose).and_then(|urgency| output::check().map(|()| urgency)) {
             Ok(urgency) => return urgency.exit_status().into(),
             // Exit status 1 would mean that the files can be used.
             Err(why) => (Err(why), Urgency::Act.exit_status().into()),
         },
         command => (dispatch(command), ExitCode::FAILURE),
     };
-    match outcome {
+    match outcome.and_then(|()| output::check()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
             daemon::process::logging::print_error(&format!("bramble: {message}"));
@@ -77,6 +82,7 @@ fn dispatch(command: Command) -> CommandResult {
             token,
             data,
         } => join(make, &peer, &token, data),
+        Command::Events(args) => events::run(&args),
         Command::Backup(args) => backup::run(args),
         Command::BackupWorker { store, run, start } => backup::work(&store, run, start),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
@@ -88,6 +94,7 @@ fn dispatch(command: Command) -> CommandResult {
             docker_plugin,
         } => run(&store, die_with_parent, docker_plugin),
         Command::Status { store, .. } => node::print_status_json(&store),
+        Command::Df { store, json } => df::df(&store, json),
         Command::Token {
             command: Some(command),
             ..
@@ -138,6 +145,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Alert { command } => alert::run(command),
         Command::Vip(args) => vip::vip(args),
         Command::Drain { store, undo, swarm } => drain::drain(&store, undo, swarm),
+        Command::Top(args) => top::run(&args),
         Command::Undelete(args) => undelete::run(&args),
         Command::Upgrade { store } => upgrade::upgrade(&store),
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
@@ -179,10 +187,10 @@ fn dispatch(command: Command) -> CommandResult {
             print_limit: true,
             ..
         } => {
-            println!("{}", args::timeout_argument(limit));
+            println!("{}", args::timeout_argument(node::wait_limit(limit)));
             Ok(())
         }
-        Command::Wait { store, limit, .. } => node::wait(&store, limit),
+        Command::Wait { store, limit, .. } => node::wait(&store, node::wait_limit(limit)),
         Command::Import(args) => import::run(&args),
         Command::Demo { dir } => demo::demo(dir.as_deref()),
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_daemon::offline::set_address::{self, ChangedAddress};
+use bramble_daemon::process::variables;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::layout::{Identity, Layout, StoreError};
 use bramble_data_dir::memory_dir::served_layout;
@@ -17,7 +18,7 @@ use raftstore::disk::RealDisk;
 use tokio::time::Instant;
 
 use crate::command::admin::{
-    TIMEOUT, ask, ask_within, check_health, fetch_status, is_healthy, new_token, parsed_status,
+    TIMEOUT, ask, ask_within, explained_health, fetch_status, is_healthy, new_token, parsed_status,
 };
 use crate::command::daemon_error::DaemonError;
 use crate::command::new_node::DataRole;
@@ -169,10 +170,20 @@ pub(super) fn scrub(store: &Path, now: bool) -> CommandResult {
 /// Between two checks of [`wait`].
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Docker cannot start if [`wait`] fails, so a wrong variable gives only a warning.
+pub(super) fn wait_limit(given: Option<Duration>) -> Duration {
+    given
+        .map_or_else(variables::docker_wait, Ok)
+        .unwrap_or_else(|error| {
+            eprintln!("WARNING: {error}");
+            Duration::MAX
+        })
+}
+
 /// Waits until the node of `store` is healthy. Services that need the filesystem should not start before.
 /// After `limit`, or if the node can never become healthy, the command succeeds with a warning: then other
 /// services of this machine can start.
-pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
+pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
     let identity = served_layout(store).identity();
     let exists = identity.try_exists();
     if !exists.map_err(|error| StoreError::io(&identity, error).to_string())? {
@@ -183,19 +194,19 @@ pub(super) fn wait(store: &Path, limit: Option<Duration>) -> CommandResult {
     let begun = Instant::now();
     let mut last_reason = String::new();
     runtime.block_on(async {
-        while let Err(error) = check_health(store).await {
+        while let Err(error) = explained_health(store).await {
             let why = error.to_string();
             if matches!(error, DaemonError::Removed(_)) {
                 println!("WARNING: not waiting for the filesystem: {why}");
                 return;
             }
-            if let Some(limit) = limit.filter(|limit| begun.elapsed() >= *limit) {
+            if begun.elapsed() >= limit {
                 println!("WARNING: the filesystem is not ready after {} s: {why}", limit.as_secs());
                 return;
             }
             if why != last_reason {
                 println!("waiting: {why}");
-                if last_reason.is_empty() && limit.is_none() {
+                if last_reason.is_empty() && limit == Duration::MAX {
                     println!(
                         "To start Docker without the filesystem, set BRAMBLE_DOCKER_WAIT=no in /etc/bramble/environment, \
                          and run `systemctl restart docker`"

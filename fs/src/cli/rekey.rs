@@ -21,7 +21,7 @@ use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::{CommandResult, text, token};
 
-/// Replace the cluster's keys, so that a stolen machine or a lost card cannot reach the cluster.
+/// Replace the cluster's keys, to lock out a stolen machine or a lost card.
 ///
 /// First remove the lost node with `bramble node rm`. Run this command once with --to, and copy the file to each node
 /// with SSH. Then stop all daemons, run it on each node with --from, and start them again. All files stay.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
 use bramble_base::human::human_bytes;
+use bramble_base::human::parse::keyword;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
@@ -58,6 +59,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             show(&store, Action::Set(VolumeSet { name, options }))
         }
         VolumeCommand::Snapshot { store, volume, name } => {
+            let (volume, name) = snapshot_names(volume, name)?;
             let action = Action::Snapshot(VolumeSnapshot { volume, name });
             let taken: SnapshotStatus = parse(&run(&store, action)?)?;
             println!("{}@{}: {}", taken.volume, taken.name, taken.path);
@@ -73,14 +75,15 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             volume,
             snapshot,
             force,
-        } => show(
-            &store,
-            Action::Restore(VolumeRestore {
+        } => {
+            let (volume, snapshot) = snapshot_names(volume, snapshot)?;
+            let request = VolumeRestore {
                 volume,
                 snapshot,
                 force,
-            }),
-        ),
+            };
+            show(&store, Action::Restore(request))
+        }
         VolumeCommand::Quota {
             store,
             directory: path,
@@ -115,6 +118,15 @@ fn split(name: &str) -> Result<(String, String), String> {
         ));
     }
     Ok((volume.to_owned(), snapshot.to_owned()))
+}
+
+/// Takes VOLUME SNAPSHOT or VOLUME@SNAPSHOT.
+fn snapshot_names(first: String, second: Option<String>) -> Result<(String, String), String> {
+    match (first.contains('@'), second) {
+        (true, None) => split(&first),
+        (false, Some(snapshot)) => Ok((first, snapshot)),
+        _ => Err("give one snapshot, as VOLUME@SNAPSHOT or VOLUME SNAPSHOT. Nothing was changed".into()),
+    }
 }
 
 fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> CommandResult {
@@ -175,7 +187,7 @@ impl VolumeOptionArgs {
         let mut given = HashMap::new();
         for option in self.option {
             let (key, value) = option.split_once('=').unwrap_or((&option, ""));
-            given.insert(key.to_owned(), value.to_owned());
+            given.insert(keyword(key), value.to_owned());
         }
         let named = [
             ("size", self.size),
@@ -306,6 +318,10 @@ fn list(store: &Path, json: bool) -> CommandResult {
         println!("{answer}");
     } else {
         print!("{}", parse::<VolumeList>(&answer)?.to_text());
+        if let Ok(report) = super::df::space_report(store) {
+            // Scripts take each line of the standard output for a volume.
+            eprint!("{}", report.volume_notes());
+        }
     }
     Ok(())
 }

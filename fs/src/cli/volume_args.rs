@@ -70,10 +70,10 @@ pub(super) enum VolumeCommand {
     Snapshot {
         #[command(flatten)]
         store: StoreArg,
-        /// Name of the volume.
+        /// Name of the volume, or VOLUME@SNAPSHOT.
         volume: String,
         /// Name of the snapshot.
-        name: String,
+        name: Option<String>,
     },
     /// Replace the files of a volume with those of a snapshot.
     ///
@@ -82,10 +82,10 @@ pub(super) enum VolumeCommand {
     Restore {
         #[command(flatten)]
         store: StoreArg,
-        /// Name of the volume.
+        /// Name of the volume, or VOLUME@SNAPSHOT.
         volume: String,
         /// Name of the snapshot.
-        snapshot: String,
+        snapshot: Option<String>,
         /// Restore even while the volume is in use. Programs keep the old files open, and what they write to
         /// them is lost: restart these programs.
         #[arg(long)]

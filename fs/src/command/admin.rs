@@ -1,5 +1,6 @@
 //! Sends requests to this node's daemon.
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use bramble_proto::{
 };
 use bramble_status::Status;
 use hyper_util::rt::TokioIo;
+use tokio::sync::Notify;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
@@ -27,14 +29,55 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow device may need several seconds for all that a node keeps in memory.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Calls the daemon of `store` from synchronous code.
+/// After this time without an answer, a command asks whether the majority is missing.
+const SILENCE_MAX: Duration = Duration::from_millis(400);
+
+/// Like [`ask_explained`], for synchronous code.
 pub(crate) fn ask<T>(
     store: &Path,
     limit: Duration,
     call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
 ) -> Result<T, String> {
     let runtime = Runtime::new()?;
-    Ok(runtime.block_on(ask_within(store, limit, call))?)
+    Ok(runtime.block_on(ask_explained(store, limit, call))?)
+}
+
+/// Like [`ask_within`], but reports a missing majority: while the call waits, and as its error. The call goes on after the
+/// first report, because the nodes may only be starting.
+async fn ask_explained<T>(
+    store: &Path,
+    limit: Duration,
+    call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
+) -> Result<T, DaemonError> {
+    let answer = tokio::select! {
+        answer = ask_within(store, limit, call) => answer,
+        never = announce_outage(store) => match never {},
+    };
+    match answer {
+        Err(error) if error.may_be_outage() => Err(match outage(store).await {
+            Some(outage) => error.caused_by(outage),
+            None => error,
+        }),
+        answer => answer,
+    }
+}
+
+async fn announce_outage(store: &Path) -> Infallible {
+    tokio::time::sleep(SILENCE_MAX).await;
+    if let Some(outage) = outage(store).await {
+        eprintln!("waiting: {outage}");
+    }
+    std::future::pending().await
+}
+
+/// The first sentence of `bramble status`, if the majority is missing.
+async fn outage(store: &Path) -> Option<String> {
+    let status = parse_status(&ask_within(store, HEALTH_TIMEOUT, status_json).await.ok()?).ok()?;
+    // The error of a failed journal says more.
+    if status.cluster.quorum || status.journal.poisoned.is_some() {
+        return None;
+    }
+    Some(status.findings().into_iter().next()?.text)
 }
 
 /// Connects to the daemon of `store`. Separate from the generic functions that use it, because the compiler
@@ -88,7 +131,7 @@ async fn status_json(mut client: AdminClient<Channel>) -> Result<String, tonic::
 }
 
 pub(crate) fn fetch_status(store: &Path) -> Result<String, String> {
-    ask(store, TIMEOUT, status_json)
+    Ok(Runtime::new()?.block_on(ask_within(store, TIMEOUT, status_json))?)
 }
 
 fn parse_status(json: &str) -> Result<Status, String> {
@@ -105,11 +148,8 @@ pub(crate) fn detailed_status(store: &Path, details: StatusDetails) -> Result<St
     let request = StatusRequest {
         details: Some(details),
     };
-    parse_status(
-        &ask(store, TIMEOUT, async |mut client| client.status(request).await)?
-            .into_inner()
-            .json,
-    )
+    let answer = ask_within(store, TIMEOUT, async |mut client| client.status(request).await);
+    parse_status(&Runtime::new()?.block_on(answer)?.into_inner().json)
 }
 
 /// Like [`parsed_status`], for asynchronous code.
@@ -130,13 +170,13 @@ pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String
     };
     let call =
         async |mut client: AdminClient<Channel>| Ok(client.create_token(request).await?.into_inner().token);
-    Ok(ask_within(store, TIMEOUT, call).await?)
+    Ok(ask_explained(store, TIMEOUT, call).await?)
 }
 
-/// Like [`check_health`], for synchronous code.
+/// Like [`explained_health`], for synchronous code.
 pub(crate) fn is_healthy(store: &Path) -> Result<Option<String>, String> {
     let runtime = Runtime::new()?;
-    Ok(runtime.block_on(check_health(store))?)
+    Ok(runtime.block_on(explained_health(store))?)
 }
 
 pub(crate) fn set_draining(store: &Path, on: bool) -> CommandResult {
@@ -150,6 +190,29 @@ pub(crate) fn flush(store: &Path) -> CommandResult {
     ask(store, FLUSH_TIMEOUT, async |mut client| {
         client.commit_changes(CommitChangesRequest {}).await.map(drop)
     })
+}
+
+/// Like [`check_health`], but names a missing majority. The two requests overlap, because keepalived waits only briefly.
+pub(crate) async fn explained_health(store: &Path) -> Result<Option<String>, DaemonError> {
+    let failed = Notify::new();
+    let failure = async {
+        match check_health(store).await {
+            Err(error) if error.may_be_outage() => {
+                failed.notify_one();
+                Ok(error)
+            }
+            // This ends the other request.
+            answer => Err(answer),
+        }
+    };
+    let cause = async {
+        let _ = tokio::time::timeout(SILENCE_MAX, failed.notified()).await;
+        Ok(outage(store).await)
+    };
+    match tokio::try_join!(failure, cause) {
+        Ok((error, outage)) => Err(outage.map_or(error, DaemonError::Unhealthy)),
+        Err(answer) => answer,
+    }
 }
 
 /// Checks that the node is healthy. Returns why it must not have the virtual address all the same.

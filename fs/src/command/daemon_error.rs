@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use bramble_cluster::client::wire::WireError;
+use bramble_cluster::system_changes::no_quorum;
 use bramble_data_dir::layout::StoreError;
 use bramble_proto::HealthResponse;
 
@@ -16,6 +17,9 @@ pub(crate) enum DaemonError {
     TimedOut { store: PathBuf, limit_s: u64 },
     #[error(transparent)]
     Request(#[from] WireError),
+    /// In the words of `bramble status`.
+    #[error("{0}")]
+    NoMajority(String),
     #[error("not healthy: {0}")]
     Unhealthy(String),
     /// The cluster has removed the node, so it never becomes healthy.
@@ -24,6 +28,31 @@ pub(crate) enum DaemonError {
 }
 
 impl DaemonError {
+    /// Whether a missing majority can be the cause.
+    pub(super) fn may_be_outage(&self) -> bool {
+        match self {
+            Self::Request(error @ WireError::Refused(_)) => *error == no_quorum(),
+            Self::Request(
+                WireError::NotLeader(_)
+                | WireError::NotNow(_)
+                | WireError::Unknown(_)
+                | WireError::Unreachable(_),
+            )
+            | Self::TimedOut { .. }
+            | Self::Unhealthy(_) => true,
+            _ => false,
+        }
+    }
+
+    pub(super) fn caused_by(self, outage: String) -> Self {
+        Self::NoMajority(match self {
+            Self::Request(WireError::Unknown(_)) | Self::TimedOut { .. } => {
+                format!("{outage} If this command changes something, the change can still take effect.")
+            }
+            _ => outage,
+        })
+    }
+
     pub(crate) fn of_unhealthy(health: HealthResponse) -> Self {
         // An older daemon sends only its text.
         let says_removed = || health.reason.contains("this node was removed from the cluster");

@@ -49,7 +49,7 @@ const LIVE_PASSES_MAX: u32 = 6;
 /// How often the import asks whether the stack's programs have ended.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Copy a GlusterFS volume or a directory into the filesystem, with a short stop of the stack that uses it.
+/// Copy a GlusterFS volume or a directory into the filesystem, with little downtime.
 ///
 /// The command copies in passes while the stack runs. Then it asks you to stop the stack, copies the rest, compares,
 /// and prints the new mount lines. It keeps owners, modes, times, ACLs, extended attributes, holes and links.

@@ -84,7 +84,7 @@ impl DockerArgs {
 /// Checks whether the node of `store` may have the virtual address.
 pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
     let runtime = Runtime::new()?;
-    let daemon = async { admin::check_health(store).await?.map_or(Ok(()), Err) };
+    let daemon = async { admin::explained_health(store).await?.map_or(Ok(()), Err) };
     runtime.block_on(async {
         let begun = Instant::now();
         tokio::try_join!(

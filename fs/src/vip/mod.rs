@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use bramble_base::human::parse;
 use bramble_data_dir::address::{NodeAddress, SystemResolver};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::files;
@@ -24,6 +25,7 @@ use self::check::DockerArgs;
 use self::paths::keepalived_path;
 use crate::command::own_address::own_address;
 use crate::command::store_arg::StoreArg;
+use crate::command::token::read_secret;
 use crate::command::{CommandResult, text};
 
 /// First words of a configuration that this command has written. It overwrites no other file.
@@ -339,10 +341,19 @@ fn router_id(cluster_id: &str) -> u8 {
 }
 
 fn password(path: &Path) -> Result<String, String> {
-    let text = files::read_text(&RealDisk, path);
+    let text = read_secret(path);
     let text = text.map_err(|error| format!("cannot read the password from {}: {error}", path.display()))?;
-    let password = text.trim_end_matches(['\r', '\n']);
+    let mut lines = parse::content_lines(&text);
+    let (number, line) = lines.next().unwrap_or((1, ""));
+    if let Some((number, _)) = lines.next() {
+        return Err(format!(
+            "{} has a second password in line {number}: remove it",
+            path.display()
+        ));
+    }
+    let password = parse::bare(line);
     let usable = (1..=PASSWORD_BYTES_MAX).contains(&password.len())
+        && !line.contains(&format!("{password}#"))
         && password
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'+'));
@@ -350,8 +361,8 @@ fn password(path: &Path) -> Result<String, String> {
         Ok(password.to_owned())
     } else {
         Err(format!(
-            "the password in {} is not usable: choose up to {PASSWORD_BYTES_MAX} letters, digits, '-', '_', \
-             '.' or '+'",
+            "the password in {} is not usable: in line {number}, write up to {PASSWORD_BYTES_MAX} letters, digits, \
+             '-', '_', '.' or '+'",
             path.display()
         ))
     }
@@ -428,9 +439,7 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandR
 /// Parses an address with its prefix length.
 pub(crate) fn address(text: &str) -> Result<VirtualAddress, String> {
     let wrong = || "give an IP address with its prefix length, such as 192.168.1.100/24".to_owned();
-    let (ip, prefix) = bramble_base::human::parse::trim(text)
-        .split_once('/')
-        .ok_or_else(wrong)?;
+    let (ip, prefix) = parse::bare(text).split_once('/').ok_or_else(wrong)?;
     let (ip, prefix): (IpAddr, u8) = (
         ip.parse().map_err(|_| wrong())?,
         prefix.parse().map_err(|_| wrong())?,
@@ -581,7 +590,8 @@ mod tests {
             password(&path)
         };
         assert_eq!(read("12345678\n").unwrap(), "12345678");
-        for wrong in ["", "\n", "123456789", "a b", "a}"] {
+        assert_eq!(read("\u{feff}# VRRP\r\n 'aB' # new\r\n").unwrap(), "aB");
+        for wrong in ["", "\n", "123456789", "a b", "a}", "a#b", "a\nb"] {
             assert!(read(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -119,11 +119,12 @@ impl FromStr for BackupRetention {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut retention = Self::ALL;
-        if parse::trim(text).eq_ignore_ascii_case("all") {
+        let text = parse::keyword(text);
+        if text == "all" {
             return Ok(retention);
         }
         let usage = || format!("give numbers as in {},yearly:2, or all", Self::default());
-        for part in text.to_lowercase().split([',', ';']) {
+        for part in text.split([',', ';']) {
             let words = parse::rule_words(parse::trim(part));
             // A script's empty variable must not drop a rule.
             let (rules @ [_, ..], []) = words.as_chunks() else {

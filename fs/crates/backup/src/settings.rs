@@ -123,7 +123,7 @@ impl BackupSettings {
 /// Parses `3`, `3am`, `11:30 pm` or `HH:MM:SS`. Returns the seconds after midnight.
 pub fn parse_time_of_day(text: &str) -> Result<u64, String> {
     let usage = "give a time of day such as 03:00, 23:30 or 3am";
-    let text = parse::trim(text).to_ascii_lowercase();
+    let text = parse::keyword(text);
     let (digits, half) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let parts: Option<Vec<u64>> = parse::trim(digits)
         .split(':')
@@ -141,30 +141,4 @@ pub fn parse_time_of_day(text: &str) -> Result<u64, String> {
         (1..=12, "pm") => Ok((hour % 12 + 12) * 3600 + rest_s),
         _ => Err(usage.into()),
     }
-}
-
-/// Parses lines of the form `NAME=VALUE`. An error never quotes a line, because the line can be a secret.
-pub fn parse_environment(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let mut environment = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines().map(parse::trim)) {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let is_name =
-            |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-        let pair = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-        let Some((name, value)) = pair.filter(|(name, value)| is_name(name) && !value.contains('\0')) else {
-            return Err(format!("line {number} does not have the form NAME=VALUE"));
-        };
-        if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
-            return Err(format!(
-                "remove {name} from line {number}: give the repository as an argument, and its key with --key-file"
-            ));
-        }
-        let unquoted = ['"', '\'']
-            .into_iter()
-            .find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        environment.insert(name.to_owned(), unquoted.unwrap_or(value).to_owned());
-    }
-    Ok(environment)
 }

@@ -3,7 +3,7 @@
 use super::results::{BackupResults, BackupTask, RunClaim, RunEvent};
 use super::retention::RetentionCandidate;
 use super::scheduler::{HostCondition, claim_delay};
-use super::{BackupRetention, BackupSettings, parse_environment, parse_time_of_day};
+use super::{BackupRetention, BackupSettings, parse_time_of_day};
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
@@ -288,14 +288,6 @@ fn settings_are_parsed_and_secrets_stay_hidden() {
             .iter()
             .all(|text| parse_time_of_day(text).is_err())
     );
-    let environment = parse_environment("# S3\n\nexport A='x=y'\r\nB=\"\"\n").unwrap();
-    assert_eq!(
-        (environment["A"].as_str(), environment["B"].as_str()),
-        ("x=y", "")
-    );
-    for wrong in ["secret", "a b=secret", "RESTIC_PASSWORD=secret"] {
-        assert!(!parse_environment(wrong).unwrap_err().contains("secret"));
-    }
     let settings = BackupSettings {
         repository: "rest:https://me:secret@nas/r".into(),
         ..BackupSettings::default()

@@ -254,12 +254,8 @@ fn keep_mount(log: &MountLog, file: &OwnedFd, mounted: &MountedFilesystem) {
 }
 
 fn start_web_server(node: &RunningNode) -> AbortOnDropHandle<()> {
-    let setting = std::env::var_os(web::WEB_VARIABLE).unwrap_or_default();
+    let setting = crate::process::variables::value_of(web::WEB_VARIABLE);
     let listen = node.store().config.listen.clone();
-    let server = web::serve(
-        Arc::clone(node.inspector()),
-        listen,
-        setting.to_string_lossy().into(),
-    );
+    let server = web::serve(Arc::clone(node.inspector()), listen, setting);
     AbortOnDropHandle::new(task::spawn(server))
 }

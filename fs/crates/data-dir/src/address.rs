@@ -139,7 +139,11 @@ impl FromStr for NodeAddress {
     type Err = AddressSyntax;
 
     fn from_str(text: &str) -> Result<Self, AddressSyntax> {
-        let text = parse::trim(text);
+        // `IP#PORT` is the notation of dnsmasq, and no comment.
+        let has_port = text
+            .split_once('#')
+            .is_some_and(|(_, rest)| rest.parse::<u16>().is_ok());
+        let text = if has_port { text } else { parse::bare(text) };
         if let Ok(address) = text.parse().or_else(|_| format!("{text}:{DEFAULT_PORT}").parse()) {
             return Ok(Self::Ip(address));
         }
@@ -152,7 +156,7 @@ impl FromStr for NodeAddress {
             Some((host, port)) => (host, port.parse().map_err(|_| wrong())?),
             None => (text, DEFAULT_PORT),
         };
-        if host == "localhost" {
+        if host.eq_ignore_ascii_case("localhost") {
             return Ok(Self::Ip(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)));
         }
         if is_host_name(host) {

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bramble_base::human::parse;
 use rand::TryRngCore;
 use sha2::{Digest, Sha256};
 
@@ -76,9 +77,12 @@ impl FromStr for JoinToken {
     type Err = TokenSyntax;
 
     fn from_str(text: &str) -> Result<Self, TokenSyntax> {
-        let rest = bramble_base::human::parse::trim(text)
-            .strip_prefix(PREFIX)
-            .ok_or(TokenSyntax)?;
+        // Terminals and mail programs break the long line.
+        let text: String = parse::content_lines(text)
+            .map(|(_, line)| parse::keyword(line))
+            .collect();
+        let text = text.replace(|c: char| c.is_whitespace() || parse::QUOTES.contains(&c), "");
+        let rest = text.strip_prefix(&PREFIX.to_lowercase()).ok_or(TokenSyntax)?;
         let (fingerprint, secret) = rest.split_once('-').ok_or(TokenSyntax)?;
         let ca_fingerprint = unhex(fingerprint)
             .and_then(|b| b.try_into().ok())
@@ -146,7 +150,6 @@ mod tests {
             "BRAMBLE-2-00-00",
             &good[..good.len() - 1],
             &good[1..],
-            &good.to_lowercase(),
         ] {
             assert_eq!(text.parse::<JoinToken>().unwrap_err(), TokenSyntax, "{text}");
         }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::human::human_bytes;
+use bramble_base::human::{human_bytes, parse};
 use bramble_base::task;
 use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket};
-use bramble_volumes::{Volumes, VolumesError, parse_options};
+use bramble_volumes::{NewVolume, Volumes, VolumesError};
 use raftstore::meta::VolumeHold;
 
 use super::cut_off::CutOffContainers;
@@ -144,7 +144,7 @@ impl ContainerWatch {
             .await?
             .volume_options()
         {
-            let Ok(options) = parse_options(&given) else {
+            let Ok(NewVolume { options, .. }) = NewVolume::parse(&given) else {
                 continue;
             };
             let volume = self.volumes.get(&name).await?;
@@ -162,7 +162,8 @@ impl ContainerWatch {
                     volume.inodes_max.map(|inodes| inodes.to_string()),
                 ),
             ] {
-                if let Some(value) = given.get(option).filter(|_| wanted != limit.unwrap_or(0)) {
+                let typed = given.iter().find(|(name, _)| parse::keyword(name) == option);
+                if let Some((_, value)) = typed.filter(|_| wanted != limit.unwrap_or(0)) {
                     tracing::warn!(
                         container = container.name(),
                         "a container asks for {option}={value}, but volume {name} has {}. Docker does not change an existing \

@@ -37,10 +37,10 @@ impl FromStr for PluginSocket {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
+        match bramble_base::human::parse::keyword(text).as_str() {
             "auto" => Ok(Self::Auto),
             "off" => Ok(Self::Off),
-            path if path.starts_with('/') => Ok(Self::At(path.into())),
+            _ if text.starts_with('/') => Ok(Self::At(text.into())),
             _ => Err("give auto, off, or the absolute path of a socket".into()),
         }
     }

@@ -42,13 +42,19 @@ use super::document::{
     MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals,
     PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
 };
+use super::events::EventRecorder;
+use super::last_seen::SampleMemory;
+use super::load::LoadRecorder;
 use super::machine::MachineReader;
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
+use super::space::SpaceMeter;
 use super::wear::{DaemonCounters, WearRecorder};
 
 /// Each part of a health check must succeed within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The command waits for three seconds.
+const WHOLE_HEALTH_TIMEOUT: Duration = Duration::from_millis(2700);
 /// Damaged files that `status` names.
 const DAMAGED_FILES_SHOWN: usize = 8;
 
@@ -85,7 +91,10 @@ pub struct InspectorParts {
     pub device: Option<DeviceSpeed>,
     pub machine: MachineReader,
     pub wear: Arc<WearRecorder>,
+    pub load: Arc<LoadRecorder>,
+    pub space: Arc<SpaceMeter>,
     pub alerts: Arc<AlertState>,
+    pub events: Arc<EventRecorder>,
     pub backups: Arc<BackupService>,
     pub write_rate: Arc<WriteRate>,
     /// Number of snapshots installed since the start.
@@ -100,6 +109,7 @@ pub struct Inspector {
     probe: MountProbe,
     store_in_memory: bool,
     web: Mutex<WebStatus>,
+    samples: Mutex<SampleMemory>,
     growth: Mutex<ChunkGrowth>,
 }
 
@@ -112,6 +122,7 @@ impl Inspector {
             parts,
             probe,
             web: Mutex::default(),
+            samples: Mutex::default(),
             growth: Mutex::default(),
         }
     }
@@ -140,7 +151,16 @@ impl Inspector {
             self.vitals_with(details),
             probe_others(parts.id, &parts.directory, &parts.peers, details)
         );
-        probed.insert(parts.id, Some(vitals));
+        let events = parts
+            .events
+            .collect(details.events, probed.values_mut().flatten());
+        probed.insert(
+            parts.id,
+            Some(NodeVitals {
+                events: None,
+                ..vitals
+            }),
+        );
         let mut volume_warnings = parts.daemon.volume_warnings();
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
@@ -178,9 +198,11 @@ impl Inspector {
             volume_warnings,
             volumes,
             // The warning about the volumes covers metadata that cannot be read.
+            files: details.space.then(|| parts.space.files().ok()).flatten(),
             largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
             snapshot_shortage: SnapshotShortage::read(&parts.meta.reader()),
-            alerts: parts.alerts.status(),
+            alerts: parts.alerts.status_with(details.events),
+            events,
             backups: parts.backups.status(),
             web: self.web.lock().clone(),
             at_s: parts.clock.wall().sec,
@@ -209,7 +231,16 @@ impl Inspector {
 
     /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
     pub async fn vitals_with(&self, details: StatusDetails) -> NodeVitals {
+        if details.space {
+            self.parts.space.refresh().await;
+        }
         let mut vitals = self.vitals();
+        if details.load {
+            let now = self.parts.clock.monotonic();
+            vitals.load = Some(self.parts.load.report(now, details.programs));
+        }
+        vitals.events = details.events.then(|| self.parts.events.for_others());
+        vitals.deleted_files = details.space.then(|| self.parts.space.deleted_files()).flatten();
         vitals
     }
 
@@ -218,6 +249,7 @@ impl Inspector {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
             now_s: parts.clock.monotonic().as_secs(),
+            wall_s: parts.clock.wall().sec,
             space: self.device_space(),
             written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
             chunks_repaired: parts.chunks.stats().damage_repairs,
@@ -229,6 +261,7 @@ impl Inspector {
         let (stored, spare_bytes) = (parts.chunks.store().stats(), parts.chunks.store().spare_bytes());
         let now_s = parts.clock.monotonic().as_secs();
         let chunks_full_in_s = self.growth.lock().forecast(now_s, stored.live_bytes, spare_bytes);
+        let sync_time = parts.journal.stats().sync_latency.max(parts.journal.waited());
         NodeVitals {
             commit: commit(),
             mounted: parts.daemon.is_mounted(),
@@ -237,13 +270,23 @@ impl Inspector {
                 .warnings()
                 .into_iter()
                 .chain(parts.daemon.volume_warnings())
+                .chain(super::findings::scrub_warning(
+                    &parts.maintenance.scrub_progress(),
+                ))
                 .collect(),
             chunks_damaged: stored.damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
             copies: Some(parts.maintenance.copies_report()),
             chunks_full_in_s,
+            majority: parts.alerts.majority_report(now_s),
+            space: parts.space.device(),
+            deleted_files: None,
+            sync_us: Some(micros(sync_time)).filter(|sync_us| *sync_us > 0),
+            load: None,
             times,
             wear,
+            presence: Some(parts.events.presence()),
+            events: None,
             machine: Some(parts.machine.facts(&*parts.clock)),
         }
     }
@@ -345,6 +388,8 @@ impl Inspector {
         });
         let mut nodes: Vec<MemberStatus> = own.map(member).collect();
         copies::apply_reports(&mut nodes);
+        let now_s = parts.clock.monotonic().as_secs();
+        self.samples.lock().update(&mut nodes, now_s);
         let synced = parts
             .chunks
             .durable_copies(table.iter().map(Vec::len).max().unwrap_or(0));
@@ -355,6 +400,7 @@ impl Inspector {
             id: parts.cluster_id.clone(),
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),
+            free_bytes: parts.space.free_bytes().filter(|_| waiting_for.is_none()),
             waiting_for,
             full_devices: full_devices(&nodes),
             copies: synced
@@ -540,20 +586,15 @@ impl Inspector {
                 "the filesystem is not mounted yet: {warnings}"
             )));
         }
-        match self.probe.ask(HEALTH_TIMEOUT).await {
-            Ok(()) => {}
-            Err(ProbeError::Broken(why)) => return Err(WireError::NotNow(why)),
-            Err(ProbeError::Late) => return Err(self.cluster_problem().await),
+        let end = tokio::time::Instant::now() + WHOLE_HEALTH_TIMEOUT;
+        let mount = self.probe.ask(HEALTH_TIMEOUT).await;
+        if let Err(ProbeError::Broken(why)) = mount {
+            return Err(WireError::NotNow(why));
         }
-        self.quorum().await
-    }
-
-    /// Returns why the filesystem does not answer. Most often there is no quorum.
-    async fn cluster_problem(&self) -> WireError {
-        match self.quorum().await {
-            Err(why) => why,
-            Ok(()) => WireError::NotNow("the filesystem does not answer".into()),
-        }
+        // Most often, a missing quorum is why the mount is late.
+        let quorum = tokio::time::timeout_at(end, self.quorum()).await;
+        quorum.map_err(|_| WireError::NotNow("no majority confirms a leader".into()))??;
+        mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
     }
 
     /// Why this node must not have the virtual address even if it is healthy.

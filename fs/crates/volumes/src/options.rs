@@ -41,6 +41,17 @@ pub const OPTIONS: [(&str, &str); 9] = [
     ),
 ];
 
+/// Collects options under their names in lower case.
+pub(super) fn with_plain_names(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
+    let mut plain = BTreeMap::new();
+    for (name, value) in given {
+        if plain.insert(parse::keyword(name), value.clone()).is_some() {
+            return Err(format!("the option {name} is given twice"));
+        }
+    }
+    Ok(plain)
+}
+
 /// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's own record.
 pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
     let choice = given.remove("snapshots").map(|value| value.parse());
@@ -103,7 +114,7 @@ fn invalid(name: &str, error: &ValueError) -> String {
 }
 
 fn size_limit(value: &str) -> Result<u64, String> {
-    let (bytes, number) = (limit("size", value, parse::size)?, parse::trim(value));
+    let (bytes, number) = (limit("size", value, parse::size)?, parse::bare(value));
     if bytes < BARE_SIZE_BYTES_MIN && !number.contains(char::is_alphabetic) {
         return Err(format!(
             "size: {number} has no unit: did you mean {number}G? For bytes, write {number}B"
@@ -126,8 +137,8 @@ fn limit(name: &str, value: &str, parser: fn(&str) -> Result<u64, ValueError>) -
 }
 
 fn parse_mode(value: &str) -> Result<u32, String> {
-    let value = parse::trim(value);
-    let digits = value.strip_prefix("0o").unwrap_or(value);
+    let value = parse::keyword(value);
+    let digits = value.strip_prefix("0o").unwrap_or(&value);
     let plain = digits.chars().all(|c| c.is_ascii_digit());
     let mode = u32::from_str_radix(digits, 8)
         .ok()
@@ -168,7 +179,7 @@ mod tests {
         let pairs = text.split(',').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let given: BTreeMap<String, String> = pairs.map(|(k, v)| (k.into(), v.into())).collect();
-        parse_options(&given)
+        parse_options(&with_plain_names(&given)?)
     }
 
     #[test]
@@ -183,7 +194,7 @@ mod tests {
         assert_eq!(options.path, "data/web");
         assert_eq!((options.replicas, options.keep), (Some(3), true));
         assert_eq!(parse("size=none,inodes=None,keep=False"), parse(""));
-        let typed = parse("size=1.5 GB,uid=root,gid=root,mode=750 ,keep=True").unwrap();
+        let typed = parse("Size =1.5 GB # db,UID=root,gid=root,mode='750' ,keep=True").unwrap();
         assert_eq!(typed, parse("size=1536M,uid=0,gid=0,mode=0750,keep").unwrap());
     }
 
@@ -221,6 +232,8 @@ mod tests {
             "size=0",
             "size=",
             "size=G",
+            "size=20 # GB",
+            "size=1G,Size=2G",
             "size=-1",
             "size=1.500G",
             "size=10X",

@@ -6,6 +6,7 @@ use std::path::Path;
 use raftstore::kv::KvError;
 use raftstore::meta::{NO_PROJECT, ROOT_INO, Reader, VolumeError, VolumeOptions};
 
+use super::options::with_plain_names;
 use super::{ScheduleChoice, VolumesError, parse_options, take_schedule};
 
 /// The valid options for a new volume.
@@ -21,7 +22,7 @@ pub struct NewVolume {
 
 impl NewVolume {
     pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
-        let mut given = given.clone();
+        let mut given = with_plain_names(given)?;
         let schedule = take_schedule(&mut given)?;
         let options = parse_options(&given)?;
         Ok(Self {

@@ -122,6 +122,8 @@ pub struct VolumesParts {
     pub nodes: Arc<dyn Nodes>,
     /// Open files on all nodes.
     pub open: Arc<dyn OpenFileSearch>,
+    /// Gets a text such as "created the volume web" for each new and each removed volume.
+    pub report: Box<dyn Fn(&str) + Send + Sync>,
 }
 
 /// Manages the volumes of the cluster. Without a quorum, all calls wait, or fail if `on_quorum_loss` is
@@ -210,6 +212,13 @@ impl Volumes {
         // The state machine refuses a name that is taken. It need not wait for a long copy to do that.
         let is_free =
             usable && reader.volume(name)?.is_none() && reader.lookup(parent, entry.as_bytes())?.is_none();
+        let origin = match &source {
+            Some(TreeSource::Volume(volume)) => format!(" from {volume}"),
+            Some(TreeSource::Snapshot { volume, name }) => format!(" from {volume}@{name}"),
+            _ => String::new(),
+        };
+        // Docker repeats the request for each container.
+        let is_new = reader.volume(name)?.is_none();
         let copy = match source.clone().filter(|_| is_free) {
             Some(source) => Some(self.prepare_copy(&reader, source).await?),
             None => None,
@@ -224,6 +233,9 @@ impl Volumes {
             source,
         };
         let mut made = self.submit_for_volume(op).await?;
+        if is_new {
+            (self.parts.report)(&format!("created the volume {name}{origin}"));
+        }
         if let Some(choice) = &schedule {
             self.set_schedule(name, choice).await?;
             made = self.get(name).await?;
@@ -339,12 +351,21 @@ impl Volumes {
                 .await?;
             self.check_not_open(&reader, &volume).await?;
         }
+        let files = if keep.unwrap_or(volume.options.keep) {
+            "its files stay".into()
+        } else {
+            let status = self.status(&reader, &volume)?;
+            let count = status.inodes.saturating_sub(1);
+            let plural = if count == 1 { "" } else { "s" };
+            format!("{count} file{plural}, {}", human_bytes(status.used_bytes))
+        };
         self.submit_without_result(VolumeOp::Remove {
             name: name.to_owned(),
             keep,
             force,
         })
         .await?;
+        (self.parts.report)(&format!("removed the volume {name} ({files})"));
         self.drop_unused_schedule(name).await;
         Ok(())
     }
@@ -467,7 +488,16 @@ impl Volumes {
         self.check_size(limits).await?;
         let mut directory = ROOT_INO;
         for name in path.split('/').filter(|name| !name.is_empty()) {
-            directory = self.parts.vfs.lookup(directory, name.as_bytes()).await?.ino;
+            directory = match self.parts.vfs.lookup(directory, name.as_bytes()).await {
+                Err(FsError::Refused(Refusal::NotFound)) => {
+                    let mount = self.parts.mount.display();
+                    let text = format!(
+                        "{mount} has no directory {path:?}: create it first. For a volume, use `bramble volume set`"
+                    );
+                    return Err(VolumeError::BadPlace(text).into());
+                }
+                found => found?.ino,
+            };
         }
         match self
             .submit_adopting(VolumeOp::SetQuota { directory, limits })

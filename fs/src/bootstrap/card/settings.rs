@@ -20,15 +20,11 @@ pub(super) struct CardSettings {
 impl CardSettings {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let (mut peers, mut wait, mut separate_disk) = (None, None, None);
-        let contents = String::from_utf8_lossy(&parse::edited_file(bytes)).replace("\r\n", "\n");
-        for (index, line) in contents.split(['\r', '\n']).enumerate() {
-            let line = parse::trim(line.split('#').next().unwrap_or_default());
-            if line.is_empty() {
-                continue;
-            }
+        let contents = String::from_utf8_lossy(&parse::edited_file(bytes)).into_owned();
+        for (number, line) in parse::content_lines(&contents) {
             let (name, value) = line.split_once('=').unwrap_or_default();
-            let value = parse::trim(value).trim_matches(['"', '\'', '“', '”']);
-            let parsed = match parse::trim(name).to_lowercase().replace('_', "-").as_str() {
+            let value = parse::bare(value);
+            let parsed = match parse::keyword(name).replace('_', "-").as_str() {
                 "peers" => addresses(value).map(|value| peers = Some(value)),
                 "wait" => wait_time(value).map(|value| wait = Some(value)),
                 "separate-disk" => parse::boolean(value)
@@ -36,7 +32,7 @@ impl CardSettings {
                     .map_err(text),
                 _ => Err("write NAME = VALUE, where NAME is peers, wait or separate-disk".into()),
             };
-            parsed.map_err(|why| format!("{SETTINGS_FILE}, line {}: {why}", index + 1))?;
+            parsed.map_err(|why| format!("{SETTINGS_FILE}, line {number}: {why}"))?;
         }
         let missing = |example: &str| format!("{SETTINGS_FILE} needs a line such as: {example}");
         Ok(Self {
@@ -64,7 +60,7 @@ impl fmt::Display for CardSettings {
 }
 
 fn addresses(value: &str) -> Result<Vec<NodeAddress>, String> {
-    let value = value.replace([',', ';'], " ");
+    let value = value.replace([',', ';'], " ").replace(parse::QUOTES, "");
     if value.trim().is_empty() {
         return Err("give the address of at least one node".into());
     }
@@ -77,7 +73,7 @@ fn addresses(value: &str) -> Result<Vec<NodeAddress>, String> {
 pub(super) fn wait_time(value: &str) -> Result<Duration, String> {
     let wait = parse::duration(value).map_err(text)?;
     // People who write 30 mean minutes. After 30 seconds, a card would replace a node that only reboots.
-    if wait < SILENCE_MIN || !value.contains(char::is_alphabetic) {
+    if wait < SILENCE_MIN || !parse::bare(value).contains(char::is_alphabetic) {
         return Err(format!(
             "give a time of at least {}s with its unit, such as 10m",
             SILENCE_MIN.as_secs()

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bramble_backup::client::{BackupCatalog, BackupDaemon as _, ResticRepository};
-use bramble_backup::{BackupCall, BackupOverview, BackupSettings, parse_environment};
+use bramble_backup::{BackupCall, BackupOverview, BackupSettings, ResticEnvironment, key_warning};
 use bramble_base::human::{human_bytes, parse};
 use clap::Args;
 
@@ -52,6 +52,7 @@ impl AccessArgs {
             )),
             read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
         };
+        let warn = |path: &Path, warning: &str| eprintln!("WARNING: {}: {warning}.", path.display());
         if let Some(repository) = repository {
             parse::trim(repository).clone_into(&mut settings.repository);
             if settings.local_path().is_some_and(|path| !path.starts_with('/')) {
@@ -62,14 +63,22 @@ impl AccessArgs {
             }
         }
         if let Some(path) = &self.key_file {
-            parse::trim(&read(path)?).clone_into(&mut settings.key);
+            let text = read(path)?;
+            if let Some(warning) = key_warning(&text) {
+                warn(path, &warning);
+            }
+            parse::trim(&text).clone_into(&mut settings.key);
             if settings.key.is_empty() {
                 return Err(format!("{} contains no key", path.display()));
             }
         }
         if let Some(path) = &self.env_file {
-            settings.environment =
-                parse_environment(&read(path)?).map_err(|error| format!("{}: {error}", path.display()))?;
+            let environment = ResticEnvironment::parse(&read(path)?)
+                .map_err(|error| format!("{}: {error}", path.display()))?;
+            for warning in &environment.warnings {
+                warn(path, warning);
+            }
+            settings.environment = environment.variables;
         }
         self.apply_limits(settings)
     }

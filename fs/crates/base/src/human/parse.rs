@@ -1,10 +1,13 @@
 //! Parses values as people type them. The command line, Docker's options and `config.json` share these parsers.
 //!
-//! Spaces around a value and the case of its unit do not matter.
+//! Spaces and quotes around a value, a comment behind it, and the case of its unit do not matter.
 
 use std::time::Duration;
 
 use nix::unistd::{Group, User};
+
+/// Editors and web pages replace the first two with the others.
+pub const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
 
 /// Why a value is refused. Each variant contains the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,9 +43,32 @@ pub fn trim(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{200b}' | '\u{feff}'))
 }
 
+/// Removes the spaces and quotes around a value, and a comment behind it. Not for secrets and paths, which can contain `#`.
+#[must_use]
+pub fn bare(text: &str) -> &str {
+    match trim(text.split('#').next().unwrap_or_default()) {
+        quoted if quoted.starts_with(QUOTES) => trim(quoted.trim_matches(QUOTES)),
+        plain => plain,
+    }
+}
+
+/// Like [`bare`], in lower case.
+#[must_use]
+pub fn keyword(text: &str) -> String {
+    bare(text).to_lowercase()
+}
+
+/// Yields the number and the trimmed text of each line that is neither empty nor a comment. LF, CR LF and CR end a line.
+pub fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text.lines().flat_map(|line| line.split('\r')).map(trim);
+    (1..)
+        .zip(lines)
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
 /// Parses a number of bytes. K, M, G and T are powers of 1024, as in Docker. KB, Ki and KiB mean the same as K.
 pub fn size(text: &str) -> Result<u64, ValueError> {
-    let (number, unit, rest) = split_quantity(text);
+    let (number, unit, rest) = split_quantity(bare(text));
     let shift = match (unit.to_ascii_lowercase().as_str(), rest) {
         ("" | "b" | "byte" | "bytes", "") => 0,
         ("k" | "kb" | "ki" | "kib", "") => 10,
@@ -56,13 +82,13 @@ pub fn size(text: &str) -> Result<u64, ValueError> {
 
 /// Parses whole seconds, or numbers with units: `90`, `1.5h`, `10 min`, `1h30m`.
 pub fn duration(text: &str) -> Result<Duration, ValueError> {
-    let (mut rest, mut total_s) = (text, 0_u64);
+    let (mut rest, mut total_s) = (bare(text), 0_u64);
     loop {
         let (number, unit, after) = split_quantity(rest);
         let unit_s = match unit.to_ascii_lowercase().as_str() {
             _ if unit == "M" => return Err(ValueError::Months(text.into())),
             // In `1h30`, people do not mean 30 seconds.
-            "" if number == trim(text) => 1,
+            "" if number == bare(text) => 1,
             "s" | "sec" | "secs" | "second" | "seconds" => 1,
             "m" | "min" | "mins" | "minute" | "minutes" => 60,
             "h" | "hr" | "hrs" | "hour" | "hours" => 3600,
@@ -83,13 +109,13 @@ pub fn duration(text: &str) -> Result<Duration, ValueError> {
 
 /// Parses a whole number.
 pub fn count<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
-    let number: u64 = trim(text).parse().map_err(|_| ValueError::Count(text.into()))?;
+    let number: u64 = bare(text).parse().map_err(|_| ValueError::Count(text.into()))?;
     T::try_from(number).map_err(|_| ValueError::TooLarge(text.into()))
 }
 
 /// Parses yes or no.
 pub fn boolean(text: &str) -> Result<bool, ValueError> {
-    match trim(text).to_ascii_lowercase().as_str() {
+    match keyword(text).as_str() {
         "true" | "yes" | "y" | "on" | "1" => Ok(true),
         "false" | "no" | "n" | "off" | "0" => Ok(false),
         _ => Err(ValueError::Bool(text.into())),
@@ -99,12 +125,12 @@ pub fn boolean(text: &str) -> Result<bool, ValueError> {
 /// Whether the value stands for "no limit".
 #[must_use]
 pub fn is_unlimited(text: &str) -> bool {
-    matches!(trim(text).to_ascii_lowercase().as_str(), "none" | "unlimited")
+    matches!(keyword(text).as_str(), "none" | "unlimited" | "infinity")
 }
 
 /// Parses a user id, or the name of a user of this machine.
 pub fn user(text: &str) -> Result<u32, ValueError> {
-    let named = || Some(User::from_name(trim(text)).ok()??.uid.as_raw());
+    let named = || Some(User::from_name(bare(text)).ok()??.uid.as_raw());
     count(text)
         .ok()
         .or_else(named)
@@ -113,7 +139,7 @@ pub fn user(text: &str) -> Result<u32, ValueError> {
 
 /// Parses a group id, or the name of a group of this machine.
 pub fn group(text: &str) -> Result<u32, ValueError> {
-    let named = || Some(Group::from_name(trim(text)).ok()??.gid.as_raw());
+    let named = || Some(Group::from_name(bare(text)).ok()??.gid.as_raw());
     count(text)
         .ok()
         .or_else(named)

@@ -307,8 +307,8 @@ async fn read_index(raft: Raft, directory: Arc<Directory>) -> Result<u64, WireEr
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
             Err(forwarded_error(forward, &directory))
         }
-        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error))) => {
-            Err(WireError::NotNow(error.to_string()))
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+            Err(WireError::NotNow("no majority confirms a leader".into()))
         }
         Err(RaftError::Fatal(error)) => Err(WireError::Stopped(error.to_string())),
     }

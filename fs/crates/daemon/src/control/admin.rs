@@ -15,9 +15,11 @@ use bramble_proto::{
     SetNodeDataResponse, StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
 };
 use bramble_status::Inspector;
-use bramble_status::alerts::AlertCommands;
+use bramble_status::alerts::{AlertCommands, AlertError};
+use bramble_status::events::EventKind;
 use tonic::{Request, Response, Status};
 
+use super::changes;
 use super::commands::AdminCommands;
 use super::volumes::VolumesSlot;
 
@@ -28,6 +30,14 @@ pub struct AdminService {
     pub alerts: Arc<AlertCommands>,
     pub backups: Arc<BackupService>,
     pub volumes: Arc<VolumesSlot>,
+}
+
+impl AdminService {
+    fn record(&self, change: Option<&str>) {
+        if let Some(text) = change {
+            self.commands.events.record(EventKind::Command, text);
+        }
+    }
 }
 
 /// Longest validity of a join token, seconds.
@@ -129,7 +139,11 @@ impl Admin for AdminService {
     async fn volume(&self, request: Request<VolumeRequest>) -> Result<Response<VolumeResponse>, Status> {
         let action = request.into_inner().action;
         let action = action.ok_or_else(|| WireError::Malformed("a request for volumes is empty".into()))?;
+        let change = changes::of_volume(&action);
         let json = self.volumes.run(action).await?;
+        if let Some((kind, text)) = change {
+            self.commands.events.record(kind, &text);
+        }
         Ok(Response::new(VolumeResponse { json }))
     }
 
@@ -150,15 +164,22 @@ impl Admin for AdminService {
     async fn alert(&self, request: Request<AlertRequest>) -> Result<Response<AlertResponse>, Status> {
         let command = serde_json::from_str(&request.get_ref().json)
             .map_err(|error| WireError::Malformed(error.to_string()))?;
+        let change = changes::of_alerts(&command);
         let done = self.alerts.run(command, &self.inspector.status().await).await;
-        let text = done.map_err(|error| WireError::Refused(error.to_string()))?;
+        let text = done.map_err(|error| match error {
+            AlertError::Cluster(error) => error,
+            error => WireError::Refused(error.to_string()),
+        })?;
+        self.record(change.as_deref());
         Ok(Response::new(AlertResponse { text }))
     }
 
     async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<BackupResponse>, Status> {
         let malformed = |error: serde_json::Error| WireError::Malformed(error.to_string());
         let call = serde_json::from_str(&request.get_ref().json).map_err(malformed)?;
+        let change = changes::of_backups(&call);
         let json = serde_json::to_string(&self.backups.answer(call).await?).map_err(malformed)?;
+        self.record(change);
         Ok(Response::new(BackupResponse { json }))
     }
 
@@ -169,9 +190,11 @@ impl Admin for AdminService {
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainResponse>, Status> {
         let (drain, on) = (Arc::clone(&self.commands.drain), !request.into_inner().undo);
+        let change = (drain.is_on() != on).then_some(if on { "was drained" } else { "ended its drain" });
         let set = tokio::task::spawn_blocking(move || drain.set(on)).await;
         let set = set.map_err(|error| WireError::NotNow(error.to_string()))?;
         set.map_err(|error| WireError::Refused(error.to_string()))?;
+        self.record(change);
         Ok(Response::new(DrainResponse {}))
     }
 

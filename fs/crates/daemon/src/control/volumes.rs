@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bramble_cluster::client::wire::WireError;
+use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{ALL_VOLUMES_OPTION, NewVolume, Volumes, VolumesError, parse_change, take_schedule};
@@ -39,9 +40,13 @@ impl VolumesSlot {
             .0
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
-        let late = || {
-            "no answer within 20 s: too few nodes can be reached (`bramble status` says which), or the change is still \
-             under way (`bramble volume ls` shows its result)"
+        let late = match action {
+            Action::List(_) | Action::CheckUnused(_) => {
+                WireError::NotNow("no answer within 20 s: see `bramble status`".into())
+            }
+            _ => WireError::Unknown(
+                "no answer within 20 s: the change may still be under way (`bramble volume ls` shows its result)".into(),
+            ),
         };
         let mut answer = std::pin::pin!(run(volumes, action));
         loop {
@@ -50,14 +55,18 @@ impl VolumesSlot {
                 Ok(answer) => return answer,
                 // A clone or a restore of many files takes as long as it needs.
                 Err(_) if volumes.copy_steps() > steps => {}
-                Err(_) => return Err(WireError::Unknown(late().into())),
+                Err(_) => return Err(late),
             }
         }
     }
 }
 
 fn refused(error: VolumesError) -> WireError {
-    WireError::Refused(error.to_string())
+    match error {
+        // The command then checks whether the majority is missing.
+        VolumesError::Filesystem(FsError::Backend(_)) => WireError::NotNow(error.to_string()),
+        _ => WireError::Refused(error.to_string()),
+    }
 }
 
 fn json<T: Serialize>(answer: &T) -> Result<String, WireError> {

@@ -10,6 +10,8 @@ use bramble_chunk::ChunkMaintenance;
 use bramble_data_dir::layout::Store;
 use bramble_data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
 use bramble_status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
+use bramble_status::events::EventRecorder;
+use bramble_status::space::{SpaceMeter, SpaceSources};
 use bramble_status::wear::WearRecorder;
 use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover, MachineReader};
 use raftstore::blocking;
@@ -17,6 +19,7 @@ use raftstore::clock::Clock;
 use tokio::task::JoinSet;
 
 use super::environment::Environment;
+use super::load_watch::LoadWatch;
 use super::mount_slots::MountSlots;
 use super::parts::NodeParts;
 use crate::upkeep::drain::Drain;
@@ -62,6 +65,7 @@ impl DaemonState for ThisDaemon {
         let vfs = self.mount.vfs.lock().upgrade();
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
+        warnings.extend(crate::process::variables::warnings());
         warnings
     }
 }
@@ -75,6 +79,8 @@ pub(crate) struct Monitoring {
     pub(crate) alerts: Arc<AlertCommands>,
     pub(crate) backups: Arc<BackupService>,
     wear: Arc<WearRecorder>,
+    load: Arc<LoadWatch>,
+    space: Arc<SpaceMeter>,
 }
 
 impl Monitoring {
@@ -85,6 +91,7 @@ impl Monitoring {
         shared: &NodeParts,
         mount: &MountSlots,
         maintenance: &Arc<ChunkMaintenance>,
+        events: &Arc<EventRecorder>,
     ) -> Self {
         let (layout, clock) = (&store.layout, &*shared.clock);
         let (wear, alerts) = blocking::in_place(|| {
@@ -110,6 +117,23 @@ impl Monitoring {
             node: store.config.name.clone(),
             mount: store.config.mount.clone(),
         });
+        let space = Arc::new(SpaceMeter::open(SpaceSources {
+            layout: layout.clone(),
+            meta: Arc::clone(&shared.meta),
+            journal: Arc::clone(&shared.journal),
+            chunks: Arc::clone(&shared.chunks),
+            wear: Arc::clone(&wear),
+            vfs: Arc::clone(&mount.vfs),
+        }));
+        let load = Arc::new(LoadWatch {
+            recorder: Arc::default(),
+            mount: mount.clone(),
+            journal: Arc::clone(&shared.journal),
+            chunks: Arc::clone(&shared.chunks),
+            device: blocking::in_place(|| BlockDevice::under(layout.root())),
+            docker: environment.docker.clone(),
+            clock: Arc::clone(&shared.clock),
+        });
         let start_warnings = environment.device_warning.iter().chain(&storage.warnings);
         let inspector = Arc::new(Inspector::new(InspectorParts {
             id: shared.id,
@@ -131,8 +155,11 @@ impl Monitoring {
             clock: Arc::clone(&shared.clock),
             checksums: Arc::clone(&shared.checksums),
             machine: MachineReader::of_this_machine(),
+            load: Arc::clone(&load.recorder),
             wear: Arc::clone(&wear),
+            space: Arc::clone(&space),
             alerts: Arc::clone(&alerts),
+            events: Arc::clone(events),
             backups: Arc::clone(&backups),
             daemon: Box::new(ThisDaemon {
                 mount: mount.clone(),
@@ -153,7 +180,9 @@ impl Monitoring {
             inspector,
             alerts,
             backups,
+            load,
             wear,
+            space,
         }
     }
 
@@ -186,7 +215,9 @@ impl Monitoring {
                 skips_left = if is_calm { LEARNER_SKIPS_MAX } else { 0 };
             }
         });
+        tasks.spawn_boxed(Arc::clone(&self.load).run());
         tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());
+        tasks.spawn_boxed(Arc::clone(&self.space).keep_measured());
     }
 
     /// Saves a last reading before the daemon ends. Blocks.

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::io::Write as _;
 use std::os::fd::AsFd;
 
 use tracing::level_filters::LevelFilter;
@@ -13,8 +14,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
-const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
+use super::variables::{self, LOGGED};
 
 /// Module paths, and their targets in the log and in `BRAMBLE_LOG`. Users' settings contain the targets, so these do
 /// not follow a module that moves. The first match counts.
@@ -38,32 +38,25 @@ const TARGETS: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn start() {
-    let wanted = std::env::var("BRAMBLE_LOG").unwrap_or_default();
-    let filter = if wanted.is_empty() { LOGGED } else { &wanted };
-    let (filter, refused) = match filter.parse::<Targets>() {
-        Ok(filter) => (filter, None),
-        Err(error) => (LOGGED.parse().unwrap_or_default(), Some(error)),
-    };
+    let filter = variables::log_filter().unwrap_or_else(|_| LOGGED.parse().unwrap_or_default());
     let format = LineFormat {
         for_journald: logs_to_journald(),
     };
     // Fails if a test has already started a log in this process.
     let _ = subscriber(filter, format, std::io::stderr).try_init();
-    if let Some(error) = refused {
-        tracing::warn!(
-            %error,
-            "BRAMBLE_LOG is ignored: it must be a level such as `debug`, or `info,openraft=warn`"
-        );
+    for warning in variables::warnings() {
+        tracing::warn!("{warning}");
     }
 }
 
 /// Prints the error with which the program ends, whatever `BRAMBLE_LOG` says.
 pub fn print_error(message: &str) {
-    if logs_to_journald() {
-        eprint!("{}", with_priority(Level::ERROR, message));
+    // The reader may have gone.
+    let _ = if logs_to_journald() {
+        write!(std::io::stderr(), "{}", with_priority(Level::ERROR, message))
     } else {
-        eprintln!("{message}");
-    }
+        writeln!(std::io::stderr(), "{message}")
+    };
 }
 
 pub(super) fn logs_to_journald() -> bool {

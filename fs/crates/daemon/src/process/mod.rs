@@ -11,3 +11,4 @@ pub(crate) mod pid_file;
 pub(crate) mod program;
 pub(crate) mod signals;
 pub(crate) mod systemd;
+pub mod variables;

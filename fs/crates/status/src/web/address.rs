@@ -15,8 +15,7 @@ pub(super) struct WebSettingError(String);
 
 /// The address to bind for a value of [`WEB_VARIABLE`], on a node that listens on `node`. `None` means off.
 pub(super) fn choose(setting: &str, node: &NodeAddress) -> Result<Option<SocketAddr>, WebSettingError> {
-    // systemd keeps a comment at the end of the line as a part of the value.
-    let text = parse::trim(setting.split('#').next().unwrap_or_default()).to_ascii_lowercase();
+    let text = parse::keyword(setting);
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     let text = text.replace("localhost", "127.0.0.1");
     let on_port = |port| SocketAddr::new(default_ip(node), port);
@@ -34,6 +33,13 @@ pub(super) fn choose(setting: &str, node: &NodeAddress) -> Result<Option<SocketA
     usable
         .map(Some)
         .ok_or_else(|| WebSettingError(setting.to_owned()))
+}
+
+/// A wrong setting leaves the server off, because the administrator may have wanted to restrict it.
+#[must_use]
+pub fn setting_warning(setting: &str) -> Option<String> {
+    let any_node = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into();
+    choose(setting, &any_node).err().map(|error| error.to_string())
 }
 
 /// The virtual address comes and goes, so the server needs a wildcard address.
@@ -84,6 +90,7 @@ mod tests {
         }
         for wrong in ["of", "74010", "127.0.0.1:0", "192.0.2"] {
             assert_eq!(choose(wrong, &node), Err(WebSettingError(wrong.into())));
+            assert!(setting_warning(wrong).unwrap().contains(wrong));
         }
     }
 }

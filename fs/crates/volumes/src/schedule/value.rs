@@ -41,7 +41,7 @@ impl FromStr for ScheduleChoice {
     type Err = ScheduleError;
 
     fn from_str(text: &str) -> Result<Self, ScheduleError> {
-        match normalized(text).as_str() {
+        match parse::keyword(text).as_str() {
             "default" | "inherit" => Ok(Self::Default),
             _ => text.parse().map(Self::Own),
         }
@@ -52,7 +52,7 @@ impl FromStr for SnapshotSchedule {
     type Err = ScheduleError;
 
     fn from_str(text: &str) -> Result<Self, ScheduleError> {
-        let plain = normalized(text);
+        let plain = parse::keyword(text);
         if matches!(plain.as_str(), "none" | "never") || parse::boolean(&plain) == Ok(false) {
             return Ok(Self::default());
         }
@@ -90,11 +90,6 @@ impl fmt::Display for SnapshotSchedule {
             .map(|(period, count)| format!("{}:{count}", period.word()));
         formatter.write_str(&parts.collect::<Vec<_>>().join(","))
     }
-}
-
-/// Quotes arrive with the value if it was copied from a page, or quoted twice in a stack file.
-fn normalized(text: &str) -> String {
-    parse::trim(parse::trim(text).trim_matches(['"', '\'', '“', '”', '‘', '’'])).to_lowercase()
 }
 
 fn period_counts(words: &[&str]) -> Option<Vec<(SnapshotPeriod, usize)>> {

@@ -68,3 +68,23 @@ fn words_and_names() {
         assert!(user(text).is_err() && group(text).is_err(), "{text}");
     }
 }
+
+#[test]
+fn quotes_and_comments_are_no_part_of_a_value() {
+    for form in ["_ # it's enough", "_#", " \"_\"\r", "' _ ' # a", "„_“"] {
+        let typed = |value| form.replace('_', value);
+        assert_eq!(size(&typed("2k")), Ok(2048), "{form}");
+        assert_eq!(duration(&typed("90")), Ok(Duration::from_secs(90)));
+        assert_eq!(count(&typed("7")), Ok(7));
+        assert_eq!(user(&typed("root")), Ok(0));
+        assert_eq!(boolean(&typed("Yes")), Ok(true));
+        assert!(is_unlimited(&typed("NONE")));
+    }
+    assert!(duration("10'").is_err() && size("# 1G").is_err());
+}
+
+#[test]
+fn each_kind_of_line_end_counts_once() {
+    let lines: Vec<_> = content_lines(" a \r\n\r\n # b\rc#d\ne").collect();
+    assert_eq!(lines, [(1, "a"), (4, "c#d"), (5, "e")]);
+}

@@ -1,0 +1,144 @@
+//! Reads the files of `--env-file` and `--key-file`. No message quotes a line, because the line can be a secret.
+
+use std::collections::BTreeMap;
+
+use bramble_base::human::parse::{self, QUOTES};
+
+#[derive(Default)]
+pub struct ResticEnvironment {
+    pub variables: BTreeMap<String, String>,
+    /// One for each line that can be read in two ways.
+    pub warnings: Vec<String>,
+}
+
+impl ResticEnvironment {
+    /// Parses lines of the form `NAME=VALUE`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut environment = Self::default();
+        for (number, line) in parse::content_lines(text) {
+            let (name, value) = line.split_once('=').unwrap_or_default();
+            let Some(name) = variable_name(name).filter(|_| !value.contains('\0')) else {
+                return Err(format!("line {number} does not have the form NAME=VALUE"));
+            };
+            if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
+                return Err(format!(
+                    "remove {name} from line {number}: give the repository as an argument, and its key with --key-file"
+                ));
+            }
+            let (value, doubt) = secret(value);
+            let warning = doubt.map(|doubt| {
+                format!("in line {number}, {doubt}. Quotes around the value show where it ends")
+            });
+            environment.warnings.extend(warning);
+            environment.variables.insert(name, value.to_owned());
+        }
+        Ok(environment)
+    }
+}
+
+fn variable_name(text: &str) -> Option<String> {
+    let name = match *text.split_whitespace().collect::<Vec<_>>() {
+        [export, name] if export.eq_ignore_ascii_case("export") => name,
+        [name] => name,
+        _ => return None,
+    };
+    let is_valid = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    // restic and rclone read upper case. Some programs read `http_proxy` only in lower case.
+    is_valid.then(|| {
+        if name.ends_with("_proxy") {
+            name.to_owned()
+        } else {
+            name.to_ascii_uppercase()
+        }
+    })
+}
+
+/// Returns the value, and how it was read if that is in doubt.
+fn secret(text: &str) -> (&str, Option<&'static str>) {
+    let whole = parse::trim(text);
+    if let Some(value) = quoted(whole) {
+        return (value, None);
+    }
+    let mut doubt = whole
+        .starts_with(QUOTES)
+        .then_some("the quote is a part of the value");
+    for (at, _) in text.match_indices('#') {
+        if text[..at].ends_with(char::is_whitespace) {
+            if text[at + 1..].chars().next().is_none_or(char::is_whitespace) {
+                return (parse::trim(&text[..at]), Some("# begins a comment"));
+            }
+            doubt = Some("# is a part of the value");
+        }
+    }
+    (whole, doubt)
+}
+
+/// The text between two quotes, if at most a comment follows.
+fn quoted(text: &str) -> Option<&str> {
+    let (opening, rest) = (text.chars().next()?, text.strip_prefix(QUOTES)?);
+    let closes = |c: char| c == opening || (!opening.is_ascii() && !c.is_ascii() && QUOTES.contains(&c));
+    rest.match_indices(closes).find_map(|(at, quote)| {
+        let after = &rest[at + quote.len()..];
+        let is_comment = after.starts_with(char::is_whitespace) && after.trim_start().starts_with('#');
+        (after.is_empty() || is_comment).then_some(&rest[..at])
+    })
+}
+
+/// As for restic, the whole file is the key. A repository can have a key that looks like a comment, so none is removed.
+#[must_use]
+pub fn key_warning(text: &str) -> Option<String> {
+    let mut lines = (1..)
+        .zip(text.lines().map(parse::trim))
+        .filter(|(_, line)| !line.is_empty());
+    let first = lines
+        .next()
+        .filter(|(_, line)| line.starts_with("# ") || secret(line) != (*line, None));
+    let (number, _) = first.or_else(|| lines.next())?;
+    Some(format!(
+        "all of line {number} is a part of the key. A key file has no comments and no quotes"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_goes_and_a_secret_stays() {
+        for (line, value, warnings) in [
+            ("export A='x=y'", "x=y", 0),
+            ("A=\"\"", "", 0),
+            (" a = xY ", "xY", 0),
+            ("A=#x#y# z", "#x#y# z", 0),
+            ("A=' x # y'", " x # y", 0),
+            ("A='x'#y'", "x'#y", 0),
+            ("A='x' #the 'old'", "x", 0),
+            ("A=“x”", "x", 0),
+            ("A=x#y\t# it's new", "x#y", 1),
+            ("A=x #y", "x #y", 1),
+            ("A='x\"", "'x\"", 1),
+        ] {
+            let read = ResticEnvironment::parse(&format!("# S3\r{line}\r\nhttp_proxy=p")).unwrap();
+            assert_eq!(
+                (&*read.variables["A"], read.warnings.len()),
+                (value, warnings),
+                "{line}"
+            );
+            assert_eq!(read.variables["http_proxy"], "p");
+        }
+        for wrong in ["secret", "a b=secret", "RESTIC_PASSWORD=secret"] {
+            let error = ResticEnvironment::parse(wrong).err().unwrap();
+            assert!(error.contains("line 1") && !error.contains("secret"));
+        }
+    }
+
+    #[test]
+    fn a_doubtful_key_names_its_line() {
+        assert_eq!(key_warning("\n #a#b c\r\n\n"), None);
+        for (text, line) in [("# NAS\nk", 1), ("\n'k'", 2), ("k # NAS", 1), ("k\n\nNAS", 3)] {
+            assert!(key_warning(text).unwrap().contains(&format!("line {line} ")));
+        }
+    }
+}

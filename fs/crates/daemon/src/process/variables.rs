@@ -1,0 +1,111 @@
+//! Reads the variables of `/etc/bramble/environment`. systemd passes a comment on as a part of the value.
+
+use std::time::Duration;
+
+use bramble_base::human::parse::{self, ValueError};
+use bramble_status::web;
+use tracing_subscriber::filter::Targets;
+
+/// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
+pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
+const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{name}={value:?} is ignored. In /etc/bramble/environment, set it to {expected}. Then restart the daemon"
+)]
+pub struct VariableError {
+    name: &'static str,
+    value: String,
+    expected: &'static str,
+}
+
+/// Empty if the variable is not set. The case of its name does not matter.
+pub(crate) fn value_of(name: &str) -> String {
+    let in_other_case = || {
+        Some(
+            std::env::vars_os()
+                .find(|(given, _)| given.eq_ignore_ascii_case(name))?
+                .1,
+        )
+    };
+    let value = std::env::var_os(name).or_else(in_other_case).unwrap_or_default();
+    value.to_string_lossy().into()
+}
+
+fn read<T>(
+    name: &'static str,
+    expected: &'static str,
+    parser: fn(&str) -> Option<T>,
+) -> Result<T, VariableError> {
+    let value = value_of(name);
+    parser(&value).ok_or(VariableError {
+        name,
+        value,
+        expected,
+    })
+}
+
+pub(super) fn log_filter() -> Result<Targets, VariableError> {
+    read("BRAMBLE_LOG", "error, warn, info or debug", parse_log_filter)
+}
+
+pub fn docker_wait() -> Result<Duration, VariableError> {
+    let expected = "a time such as 10m, `no` for no wait, or `none` for no limit";
+    read("BRAMBLE_DOCKER_WAIT", expected, |text| {
+        parse_wait_limit(text).ok()
+    })
+}
+
+pub(crate) fn warnings() -> impl Iterator<Item = String> {
+    let errors = [log_filter().err(), docker_wait().err()];
+    errors
+        .into_iter()
+        .flatten()
+        .map(|error| error.to_string())
+        .chain(web::setting_warning(&value_of(web::WEB_VARIABLE)))
+}
+
+/// `Duration::MAX` means no limit. `never` is refused, because it can mean "never wait" or "never give up".
+pub fn parse_wait_limit(text: &str) -> Result<Duration, ValueError> {
+    parse::duration(text).or_else(|error| match parse::boolean(text) {
+        Ok(false) => Ok(Duration::ZERO),
+        Ok(true) => Ok(Duration::MAX),
+        _ if parse::bare(text).is_empty() || parse::is_unlimited(text) => Ok(Duration::MAX),
+        _ => Err(error),
+    })
+}
+
+fn parse_log_filter(text: &str) -> Option<Targets> {
+    let text = parse::keyword(text)
+        .replace(char::is_whitespace, "")
+        .replace("warning", "warn");
+    let filter: Targets = match text.trim_matches(',') {
+        "" => LOGGED.parse().ok()?,
+        text => text.parse().ok()?,
+    };
+    // The parser takes a mistyped level for a module, and would switch all other modules off.
+    let is_known = |(target, _): (&str, _)| LOGGING_CRATES.iter().any(|name| target.starts_with(name));
+    (filter.default_level().is_some() || filter.iter().all(is_known)).then_some(filter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_level_is_no_module() {
+        for (typed, meant) in [
+            (" # later", LOGGED),
+            ("Warning", "warn"),
+            ("'debug' # for a day", "debug"),
+            ("info, h2 = DEBUG,\r", "info,h2=debug"),
+            ("bramble::chunk", "bramble::chunk=trace"),
+        ] {
+            assert_eq!(parse_log_filter(typed), Some(meant.parse().unwrap()), "{typed}");
+        }
+        for wrong in ["verbose", "inf,openraft=error", "level=debug", "bramble=loud"] {
+            assert_eq!(parse_log_filter(wrong), None, "{wrong}");
+        }
+    }
+}
