@@ -240,11 +240,12 @@ impl Cluster {
         self.janitor.add_log(&base.join("log"));
         // The log of a daemon that `bramble bootstrap` starts in the background.
         self.janitor.add_log(&base.join("device/bramble.log"));
-        if let Some(mib) = self.options.device_mib {
-            self.add_device(&base, mib);
-        }
+        // First, because its bind mount would hide the device.
         if self.options.docker {
             crate::docker::prepare(&self.janitor, &base);
+        }
+        if let Some(mib) = self.options.device_mib {
+            self.add_device(&base, mib);
         }
         Node {
             name: format!("node{}", index + 1),
@@ -319,19 +320,24 @@ impl Cluster {
     /// # Panics
     /// If the nodes have no devices of their own, or a device still works.
     pub fn cut_power(&self) {
+        self.cut_power_of(&Vec::from_iter(0..self.nodes.len()));
+    }
+
+    /// Like [`Cluster::cut_power`], for some nodes.
+    ///
+    /// # Panics
+    /// If the nodes have no devices of their own.
+    pub fn cut_power_of(&self, indexes: &[usize]) {
+        let nodes = || indexes.iter().map(|index| self.node(*index));
         assert!(self.options.device_mib.is_some());
-        self.nodes.iter().for_each(|node| node.signal("STOP"));
-        let device_dirs: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| node.store.parent().unwrap())
-            .collect();
-        for (node, device_dir) in self.nodes.iter().zip(&device_dirs) {
+        nodes().for_each(|node| node.signal("STOP"));
+        let device_dirs: Vec<_> = nodes().map(|node| node.store.parent().unwrap()).collect();
+        for (node, device_dir) in nodes().zip(&device_dirs) {
             crate::sys::halt_filesystem(device_dir).unwrap();
             fs::write(device_dir.join("late"), "").unwrap_err();
             node.kill9();
         }
-        for (index, device_dir) in device_dirs.iter().enumerate() {
+        for (&index, device_dir) in indexes.iter().zip(&device_dirs) {
             let device = run("findmnt", ["-n", "-o", "SOURCE", device_dir.to_str().unwrap()]);
             self.plug_device(index, Some(&break_device(device.trim())));
         }

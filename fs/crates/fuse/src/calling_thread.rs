@@ -3,6 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use bramble_posix::load::CallingProgram;
+
 /// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
 const SLEEP_CHECKS_MAX: u32 = 500;
 const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -48,6 +50,17 @@ impl CallingThread {
         Some((directory.uid(), directory.gid()))
     }
 
+    /// Has the name of the process, because databases name their threads.
+    pub(super) fn program(self) -> Option<CallingProgram> {
+        let status = self.read("status")?;
+        let process = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
+        let name = Self(process.trim().parse().ok()?).read("comm")?;
+        Some(CallingProgram {
+            name: name.trim_end().to_owned(),
+            container_id: self.read("cgroup").as_deref().and_then(container_id),
+        })
+    }
+
     /// Whether the thread certainly waits in a rename.
     pub(super) async fn is_renaming(self) -> bool {
         let call = self.system_call().await;
@@ -83,6 +96,12 @@ impl CallingThread {
     }
 }
 
+/// Both of Docker's drivers put the 64 digits of the id into the path of the control group.
+fn container_id(control_groups: &str) -> Option<String> {
+    let mut words = control_groups.rsplit(|letter: char| !letter.is_ascii_hexdigit());
+    words.find(|word| word.len() == 64).map(String::from)
+}
+
 /// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
 /// pending signal already. So all pending signals count.
 fn has_fatal_signal(status: &str) -> Option<bool> {
@@ -102,6 +121,15 @@ const fn bit(signal: i32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_control_group_names_the_container() {
+        let id = "0f".repeat(32);
+        for path in ["0::/system.slice/docker-ID.scope\n", "1:cpu:/docker/ID\n0::/\n"] {
+            assert_eq!(container_id(&path.replace("ID", &id)).as_ref(), Some(&id));
+        }
+        assert_eq!(container_id("0::/system.slice/cron.service\n"), None);
+    }
 
     #[test]
     fn only_a_signal_that_ends_the_process_is_fatal() {

@@ -24,6 +24,7 @@ use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal, 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::call::Call;
 use super::calling_thread::CallingThread;
 use super::convert;
 use super::kernel_locks::KernelLocks;
@@ -119,7 +120,7 @@ impl BrambleFilesystem {
     /// Serves a request that only a fatal signal ends.
     fn serve<R, T, F>(
         &self,
-        call: CallKind,
+        call: Call<T>,
         req: &Request,
         reply: R,
         work: impl FnOnce(Arc<Vfs>) -> F,
@@ -131,24 +132,33 @@ impl BrambleFilesystem {
     {
         let (vfs, thread) = (self.vfs.clone(), req.pid());
         // Every change passes here, and no replayed call may make one.
-        let is_change = matches!(call, CallKind::Change | CallKind::Write);
+        let is_change = matches!(call.kind, CallKind::Change | CallKind::Write);
         if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
             return reply.refuse(REFUSAL);
         }
-        let count = call.start();
-        let work = work(self.vfs.clone()).inspect(|_| count());
-        let work = work.inspect_err(move |error| vfs.note_failure(thread, error));
+        let count = call.start(&vfs, thread);
+        let work = work(self.vfs.clone()).inspect(move |outcome| {
+            count(&vfs, outcome.as_ref().ok());
+            if let Err(error) = outcome {
+                vfs.note_failure(thread, error);
+            }
+        });
         let policy = InterruptPolicy::IfKilled(CallingThread(thread));
         self.tasks.serve(req.unique().0, policy, reply, work, answer);
     }
 
     /// Serves a request that returns the inode of a new name.
-    fn serve_entry<F>(&self, req: &Request, reply: ReplyEntry, work: impl FnOnce(Arc<Vfs>) -> F)
-    where
+    fn serve_entry<F>(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        reply: ReplyEntry,
+        work: impl FnOnce(Arc<Vfs>) -> F,
+    ) where
         F: Future<Output = Result<Inode, FsError>> + Send + 'static,
     {
         self.serve(
-            CallKind::Change,
+            CallKind::Change.on(parent),
             req,
             reply,
             |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
@@ -161,11 +171,9 @@ impl BrambleFilesystem {
             return replay.make(new.kind, reply);
         }
         let name = owned(name);
-        self.serve_entry(
-            req,
-            reply,
-            |vfs| async move { vfs.make(parent.0, &name, new).await },
-        );
+        self.serve_entry(req, parent, reply, |vfs| async move {
+            vfs.make(parent.0, &name, new).await
+        });
     }
 }
 
@@ -252,7 +260,7 @@ impl Filesystem for BrambleFilesystem {
         let (name, thread) = (owned(name), req.pid());
         let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(parent),
             req,
             reply,
             |vfs| async move { vfs.answer_lookup(thread, parent.0, name, is_renaming).await },
@@ -273,7 +281,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let thread = req.pid();
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
@@ -293,7 +301,7 @@ impl Filesystem for BrambleFilesystem {
     ) {
         let thread = req.pid();
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.answer_getattr(thread, ino.0).await },
@@ -333,7 +341,7 @@ impl Filesystem for BrambleFilesystem {
             kill_suid_sgid,
         };
         self.serve(
-            CallKind::Change,
+            CallKind::Change.on(ino),
             req,
             reply,
             |vfs| async move { vfs.setattr_through(ino.0, fh.map(|fh| fh.0), change).await },
@@ -343,7 +351,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.readlink(ino.0).await },
@@ -408,7 +416,9 @@ impl Filesystem for BrambleFilesystem {
         }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.unlink(parent.0, &name).await };
-        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change.on(parent), req, reply, work, |reply, ()| {
+            reply.ok()
+        });
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -417,7 +427,9 @@ impl Filesystem for BrambleFilesystem {
         }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.rmdir(parent.0, &name).await };
-        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change.on(parent), req, reply, work, |reply, ()| {
+            reply.ok()
+        });
     }
 
     fn rename(
@@ -441,16 +453,16 @@ impl Filesystem for BrambleFilesystem {
         self.vfs.end_path_walk(req.pid());
         let work =
             |vfs: Arc<Vfs>| async move { vfs.rename(parent.0, &name, new_parent.0, &new_name, mode).await };
-        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change.on(parent), req, reply, work, |reply, ()| {
+            reply.ok()
+        });
     }
 
     fn link(&self, req: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = owned(name);
-        self.serve_entry(
-            req,
-            reply,
-            |vfs| async move { vfs.link(ino.0, parent.0, &name).await },
-        );
+        self.serve_entry(req, parent, reply, |vfs| async move {
+            vfs.link(ino.0, parent.0, &name).await
+        });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, kill_suid_sgid: bool, reply: ReplyOpen) {
@@ -462,7 +474,7 @@ impl Filesystem for BrambleFilesystem {
         let thread = req.pid();
         let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.unique().0));
         self.serve(
-            CallKind::Open,
+            CallKind::Open.on(ino),
             req,
             reply,
             |vfs| async move {
@@ -497,7 +509,7 @@ impl Filesystem for BrambleFilesystem {
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
         let fopen_flags = convert::fopen_flags(flags, self.direct);
         self.serve(
-            CallKind::Change,
+            CallKind::Change.on(parent),
             req,
             reply,
             |vfs| async move { vfs.create(parent.0, &name, new, open_flags).await },
@@ -553,7 +565,7 @@ impl Filesystem for BrambleFilesystem {
         // A read(2) has a lock owner. A read for the page cache has none.
         let for_pages = reader.is_none();
         self.serve(
-            CallKind::Read,
+            CallKind::Read.moving(ino, |(data, _): &(Bytes, _)| data.len() as u64),
             req,
             reply,
             |vfs| async move {
@@ -606,8 +618,15 @@ impl Filesystem for BrambleFilesystem {
             is_cached: !from_mapping && !bypasses_cache,
             kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
+        let call = Call {
+            waits_for_sync: synchronous,
+            // After a write through its cache, the kernel also sends an fsync.
+            counts_as_sync: synchronous && bypasses_cache,
+            is_write_back: from_mapping,
+            ..CallKind::Write.moving(ino, |len| *len as u64)
+        };
         self.serve(
-            CallKind::Write,
+            call,
             req,
             reply,
             |vfs| async move {
@@ -629,7 +648,7 @@ impl Filesystem for BrambleFilesystem {
             vfs.unlock_process(ino.0, owner.0).await?;
             vfs.check_written(ino.0, Some(fh.0))
         };
-        self.serve(CallKind::Close, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Close.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
     fn release(
@@ -657,12 +676,12 @@ impl Filesystem for BrambleFilesystem {
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let work = |vfs: Arc<Vfs>| async move { vfs.sync(ino.0, Some(fh.0)).await };
-        self.serve(CallKind::Fsync, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Fsync.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         self.serve(
-            CallKind::Open,
+            CallKind::Open.on(ino),
             req,
             reply,
             |vfs| async move { vfs.open_dir(ino.0).await },
@@ -672,7 +691,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.read_dir(ino.0, fh.0, cookie, DIR_ENTRIES_MAX).await },
@@ -699,7 +718,7 @@ impl Filesystem for BrambleFilesystem {
     ) {
         let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.answer_listing(ino.0, fh.0, cookie, entries_max).await },
@@ -730,7 +749,7 @@ impl Filesystem for BrambleFilesystem {
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             move |vfs| async move { vfs.statfs(ino.0).await },
@@ -766,7 +785,7 @@ impl Filesystem for BrambleFilesystem {
         let (name, value) = (owned(name), Bytes::copy_from_slice(value));
         let work =
             |vfs: Arc<Vfs>| async move { vfs.set_xattr(ino.0, &name, value, mode, acl_kill_sgid).await };
-        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -778,7 +797,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let name = owned(name);
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.get_xattr(ino.0, &name).await },
@@ -789,7 +808,7 @@ impl Filesystem for BrambleFilesystem {
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = caller(req);
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move {
@@ -809,7 +828,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let name = owned(name);
         let work = |vfs: Arc<Vfs>| async move { vfs.remove_xattr(ino.0, &name).await };
-        self.serve(CallKind::Change, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Change.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
     fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
@@ -854,7 +873,7 @@ impl Filesystem for BrambleFilesystem {
         };
         let (kernel_locks, thread) = (self.kernel_locks.clone(), req.pid());
         self.serve(
-            CallKind::Lock,
+            CallKind::Lock.on(ino),
             req,
             reply,
             |vfs| async move {
@@ -924,7 +943,7 @@ impl Filesystem for BrambleFilesystem {
             }
         };
         let count = CallKind::Lock.start();
-        let work = work.inspect(|_| count());
+        let work = work.inspect(|_| _ = count());
         self.tasks
             .serve(req.unique().0, policy, reply, work, |reply, ()| reply.ok());
     }
@@ -944,7 +963,7 @@ impl Filesystem for BrambleFilesystem {
         };
         let caller = caller_through(req, fh);
         let work = |vfs: Arc<Vfs>| async move { vfs.fallocate(ino.0, what, offset, length, caller).await };
-        self.serve(CallKind::Write, req, reply, work, |reply, ()| reply.ok());
+        self.serve(CallKind::Write.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
     fn lseek(
@@ -965,7 +984,7 @@ impl Filesystem for BrambleFilesystem {
             return reply.error(Errno::ENXIO);
         };
         self.serve(
-            CallKind::Lookup,
+            CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.seek(ino.0, offset, what).await },
@@ -993,7 +1012,7 @@ impl Filesystem for BrambleFilesystem {
         // The length in the reply has 32 bits.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(
-            CallKind::Write,
+            CallKind::Write.moving(target, |len| *len),
             req,
             reply,
             |vfs| async move {

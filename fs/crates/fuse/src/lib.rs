@@ -4,6 +4,7 @@
 //! quorum, continues as a tokio task, so that it delays no other request. Invalidations of the kernel's cache
 //! have threads of their own: see [`bramble_posix::Invalidations`].
 
+mod call;
 mod calling_thread;
 mod convert;
 mod filesystem;

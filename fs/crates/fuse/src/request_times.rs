@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use raftstore::latency::{Latencies, LatencyCounter};
 use tokio::time::Instant;
@@ -30,10 +31,14 @@ const NAMES: [&str; 8] = [
 static TIMES: LazyLock<[LatencyCounter; NAMES.len()]> = LazyLock::new(Default::default);
 
 impl CallKind {
-    /// Starts to time a request. The returned function counts it.
-    pub(super) fn start(self) -> impl FnOnce() + Send {
+    /// Starts to time a request. The returned function counts it, and returns its duration.
+    pub(super) fn start(self) -> impl FnOnce() -> Duration + Send {
         let start = Instant::now();
-        move || TIMES[self as usize].add(start.elapsed())
+        move || {
+            let time = start.elapsed();
+            TIMES[self as usize].add(time);
+            time
+        }
     }
 }
 

@@ -113,6 +113,7 @@ impl Vfs {
                 && let Some(inode) = reader.inode(entry.ino)?
             {
                 self.open.record_ino(inode.ino);
+                self.load.trees.note_parent(inode.ino, inode.kind, ino);
                 inodes.push(Some(self.for_kernel(inode).await));
             } else {
                 inodes.push(None);

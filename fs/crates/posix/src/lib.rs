@@ -12,6 +12,7 @@ mod free_space;
 mod invalidate;
 mod kernel_inodes;
 mod listings;
+pub mod load;
 mod lock;
 mod lock_directories;
 mod lock_table;

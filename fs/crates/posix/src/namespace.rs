@@ -71,6 +71,12 @@ impl Vfs {
             new_name: new_name.to_vec().into(),
             mode,
         };
-        self.submit_fenced_for_nothing(fence, op).await
+        self.submit_fenced_for_nothing(fence, op).await?;
+        if new_parent != parent
+            && let Ok(Some(moved)) = self.backend.reader().lookup(new_parent, new_name)
+        {
+            self.load.trees.note_parent(moved.ino, moved.kind, new_parent);
+        }
+        Ok(())
     }
 }

@@ -87,6 +87,9 @@ impl Vfs {
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
                 self.wal_indexes.note_name(parent, name, file.inode.ino);
+                self.load
+                    .trees
+                    .note_parent(file.inode.ino, file.inode.kind, parent);
                 return Ok(file);
             }
         }

@@ -21,6 +21,7 @@ use raftstore::meta::{
 use super::free_space::SpaceAccount;
 use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
+use super::load::LoadMeter;
 use super::lock_directories::DirectoryLocks;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
@@ -140,6 +141,7 @@ pub struct Vfs {
     pub(super) uncached_until: Mutex<Duration>,
     pub(super) space: Mutex<SpaceAccount>,
     pub(super) removals: Removals,
+    pub(super) load: LoadMeter,
     next_handle: AtomicU64,
 }
 
@@ -171,6 +173,7 @@ impl Vfs {
             limits,
             space: Mutex::default(),
             removals: Removals::default(),
+            load: LoadMeter::default(),
             next_handle: AtomicU64::new(1),
         })
     }
@@ -280,6 +283,7 @@ impl Vfs {
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
                 self.wal_indexes.note_name(parent, name, ino);
+                self.load.trees.note_parent(ino, inode.kind, parent);
                 let is_new = attempt > 0 || known != Some(ino);
                 return Ok(Some(FoundName { inode, is_new }));
             }

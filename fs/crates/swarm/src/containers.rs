@@ -39,6 +39,16 @@ impl Container {
         name.trim_start_matches('/').to_owned()
     }
 
+    /// Without the id of Swarm's task: `shop_db.1`.
+    #[must_use]
+    pub fn short_name(&self) -> String {
+        let name = self.name();
+        match name.rsplit_once('.') {
+            Some((slot, _)) if self.is_task() => slot.to_owned(),
+            _ => name,
+        }
+    }
+
     /// Whether the container has processes, or is about to restart.
     #[must_use]
     pub fn is_active(&self) -> bool {

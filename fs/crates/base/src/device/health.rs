@@ -50,12 +50,18 @@ impl BlockDevice {
     /// Bytes written since the boot, or since the device was plugged in.
     #[must_use]
     pub fn written_bytes(&self) -> Option<u64> {
-        let sectors: u64 = read(&self.disk, "stat")?
-            .split_whitespace()
-            .nth(6)?
-            .parse()
-            .ok()?;
-        sectors.checked_mul(SECTOR_BYTES)
+        self.counter(6)?.checked_mul(SECTOR_BYTES)
+    }
+
+    /// Time with a request in progress, since the same moment as [`BlockDevice::written_bytes`].
+    #[must_use]
+    pub fn busy_ms(&self) -> Option<u64> {
+        self.counter(9)
+    }
+
+    fn counter(&self, index: usize) -> Option<u64> {
+        let counters = read(&self.disk, "stat")?;
+        counters.split_whitespace().nth(index)?.parse().ok()
     }
 
     /// Bytes written since the filesystem was made.
@@ -121,6 +127,7 @@ mod tests {
         assert!(BlockDevice::find(dir.path(), "0:31").is_none());
         let device = BlockDevice::find(dir.path(), "179:2").unwrap();
         assert_eq!(device.written_bytes(), Some(7000 * 512));
+        assert_eq!(device.busy_ms(), Some(10));
         assert_eq!(device.filesystem_written_bytes(), Some(9 << 10));
         for (mode, has_cache) in [
             ("", None),

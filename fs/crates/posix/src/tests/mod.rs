@@ -8,6 +8,7 @@ mod files;
 mod free_space;
 mod full_devices;
 mod leases;
+mod load;
 mod locks;
 mod mapped;
 mod model;

@@ -2,10 +2,10 @@
 
 use bramble_base::device::volatile::IN_MEMORY_ADVICE;
 use bramble_base::human::{DAY_S, human_bytes};
-use bramble_chunk::ScrubPass;
+use bramble_chunk::{ScrubPass, ScrubProgress};
 
 use super::finding::{Finding, FindingKind};
-use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, used_percent};
+use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, owners_suffix, used_percent};
 use crate::document::{MemberStatus, SnapshotUse, Status};
 
 /// Enough time to order a larger device.
@@ -14,6 +14,7 @@ const FORECAST_DAYS: u64 = 14;
 const SLOW_FACTOR: u64 = 3;
 /// Faster syncs vary more with the load than with the device, and disturb nobody.
 const SLOW_SYNC_US_MIN: u64 = 10_000;
+const ACKNOWLEDGED_GROWTH_PERCENT: u64 = 4;
 const WORN_PERCENT: u64 = 90;
 /// A repeated repair is reported for this long.
 const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
@@ -33,12 +34,22 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         _ => return None,
     };
     let (name, free) = (&node.name, human_bytes(node.available_bytes));
-    let text = format!("The device of {name} is {percent} % full, with {free} left{forecast}");
+    let owners = owners_suffix(node);
+    let text = format!("The device of {name} is {percent} % full, with {free} left{owners}{forecast}");
     let finding = Finding::new(FindingKind::DeviceFull, name, text)
+        .extent(percent, ACKNOWLEDGED_GROWTH_PERCENT)
+        .run("bramble df")
         .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT);
-    let deletion = deletion_advice(&status.largest_snapshots);
+    let deletion = deletion_advice(node, &status.largest_snapshots);
     Some(if is_standing_in {
         finding.advise("Large writes need room there until a node with data is back. Delete what other programs keep on that device")
+    } else if node
+        .device_parts()
+        .is_some_and(|parts| parts.is_mostly_other_programs())
+    {
+        finding.advise(format!(
+            "Delete what other programs keep on that device. `docker system df` on {name} shows Docker's part"
+        ))
     } else if node.without_data && node.chunks_foreign > 0 {
         finding.advise(format!(
             "{name} drops its chunks once the nodes with data have them. These must run, and have room"
@@ -56,12 +67,21 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
             .advise(format!("{} Or make room: {deletion}", node.witness_advice()))
             .run(node.witness_command())
     } else {
-        finding.advise(deletion).run("bramble volume ls")
+        finding.advise(deletion)
     })
 }
 
-fn deletion_advice(snapshots: &[SnapshotUse]) -> String {
-    let mut advice = "Delete files in the cluster, or what other programs keep on that device".to_owned();
+fn deletion_advice(node: &MemberStatus, snapshots: &[SnapshotUse]) -> String {
+    let mut advice = String::from(match node.device_parts() {
+        None => "Delete files in the cluster, or what other programs keep on that device",
+        Some(parts) if parts.internal_bytes > parts.data_bytes() => {
+            "Most of Bramble's part is not file data. `du` on the store shows its journal, metadata and caches"
+        }
+        Some(parts) if parts.snapshots_bytes > Some(parts.files_bytes) => {
+            "Remove snapshots with `bramble volume rm`"
+        }
+        Some(_) => "Delete files in the cluster. `bramble df` lists the largest volumes",
+    });
     if !snapshots.is_empty() {
         let named = snapshots
             .iter()
@@ -84,32 +104,62 @@ pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {
     })
 }
 
+pub(super) fn slower_than_others(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    let (name, slowness) = (&node.name, status.slowness_for_an_hour(node)?);
+    let text = format!("For an hour or more, the device of {name} has been {slowness}");
+    let finding = Finding::new(FindingKind::DeviceSlow, name, text)
+        .about("others")
+        .extent(slowness.sync_us, slowness.sync_us)
+        .advise("`bramble top` shows whether another program uses it. If none does, order a new device");
+    Some(finding.run("bramble top"))
+}
+
 /// Signs that a device will fail.
 pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
     let (name, mut findings) = (&node.name, Vec::new());
     let Some(wear) = node.vitals.as_ref().map(|vitals| &vitals.wear) else {
         return findings;
     };
-    let mut add = |kind, text: String, command: &str| {
+    let mut add = |kind, text: String, command: &str, (extent, margin)| {
         findings.push(
             Finding::new(kind, name, text)
+                .about("aging")
+                .extent(extent, margin)
                 .advise("Order a new device")
                 .run(command),
         );
     };
     if wear.repair_days > 1 && wear.repaired_s_ago.is_some_and(|ago_s| ago_s < REPAIR_REPORTED_S) {
         let text = format!("{name} has repaired damage again");
-        add(FindingKind::DamageRepeated, text, "bramble scrub --now");
+        // The time covers repairs of the journal and the metadata, and the count those within a day.
+        let repaired_at_s = wear.running_s.saturating_sub(wear.repaired_s_ago.unwrap_or(0));
+        let extent = repaired_at_s.saturating_add(wear.chunks_repaired);
+        add(
+            FindingKind::DamageRepeated,
+            text,
+            "bramble scrub --now",
+            (extent, 0),
+        );
     }
     if let (Some(new_us), Some(day_us @ SLOW_SYNC_US_MIN..)) = (wear.sync_new_us, wear.sync_day_us)
         && let Some(factor @ SLOW_FACTOR..) = day_us.checked_div(new_us)
     {
         let text = format!("{name} syncs {factor} times slower than when its device was new");
-        add(FindingKind::DeviceSlow, text, "bramble status --verbose");
+        add(
+            FindingKind::DeviceSlow,
+            text,
+            "bramble status --verbose",
+            (factor, factor),
+        );
     }
     if let Some(percent @ WORN_PERCENT..) = wear.life_used_percent {
         let text = format!("The device of {name} reports that {percent} % of its life is used");
-        add(FindingKind::DeviceWorn, text, "bramble status --verbose");
+        add(
+            FindingKind::DeviceWorn,
+            text,
+            "bramble status --verbose",
+            (percent, 0),
+        );
     }
     findings
 }
@@ -119,22 +169,25 @@ pub(super) fn unrepaired(name: &str, place: &str, chunks: u64) -> Option<Finding
     let text = |place| format!("{chunks} chunks are damaged on {place} and not repaired yet");
     let advice = "If this lasts, the device is full, or no node that answers has a good copy";
     (chunks > 0).then(|| {
-        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(place));
+        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(place)).extent(chunks, 0);
         finding.in_public(text(name)).advise(advice).run("bramble scrub")
     })
 }
 
 impl Status {
-    /// Reports damage that the current scrub has found, or else the last one.
     pub(crate) fn scrub_problem(&self) -> Option<String> {
-        let scrub = &self.chunks.scrub;
-        let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
-        let ScrubPass { bad, repaired, .. } = pass;
-        (bad > 0).then(|| {
+        scrub_warning(&self.chunks.scrub)
+    }
+}
+
+/// Reports damage that the current scrub has found, or else the last one.
+pub(crate) fn scrub_warning(scrub: &ScrubProgress) -> Option<String> {
+    let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
+    let ScrubPass { bad, repaired, .. } = pass;
+    (bad > 0).then(|| {
             format!(
                 "reading all chunks has found {bad} damaged ones on this node, and {repaired} were repaired at once. If that \
                  happens again, replace the device"
             )
         })
-    }
 }

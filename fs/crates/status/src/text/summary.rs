@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use bramble_base::human::{human_bytes, human_table, human_time};
+use bramble_base::human::{human_bytes, human_millis, human_table, human_time};
 
 use crate::device_space::used_percent;
 use crate::document::{MemberStatus, Status, Urgency};
@@ -30,6 +30,9 @@ impl Status {
                 let _ = writeln!(text, "{indent} {}", line.trim());
             }
         }
+        for finding in self.acknowledged_findings() {
+            let _ = writeln!(text, "{indent} Acknowledged: {}", finding.text);
+        }
         text
     }
 
@@ -38,7 +41,8 @@ impl Status {
     pub fn summary(&self) -> String {
         let mut text = self.headline();
         text.push('\n');
-        let rows: Vec<_> = self.cluster.nodes.iter().map(node_row).collect();
+        let mut rows = vec![["NODE", "STATE", "DEVICE", "SYNC", ""].map(String::from)];
+        rows.extend(self.cluster.nodes.iter().map(summary_row));
         text.push_str(&human_table(&rows, "   "));
         if let Some(hint) = self.witness_hint() {
             let _ = writeln!(text, "\n{hint}");
@@ -48,6 +52,14 @@ impl Status {
         }
         text
     }
+}
+
+fn summary_row(node: &MemberStatus) -> [String; 5] {
+    let [name, state, device] = node_row(node);
+    let sync = node.sync_us().map(human_millis).unwrap_or_default();
+    let presence = node.vitals.as_ref().and_then(|vitals| vitals.presence.as_ref());
+    let uptime = presence.map(|presence| format!("up for {}", human_time(presence.up_s)));
+    [name, state, device, sync, uptime.unwrap_or_default()]
 }
 
 /// Name, state, and either the use of the device or how long the node has been away.

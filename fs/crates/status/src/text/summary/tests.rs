@@ -13,6 +13,7 @@ fn all_is_well() {
     let text = "\
 OK: All files are available and writable. Any one node may fail.
 
+NODE   STATE       DEVICE                SYNC
 pi-1   up, leads   29 % of 58 GiB used
 pi-2   up          31 % of 58 GiB used
 pi-3   up          32 % of 58 GiB used
@@ -30,6 +31,7 @@ fn one_node_is_away() {
 LOOK: pi-3 has been away for 12 minutes. All files are available and writable. NO other node may fail now.
       Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine with the name pi-3.
 
+NODE   STATE       DEVICE                     SYNC
 pi-1   up, leads   29 % of 58 GiB used
 pi-2   up          31 % of 58 GiB used
 pi-3   AWAY        last seen 12 minutes ago
@@ -46,6 +48,7 @@ fn a_device_is_nearly_full() {
 LOOK: The device of pi-2 is 91 % full, with 5.0 GiB left. All files are available and writable. Any one node may fail.
       Delete files in the cluster, or what other programs keep on that device.
 
+NODE   STATE       DEVICE                SYNC
 pi-1   up, leads   29 % of 58 GiB used
 pi-2   up          91 % of 58 GiB used
 pi-3   up          32 % of 58 GiB used
@@ -76,6 +79,7 @@ fn a_node_is_copying() {
 LOOK: pi-3 is copying its data: 42 % done, 12 MiB/s, about 2 minutes left. All files are available and writable. NO node may fail now.
       Wait until it has finished.
 
+NODE   STATE         DEVICE                SYNC
 pi-1   up, leads     29 % of 58 GiB used
 pi-2   up            31 % of 58 GiB used
 pi-3   up, copying   32 % of 58 GiB used
@@ -97,9 +101,10 @@ fn there_is_no_quorum() {
 ACT: Only 1 of 3 nodes answers, and 2 are needed. Programs that use the files wait until then.
      Are pi-2 and pi-3 powered and connected? Only if they are lost for good: `bramble recover --help`.
 
-pi-1   up     29 % of 58 GiB used
-pi-2   AWAY   last seen 90 seconds ago
-pi-3   AWAY   last seen 90 seconds ago
+NODE   STATE   DEVICE                     SYNC
+pi-1   up      29 % of 58 GiB used
+pi-2   AWAY    last seen 90 seconds ago
+pi-3   AWAY    last seen 90 seconds ago
 ";
     assert_says(&status, Urgency::Act, text);
     assert_eq!(Urgency::Act.exit_status(), 2);

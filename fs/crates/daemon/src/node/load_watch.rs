@@ -1,0 +1,97 @@
+//! Feeds the [`LoadRecorder`] from the mount, the device and Docker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::device::health::BlockDevice;
+use bramble_base::task;
+use bramble_chunk::ChunkReplicator;
+use bramble_posix::Vfs;
+use bramble_status::load::{DeviceReading, LoadRecorder, READING_INTERVAL};
+use bramble_status::process::written_bytes;
+use bramble_swarm::Docker;
+use raftstore::clock::Clock;
+use raftstore::journal::Journal;
+use tokio::sync::Notify;
+
+use super::mount_slots::MountSlots;
+
+/// After a search for files, the node pauses so many times as long.
+const SEARCH_PAUSE_FACTOR: u32 = 20;
+const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct LoadWatch {
+    pub(super) recorder: Arc<LoadRecorder>,
+    pub(super) mount: MountSlots,
+    pub(super) journal: Arc<Journal>,
+    pub(super) chunks: Arc<ChunkReplicator>,
+    pub(super) device: Option<BlockDevice>,
+    pub(super) docker: Option<Arc<dyn Docker>>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl LoadWatch {
+    pub(super) async fn run(self: Arc<Self>) {
+        let watched = Notify::new();
+        tokio::join!(
+            self.take_readings(&watched),
+            self.locate_files(&watched),
+            self.name_containers(&watched)
+        );
+    }
+
+    fn vfs(&self) -> Option<Arc<Vfs>> {
+        self.mount.vfs.lock().upgrade()
+    }
+
+    async fn take_readings(&self, watched: &Notify) {
+        loop {
+            task::next_round(READING_INTERVAL).await;
+            let reading = DeviceReading {
+                at: self.clock.monotonic(),
+                // Before the daemon's count, so that no write between the two looks like another program.
+                written_bytes: self.device.as_ref().and_then(BlockDevice::written_bytes),
+                busy_ms: self.device.as_ref().and_then(BlockDevice::busy_ms),
+                syncs: self.journal.sync_times(),
+                bramble_bytes: written_bytes(&self.journal, self.chunks.store()),
+            };
+            let calls = self.vfs().map(|vfs| vfs.take_counted_calls());
+            let is_watched = self.recorder.record(reading, calls.unwrap_or_default());
+            if let Some(vfs) = self.vfs() {
+                vfs.identify_programs(is_watched);
+            }
+            if is_watched {
+                watched.notify_waiters();
+            }
+        }
+    }
+
+    async fn locate_files(&self, watched: &Notify) {
+        loop {
+            watched.notified().await;
+            let Some(vfs) = self.vfs() else { continue };
+            let start = self.clock.monotonic();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || vfs.locate_counted_files()).await {
+                tracing::debug!(%error, "cannot find the directories of busy files");
+            }
+            tokio::time::sleep(self.clock.monotonic().saturating_sub(start) * SEARCH_PAUSE_FACTOR).await;
+        }
+    }
+
+    async fn name_containers(&self, watched: &Notify) {
+        let Some(docker) = &self.docker else { return };
+        loop {
+            watched.notified().await;
+            if self.recorder.has_unnamed_container()
+                && !docker.is_stopped()
+                && let Ok(Ok(listed)) =
+                    tokio::time::timeout(CONTAINER_LIST_TIMEOUT, docker.containers()).await
+            {
+                let names = listed
+                    .iter()
+                    .map(|container| (container.id.clone(), container.short_name()));
+                self.recorder.name_containers(names.collect());
+            }
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Counts the calls of programs for each volume and top directory.
+
+mod recent;
+mod trees;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use raftstore::kv::KvError;
+use raftstore::meta::Ino;
+use serde::{Deserialize, Serialize};
+
+use self::trees::{Tree, TreeFinder};
+use super::Vfs;
+
+/// The name for calls that have no row of their own.
+pub const OTHER_TREES: &str = "(other)";
+/// Between two readings.
+const CALL_SOURCES_MAX: usize = 256;
+/// Between two readings. Further threads get no program.
+const IDENTIFIED_THREADS_MAX: usize = 1024;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CallCounts {
+    pub calls: u64,
+    /// Includes synchronous writes.
+    pub syncs: u64,
+    /// Total time of the syncs.
+    pub sync_us: u64,
+    pub written_bytes: u64,
+    pub read_bytes: u64,
+    /// Total time of all calls.
+    pub wait_us: u64,
+}
+
+impl CallCounts {
+    pub fn add(&mut self, more: &Self) {
+        self.calls = self.calls.saturating_add(more.calls);
+        self.syncs = self.syncs.saturating_add(more.syncs);
+        self.sync_us = self.sync_us.saturating_add(more.sync_us);
+        self.written_bytes = self.written_bytes.saturating_add(more.written_bytes);
+        self.read_bytes = self.read_bytes.saturating_add(more.read_bytes);
+        self.wait_us = self.wait_us.saturating_add(more.wait_us);
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CallingProgram {
+    pub name: String,
+    pub container_id: Option<String>,
+}
+
+/// The row for which a call counts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CallSource(Tree, Option<Arc<CallingProgram>>);
+
+#[derive(Debug, Clone)]
+pub struct CountedCalls {
+    /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
+    pub tree: String,
+    pub program: Option<Arc<CallingProgram>>,
+    pub counts: CallCounts,
+}
+
+#[derive(Default)]
+pub(super) struct LoadMeter {
+    pub(super) trees: TreeFinder,
+    counts: Mutex<BTreeMap<CallSource, CallCounts>>,
+    wants_programs: AtomicBool,
+    threads: Mutex<BTreeMap<u32, Option<Arc<CallingProgram>>>>,
+}
+
+impl LoadMeter {
+    fn program(
+        &self,
+        thread: u32,
+        identify: impl FnOnce() -> Option<CallingProgram>,
+    ) -> Option<Arc<CallingProgram>> {
+        if !self.wants_programs.load(Ordering::Relaxed) {
+            return None;
+        }
+        let threads = self.threads.lock();
+        if threads.contains_key(&thread) || threads.len() >= IDENTIFIED_THREADS_MAX {
+            return threads.get(&thread)?.clone();
+        }
+        drop(threads);
+        let program = identify().map(Arc::new);
+        self.threads.lock().insert(thread, program.clone());
+        program
+    }
+}
+
+impl Vfs {
+    /// For the beginning of a call. After its end, the file and the program may be gone.
+    pub fn call_source(
+        &self,
+        ino: Ino,
+        thread: u32,
+        identify: impl FnOnce() -> Option<CallingProgram>,
+    ) -> CallSource {
+        CallSource(
+            self.load.trees.tree_of(ino, &*self.backend),
+            self.load.program(thread, identify),
+        )
+    }
+
+    pub fn count_call(&self, mut source: CallSource, call: &CallCounts) {
+        let mut counts = self.load.counts.lock();
+        if counts.len() >= CALL_SOURCES_MAX && !counts.contains_key(&source) {
+            source = CallSource(Tree::Other, None);
+        }
+        counts.entry(source).or_default().add(call);
+    }
+
+    pub fn identify_programs(&self, is_wanted: bool) {
+        self.load.wants_programs.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// The calls that have ended since the last reading.
+    pub fn take_counted_calls(&self) -> Vec<CountedCalls> {
+        // A thread can start another program, and the kernel reuses its id.
+        self.load.threads.lock().clear();
+        self.load.trees.expire(self.clock.monotonic());
+        let counts = std::mem::take(&mut *self.load.counts.lock());
+        let named = |(CallSource(tree, program), counts)| CountedCalls {
+            tree: self.load.trees.name(tree, &self.backend.reader()),
+            program,
+            counts,
+        };
+        counts.into_iter().map(named).collect()
+    }
+
+    /// Finds the top directories of files that are used without a lookup, as after a handover. Blocks.
+    pub fn locate_counted_files(&self) -> Result<(), KvError> {
+        self.load
+            .trees
+            .search(&self.backend.reader(), self.limits.name_search_entries_max)
+    }
+}

@@ -1,0 +1,162 @@
+//! Finds the volume or the top directory of an inode. It takes no lease, because an old answer only miscounts a call.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bramble_backend::Backend;
+use parking_lot::Mutex;
+use raftstore::kv::KvError;
+use raftstore::meta::{FileKind, Ino, Inode, NO_PROJECT, ProjectId, ProjectKind, ROOT_INO, Reader};
+
+use super::OTHER_TREES;
+use super::recent::RecentInodes;
+
+/// Directories can move, or become volumes.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
+const DEPTH_MAX: usize = 64;
+const UNLOCATED_FILES_MAX: usize = 1024;
+/// Of the root directory, only the first page gets names.
+const LISTED_ENTRIES_MAX: usize = 1024;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tree {
+    Volume(ProjectId),
+    /// The root also stands for an unknown directory outside of volumes.
+    Directory(Ino),
+    Snapshots,
+    #[default]
+    Other,
+}
+
+#[derive(Default)]
+pub(crate) struct TreeFinder {
+    /// The metadata has no parent for a file.
+    parents: Mutex<RecentInodes<Ino>>,
+    answers: Mutex<TreeAnswers>,
+}
+
+#[derive(Default)]
+struct TreeAnswers {
+    since: Duration,
+    trees: RecentInodes<Tree>,
+    names: BTreeMap<Tree, String>,
+    unlocated: BTreeSet<Ino>,
+}
+
+impl TreeFinder {
+    pub(crate) fn note_parent(&self, ino: Ino, kind: FileKind, parent: Ino) {
+        // A program that opens a file by its handle looks up `.` in the file.
+        if kind != FileKind::Directory && ino != parent {
+            self.parents.lock().insert(ino, parent);
+        }
+    }
+
+    pub(super) fn expire(&self, now: Duration) {
+        let mut answers = self.answers.lock();
+        if now.saturating_sub(answers.since) >= ANSWER_AGE_MAX {
+            *answers = TreeAnswers {
+                since: now,
+                ..TreeAnswers::default()
+            };
+        }
+    }
+
+    pub(super) fn tree_of(&self, ino: Ino, backend: &dyn Backend) -> Tree {
+        let parent = self.parents.lock().get(ino);
+        self.climb(parent.unwrap_or(ino), backend, DEPTH_MAX)
+    }
+
+    fn climb(&self, ino: Ino, backend: &dyn Backend, steps_left: usize) -> Tree {
+        if ino == ROOT_INO || steps_left == 0 {
+            return Tree::Directory(ROOT_INO);
+        }
+        if let Some(tree) = self.answers.lock().trees.get(ino) {
+            return tree;
+        }
+        let reader = backend.reader();
+        let Ok(Some(inode)) = reader.inode(ino) else {
+            return Tree::Other;
+        };
+        let tree = project_tree(&inode, &reader).unwrap_or_else(|| match inode.parent {
+            ROOT_INO => Tree::Directory(ino),
+            0 => {
+                let unlocated = &mut self.answers.lock().unlocated;
+                if inode.nlink > 0 && unlocated.len() < UNLOCATED_FILES_MAX {
+                    unlocated.insert(ino);
+                }
+                Tree::Directory(ROOT_INO)
+            }
+            parent => self.climb(parent, backend, steps_left - 1),
+        });
+        self.answers.lock().trees.insert(ino, tree);
+        tree
+    }
+
+    pub(super) fn name(&self, tree: Tree, reader: &Reader) -> String {
+        if let Some(name) = self.answers.lock().names.get(&tree) {
+            return name.clone();
+        }
+        let (found, fallback): (Vec<_>, _) = match tree {
+            Tree::Other => (Vec::new(), OTHER_TREES),
+            Tree::Snapshots => (Vec::new(), "(snapshots)"),
+            Tree::Directory(ROOT_INO) => (Vec::new(), "/"),
+            Tree::Directory(_) => {
+                let items = reader.list(ROOT_INO, 0, LISTED_ENTRIES_MAX).into_iter().flatten();
+                let path = |name: &[u8]| format!("/{}", String::from_utf8_lossy(name));
+                (
+                    items
+                        .map(|item| (Tree::Directory(item.entry.ino), path(&item.name)))
+                        .collect(),
+                    "/",
+                )
+            }
+            Tree::Volume(_) => {
+                let volumes = reader.volumes().into_iter().flatten();
+                let names = volumes.map(|volume| (Tree::Volume(volume.project), volume.name));
+                (names.collect(), OTHER_TREES)
+            }
+        };
+        let names = &mut self.answers.lock().names;
+        names.extend(found);
+        names.entry(tree).or_insert_with(|| fallback.into()).clone()
+    }
+
+    /// Reads the directories outside of volumes, from the top down, until it has met all unlocated files.
+    pub(super) fn search(&self, reader: &Reader, mut entries_left: usize) -> Result<(), KvError> {
+        let mut wanted = std::mem::take(&mut self.answers.lock().unlocated);
+        let mut pages = VecDeque::from([(ROOT_INO, 0)]);
+        while !wanted.is_empty()
+            && entries_left > 0
+            && let Some((parent, cookie)) = pages.pop_front()
+        {
+            let page = reader.list(parent, cookie, LISTED_ENTRIES_MAX)?;
+            entries_left = entries_left.saturating_sub(page.len());
+            for entry in page.iter().map(|item| item.entry) {
+                if wanted.remove(&entry.ino) {
+                    self.note_parent(entry.ino, entry.kind, parent);
+                } else if entry.kind == FileKind::Directory
+                    && let Some(directory) = reader.inode(entry.ino)?
+                    && project_tree(&directory, reader).is_none()
+                {
+                    pages.push_back((entry.ino, 0));
+                }
+            }
+            // At the back, so that one large directory does not use up the search.
+            pages.extend(page.last().map(|item| (parent, item.entry.cookie)));
+        }
+        Ok(())
+    }
+}
+
+/// `None` in a plain directory, with or without a quota.
+fn project_tree(inode: &Inode, reader: &Reader) -> Option<Tree> {
+    if inode.project == NO_PROJECT {
+        return None;
+    }
+    match reader.project(inode.project).ok()??.kind {
+        ProjectKind::Directory => None,
+        ProjectKind::Volume => Some(Tree::Volume(inode.project)),
+        ProjectKind::Snapshot | ProjectKind::Snapshots => Some(Tree::Snapshots),
+        ProjectKind::Removed | ProjectKind::Copy => Some(Tree::Other),
+    }
+}

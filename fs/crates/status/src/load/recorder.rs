@@ -1,0 +1,179 @@
+//! Keeps the last seconds of a node's load in memory, so that one request gets rates.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bramble_posix::load::{CountedCalls, OTHER_TREES};
+use parking_lot::Mutex;
+use raftstore::latency::Latencies;
+
+use super::counts::{DeviceCounts, LoadRow, NodeLoad, merged};
+use super::totals::{VOLUME_TOTALS_MAX, VolumeTotals};
+
+pub const READING_INTERVAL: Duration = Duration::from_secs(1);
+const PERIODS_MAX: usize = 10;
+/// A node identifies programs for this long after a request for them.
+const WATCH_TIME: Duration = Duration::from_secs(10);
+const REPORTED_ROWS_MAX: usize = 64;
+/// The daemon does not count partial blocks and the filesystem's own records. They must not look like another program.
+const SYNC_OVERHEAD_BYTES: u64 = 16 << 10;
+/// The length of an id in `docker ps`.
+const SHORT_ID_CHARS: usize = 12;
+
+/// Counters that only grow.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DeviceReading {
+    /// By the monotonic clock.
+    pub at: Duration,
+    pub syncs: Latencies,
+    pub bramble_bytes: u64,
+    /// The kernel's count for the whole device.
+    pub written_bytes: Option<u64>,
+    pub busy_ms: Option<u64>,
+}
+
+/// The time between two readings.
+struct LoadPeriod {
+    duration: Duration,
+    has_programs: bool,
+    /// With the ids of containers.
+    rows: Vec<LoadRow>,
+    device: DeviceCounts,
+}
+
+#[derive(Default)]
+pub struct LoadRecorder(Mutex<RecordedLoad>);
+
+#[derive(Default)]
+struct RecordedLoad {
+    last: Option<DeviceReading>,
+    periods: VecDeque<LoadPeriod>,
+    totals: VolumeTotals,
+    device_total: DeviceCounts,
+    /// The daemon has written these, but the kernel may not have sent them to the device yet.
+    expected_bytes: u64,
+    watched_until: Duration,
+    /// Readings in a row that have asked for programs.
+    watched_readings: u64,
+    container_names: BTreeMap<String, String>,
+}
+
+impl LoadRecorder {
+    /// Returns whether the next calls should have their programs.
+    pub fn record(&self, now: DeviceReading, calls: Vec<CountedCalls>) -> bool {
+        let state = &mut *self.0.lock();
+        let before = state.last.replace(now).unwrap_or(now);
+        let row = |calls: CountedCalls| LoadRow {
+            volume: calls.tree,
+            program: calls.program.as_ref().map(|program| program.name.clone()),
+            container: calls.program.and_then(|program| program.container_id.clone()),
+            counts: calls.counts,
+        };
+        let period = LoadPeriod {
+            duration: now.at.saturating_sub(before.at),
+            // The first period has calls that began earlier, and files that are not located yet.
+            has_programs: state.watched_readings > 1,
+            rows: calls.into_iter().map(row).collect(),
+            device: state.device_counts(&before, &now),
+        };
+        state.totals.add(period.duration, &period.rows);
+        state.device_total.add(&period.device);
+        state.periods.truncate(PERIODS_MAX - 1);
+        state.periods.push_front(period);
+        let is_watched = now.at < state.watched_until;
+        state.watched_readings = if is_watched { state.watched_readings + 1 } else { 0 };
+        is_watched
+    }
+
+    #[must_use]
+    pub fn has_unnamed_container(&self) -> bool {
+        let state = self.0.lock();
+        state
+            .container_ids()
+            .any(|id| !state.container_names.contains_key(id))
+    }
+
+    /// Takes Docker's names by id. A container that has ended keeps its name while it has rows.
+    pub fn name_containers(&self, mut names: BTreeMap<String, String>) {
+        let mut state = self.0.lock();
+        for id in state.container_ids() {
+            names
+                .entry(id.clone())
+                .or_insert_with(|| state.container_name(id));
+        }
+        state.container_names = names;
+    }
+
+    /// The first request with programs gets none. It makes the node identify them.
+    pub(crate) fn report(&self, now: Duration, with_programs: bool) -> NodeLoad {
+        let state = &mut *self.0.lock();
+        let mut count = PERIODS_MAX;
+        if with_programs {
+            state.watched_until = now + WATCH_TIME;
+            let identified = state.periods.iter().take_while(|period| period.has_programs);
+            count = Some(identified.count())
+                .filter(|count| *count > 0)
+                .unwrap_or(count);
+        }
+        let periods = || state.periods.iter().take(count);
+        let shown = |row: &LoadRow| {
+            if !with_programs {
+                return row.public();
+            }
+            LoadRow {
+                container: row.container.as_ref().map(|id| state.container_name(id)),
+                ..row.clone()
+            }
+        };
+        let mut rows = merged(periods().flat_map(|period| &period.rows).map(shown));
+        for row in rows.iter_mut().skip(REPORTED_ROWS_MAX - 1) {
+            (row.volume, row.program, row.container) = (OTHER_TREES.into(), None, None);
+        }
+        let mut device = DeviceCounts::default();
+        periods().for_each(|period| device.add(&period.device));
+        NodeLoad {
+            window_ms: periods()
+                .map(|period| period.duration)
+                .sum::<Duration>()
+                .as_millis() as u64,
+            rows: merged(rows.into_iter()),
+            device,
+            totals: state.totals.ranked().take(VOLUME_TOTALS_MAX).collect(),
+            device_total: state.device_total,
+        }
+    }
+}
+
+impl RecordedLoad {
+    fn device_counts(&mut self, before: &DeviceReading, now: &DeviceReading) -> DeviceCounts {
+        let grown =
+            |value: fn(&DeviceReading) -> Option<u64>| Some(value(now)?.saturating_sub(value(before)?));
+        let mut syncs = Latencies::default();
+        syncs.add_between(&before.syncs, &now.syncs);
+        let own_bytes = now.bramble_bytes.saturating_sub(before.bramble_bytes);
+        let all_bytes = grown(|reading| reading.written_bytes);
+        let expected_bytes = self.expected_bytes + own_bytes;
+        let explained_bytes = expected_bytes + expected_bytes / 8 + syncs.count() * SYNC_OVERHEAD_BYTES;
+        let bramble_bytes = all_bytes.map_or(own_bytes, |bytes| bytes.min(explained_bytes));
+        // The rest fades, because the bytes of a deleted file may never reach the device.
+        self.expected_bytes = expected_bytes.saturating_sub(bramble_bytes) / 64 * 63;
+        DeviceCounts {
+            syncs: syncs.count(),
+            sync_us: syncs.sum_us,
+            // The kernel's figure is missing for some filesystems, and leaves out the delays of a control group.
+            busy_us: (grown(|reading| reading.busy_ms).unwrap_or(0) * 1000).max(syncs.sum_us),
+            bramble_bytes,
+            others_bytes: all_bytes.map(|bytes| bytes - bramble_bytes),
+        }
+    }
+
+    fn container_ids(&self) -> impl Iterator<Item = &String> {
+        let rows = self.periods.iter().flat_map(|period| &period.rows);
+        rows.filter_map(|row| row.container.as_ref())
+    }
+
+    fn container_name(&self, id: &str) -> String {
+        let name = self.container_names.get(id).cloned();
+        name.unwrap_or_else(|| id.chars().take(SHORT_ID_CHARS).collect())
+    }
+}

@@ -1,0 +1,111 @@
+//! Compares the sync time of a device with that of the other nodes.
+
+use std::fmt;
+
+use bramble_base::human::{HOUR_S, human_millis};
+
+use crate::document::{DeviceSample, MemberStatus, Status};
+
+const SLOWER_FACTOR_MIN: u64 = 5;
+/// A healthy stick beside two SSDs stays below this.
+const SLOWER_SYNC_US_MIN: u64 = 50_000;
+/// The mean of fewer syncs is chance.
+const COMPARED_SYNCS_MIN: u64 = 10;
+/// A sync in progress is in no mean yet. From this duration on, it counts.
+const STALLED_SYNC_US_MIN: u64 = 1_000_000;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Slowness {
+    pub(crate) sync_us: u64,
+    others_us: u64,
+}
+
+impl Slowness {
+    pub(crate) fn factor(self) -> u64 {
+        self.sync_us / self.others_us.max(1)
+    }
+}
+
+impl fmt::Display for Slowness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (own, others) = (human_millis(self.sync_us), human_millis(self.others_us));
+        write!(
+            f,
+            "{} times slower than the others: {own} a sync against {others}",
+            self.factor()
+        )
+    }
+}
+
+impl MemberStatus {
+    /// The present time of a sync. For an older program, the mean of its last half hour.
+    #[must_use]
+    pub fn sync_us(&self) -> Option<u64> {
+        let vitals = self.vitals.as_ref()?;
+        let mut samples = vitals.wear.samples.iter().rev();
+        vitals
+            .sync_us
+            .or_else(|| samples.find_map(DeviceSample::sync_mean_us))
+    }
+
+    /// The mean of the last seconds, if the device had enough work for one.
+    pub(super) fn busy_sync_us(&self) -> Option<u64> {
+        let device = self.load()?.device;
+        let is_busy = device.syncs >= COMPARED_SYNCS_MIN || device.sync_us >= STALLED_SYNC_US_MIN;
+        let stalled_us = self.sync_us().filter(|sync_us| *sync_us >= STALLED_SYNC_US_MIN);
+        let mean_us = device.sync_us.checked_div(device.syncs).filter(|_| is_busy);
+        mean_us.max(stalled_us)
+    }
+
+    /// The fastest sample of the last hour with syncs, so that a burst starts no finding, and a quiet night ends none.
+    fn hour_sync_us(&self) -> Option<u64> {
+        let samples = self.vitals.as_ref()?.wear.samples.iter().rev();
+        let (mut covered_s, mut fastest_us) = (0_u64, u64::MAX);
+        for sample in samples.filter(|sample| sample.syncs >= COMPARED_SYNCS_MIN) {
+            fastest_us = fastest_us.min(sample.sync_mean_us()?);
+            covered_s = covered_s.saturating_add(sample.duration_s);
+            if covered_s >= HOUR_S {
+                return Some(fastest_us);
+            }
+        }
+        None
+    }
+
+    /// A witness has less work, and often a cheaper device.
+    fn is_comparable(&self) -> bool {
+        !self.without_data && self.vitals.as_ref().is_some_and(|vitals| !vitals.store_in_memory)
+    }
+}
+
+impl Status {
+    pub(crate) fn slowness_for_an_hour(&self, node: &MemberStatus) -> Option<Slowness> {
+        self.slowness(node, node.hour_sync_us()?, MemberStatus::hour_sync_us)
+    }
+
+    pub(super) fn slowness_now(&self, node: &MemberStatus) -> Option<Slowness> {
+        match node.busy_sync_us() {
+            Some(sync_us) => self.slowness(node, sync_us, |other| other.busy_sync_us().or(other.sync_us())),
+            None => self.slowness_for_an_hour(node),
+        }
+    }
+
+    fn slowness(
+        &self,
+        node: &MemberStatus,
+        sync_us: u64,
+        time_us: fn(&MemberStatus) -> Option<u64>,
+    ) -> Option<Slowness> {
+        let others = self
+            .cluster
+            .nodes
+            .iter()
+            .filter(|other| other.id != node.id && other.is_comparable());
+        let mut times_us: Vec<_> = others.filter_map(time_us).collect();
+        times_us.sort_unstable();
+        // The upper median, so that one SSD does not make two sticks slow.
+        let others_us = *times_us.get(times_us.len() / 2)?;
+        let slowness = Slowness { sync_us, others_us };
+        (node.is_comparable() && sync_us >= SLOWER_SYNC_US_MIN && slowness.factor() >= SLOWER_FACTOR_MIN)
+            .then_some(slowness)
+    }
+}

@@ -1,0 +1,126 @@
+//! The screen of `bramble top`.
+
+use bramble_base::human::{human_bytes, human_millis, human_table, human_time};
+
+use super::view::{DeviceLoad, LoadView, VolumeLoad};
+
+const NAME_CHARS_MAX: usize = 20;
+/// Empty lines, headers and the last line.
+const FRAME_LINES: usize = 6;
+const VOLUME_LINES_MIN: usize = 3;
+
+/// With one decimal below ten.
+#[must_use]
+pub fn human_rate(rate: f64) -> String {
+    let decimals = usize::from(rate > 0.0 && rate < 9.95);
+    format!("{rate:.decimals$}")
+}
+
+/// Keeps both ends, because the names of one stack begin alike.
+pub(super) fn shortened(name: &str) -> String {
+    let mut chars: Vec<_> = name.chars().collect();
+    if chars.len() > NAME_CHARS_MAX {
+        chars.splice(NAME_CHARS_MAX / 2 - 1..chars.len() - NAME_CHARS_MAX / 2, ['~']);
+    }
+    String::from_iter(chars)
+}
+
+fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".into())
+}
+
+impl VolumeLoad {
+    pub(super) fn caller(&self) -> Option<String> {
+        let program = self.program.as_ref()?;
+        Some(match &self.container {
+            Some(container) => format!("{program} ({})", shortened(container)),
+            None => program.clone(),
+        })
+    }
+
+    fn cells(&self) -> [String; 8] {
+        [
+            shortened(&self.volume),
+            self.node.clone(),
+            human_rate(self.calls_per_s),
+            human_rate(self.syncs_per_s),
+            human_bytes(self.written_bytes_per_s),
+            human_bytes(self.read_bytes_per_s),
+            format!("{} %", self.wait_percent),
+            or_dash(self.caller()),
+        ]
+    }
+}
+
+impl DeviceLoad {
+    fn cells(&self) -> [String; 6] {
+        let rate = |bytes| format!("{}/s", human_bytes(bytes));
+        let arrow = if self.note.is_empty() { "" } else { "<- " };
+        [
+            self.node.clone(),
+            or_dash(self.sync_us.map(human_millis)),
+            or_dash(self.busy_percent.map(|percent| format!("{percent} %"))),
+            or_dash(self.bramble_bytes_per_s.map(rate)),
+            or_dash(self.others_bytes_per_s.map(rate)),
+            format!("{arrow}{}", self.note),
+        ]
+    }
+}
+
+impl LoadView {
+    /// Long lines wrap, but the answer must not scroll away.
+    #[must_use]
+    pub fn screen(&self, height: usize, width: usize) -> String {
+        let lines_of = |line: &str| line.chars().count().div_ceil(width.max(1)).max(1);
+        let fits = |text: &String| text.lines().map(lines_of).sum::<usize>() < height;
+        let fitting = (0..height).rev().map(|lines| self.text(lines)).find(fits);
+        fitting.unwrap_or_else(|| {
+            let mut text = self.text(0);
+            while !fits(&text)
+                && let Some(end) = text.rfind('\n')
+            {
+                text.truncate(end);
+            }
+            text
+        })
+    }
+
+    /// Leaves out the quietest volumes to stay within `lines_max`.
+    #[must_use]
+    pub fn text(&self, lines_max: usize) -> String {
+        let room = lines_max
+            .saturating_sub(FRAME_LINES + self.answer.len() + self.devices.len())
+            .max(VOLUME_LINES_MIN);
+        let mut parts = vec![self.answer.join("\n") + "\n"];
+        if !self.volumes.is_empty() {
+            let header = [
+                "VOLUME", "NODE", "CALLS", "SYNCS", "WRITTEN", "READ", "WAITS", "PROGRAM",
+            ];
+            parts.push(table(
+                header,
+                self.volumes.iter().take(room).map(VolumeLoad::cells),
+            ));
+        }
+        let header = ["NODE", "SYNC", "BUSY", "BRAMBLE WRITES", "OTHERS WRITE", ""];
+        parts.push(table(header, self.devices.iter().map(DeviceLoad::cells)));
+        if self.window_s > 0 {
+            let more = match self.volumes.len() {
+                rows if rows > room => format!(" --json has all {rows} rows."),
+                _ => String::new(),
+            };
+            parts.push(format!(
+                "Rates per second, over the last {}.{more}\n",
+                human_time(self.window_s)
+            ));
+        }
+        parts.join("\n")
+    }
+}
+
+fn table<const COLUMNS: usize>(
+    header: [&str; COLUMNS],
+    rows: impl Iterator<Item = [String; COLUMNS]>,
+) -> String {
+    let rows: Vec<_> = [header.map(String::from)].into_iter().chain(rows).collect();
+    human_table(&rows, "  ")
+}

@@ -1,0 +1,146 @@
+//! The rates of all nodes. `top --json` prints them, so fields may be added but never changed.
+
+use std::cmp::Reverse;
+
+use serde::Serialize;
+
+use super::answer::answer;
+use super::counts::{LoadRow, NodeLoad, effort, merged};
+use crate::document::{MemberStatus, Status};
+
+/// From this rate on, other programs can be the reason for a busy device.
+const OTHERS_BYTES_PER_S_MIN: u64 = 256 << 10;
+pub(super) const BUSY_PERCENT_MIN: u64 = 50;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct LoadView {
+    /// Sentences, the most important first.
+    pub answer: Vec<String>,
+    pub window_s: u64,
+    /// The busiest first.
+    pub volumes: Vec<VolumeLoad>,
+    pub devices: Vec<DeviceLoad>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct VolumeLoad {
+    /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
+    pub volume: String,
+    pub node: String,
+    pub program: Option<String>,
+    pub container: Option<String>,
+    pub calls_per_s: f64,
+    pub syncs_per_s: f64,
+    pub written_bytes_per_s: u64,
+    pub read_bytes_per_s: u64,
+    /// Two threads that wait all the time give 200.
+    pub wait_percent: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct DeviceLoad {
+    pub node: String,
+    pub sync_us: Option<u64>,
+    pub busy_percent: Option<u64>,
+    pub bramble_bytes_per_s: Option<u64>,
+    pub others_bytes_per_s: Option<u64>,
+    /// Names a problem, or the reason for missing figures. May be empty.
+    pub note: String,
+}
+
+impl DeviceLoad {
+    pub(super) fn is_used_by_others(&self) -> bool {
+        self.busy_percent >= Some(BUSY_PERCENT_MIN)
+            && self.others_bytes_per_s >= self.bramble_bytes_per_s.max(Some(OTHERS_BYTES_PER_S_MIN))
+    }
+}
+
+impl MemberStatus {
+    pub(super) fn load(&self) -> Option<&NodeLoad> {
+        self.vitals.as_ref()?.load.as_ref()
+    }
+
+    fn measured_load(&self) -> Option<&NodeLoad> {
+        self.load().filter(|load| load.window_ms > 0)
+    }
+}
+
+impl NodeLoad {
+    fn per_s(&self, count: u64) -> f64 {
+        (count as f64 * 100_000.0 / self.window_ms as f64).round() / 100.0
+    }
+
+    fn percent(&self, time_us: u64) -> u64 {
+        time_us / 10 / self.window_ms
+    }
+}
+
+impl Status {
+    /// Only root may see it.
+    #[must_use]
+    pub fn load(&self) -> LoadView {
+        self.load_view(LoadRow::clone)
+    }
+
+    /// Without paths and programs.
+    #[must_use]
+    pub fn public_load(&self) -> LoadView {
+        self.load_view(LoadRow::public)
+    }
+
+    fn load_view(&self, shown: fn(&LoadRow) -> LoadRow) -> LoadView {
+        let (mut view, mut ranked) = (LoadView::default(), Vec::new());
+        for node in &self.cluster.nodes {
+            view.devices.push(self.device_load(node));
+            let Some(load) = node.measured_load() else {
+                continue;
+            };
+            view.window_s = view.window_s.max(load.window_ms.saturating_add(500) / 1000);
+            for row in merged(load.rows.iter().map(shown)) {
+                let rates = VolumeLoad {
+                    volume: printable(&row.volume),
+                    node: node.name.clone(),
+                    program: row.program.as_deref().map(printable),
+                    container: row.container.as_deref().map(printable),
+                    calls_per_s: load.per_s(row.counts.calls),
+                    syncs_per_s: load.per_s(row.counts.syncs),
+                    written_bytes_per_s: load.per_s(row.counts.written_bytes) as u64,
+                    read_bytes_per_s: load.per_s(row.counts.read_bytes) as u64,
+                    wait_percent: load.percent(row.counts.wait_us),
+                };
+                ranked.push((Reverse(effort(&row.counts) / load.window_ms), rates));
+            }
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        view.volumes = ranked.into_iter().map(|(_, rates)| rates).collect();
+        view.answer = answer(self, &view);
+        view
+    }
+
+    fn device_load(&self, node: &MemberStatus) -> DeviceLoad {
+        let load = node.measured_load();
+        let mut device = DeviceLoad {
+            node: node.name.clone(),
+            sync_us: node.busy_sync_us().or(node.sync_us()),
+            busy_percent: load.map(|load| load.percent(load.device.busy_us).min(100)),
+            bramble_bytes_per_s: load.map(|load| load.per_s(load.device.bramble_bytes) as u64),
+            others_bytes_per_s: load.and_then(|load| Some(load.per_s(load.device.others_bytes?) as u64)),
+            note: String::new(),
+        };
+        device.note = match self.slowness_now(node) {
+            _ if node.lacks_device => "has no device".into(),
+            _ if !node.reachable => "does not answer".into(),
+            _ if device.is_used_by_others() => "another program writes".into(),
+            Some(slowness) => format!("{} times slower", slowness.factor()),
+            None if node.load().is_none() => "runs an older version".into(),
+            None if load.is_none() => "has just started".into(),
+            None => String::new(),
+        };
+        device
+    }
+}
+
+/// Any user can name a directory or a program.
+fn printable(name: &str) -> String {
+    name.replace(char::is_control, "?")
+}

@@ -1,0 +1,79 @@
+//! `bramble top`.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use bramble_proto::StatusDetails;
+use bramble_status::load::LoadView;
+
+use crate::command::store_arg::StoreArg;
+use crate::command::{CommandResult, admin, text};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// The nodes identify programs only after a first request.
+const MEASURING_TIME: Duration = Duration::from_secs(6);
+const PRINTED_LINES_MAX: usize = 40;
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+
+/// Show which volumes, programs and devices are busy.
+///
+/// The first line names the likely reason for slow files. On a terminal, the screen refreshes until you press Ctrl-C.
+/// Otherwise the command measures for six seconds, and prints once.
+#[derive(Debug, clap::Args)]
+pub(super) struct TopArgs {
+    #[command(flatten)]
+    store: StoreArg,
+    /// Print once, as JSON, for programs.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(args: &TopArgs) -> CommandResult {
+    let first = fetch_load(&args.store)?;
+    if std::io::stdout().is_terminal() && !args.json {
+        let mut load = Ok(first);
+        while draw(load).is_ok() {
+            std::thread::sleep(REFRESH_INTERVAL);
+            load = fetch_load(&args.store);
+        }
+        return Ok(());
+    }
+    std::thread::sleep(MEASURING_TIME);
+    let load = fetch_load(&args.store)?;
+    if args.json {
+        println!("{}", serde_json::to_string_pretty(&load).map_err(text)?);
+    } else {
+        print!("{}", load.text(PRINTED_LINES_MAX));
+    }
+    Ok(())
+}
+
+fn fetch_load(store: &Path) -> Result<LoadView, String> {
+    let details = StatusDetails {
+        load: true,
+        programs: true,
+        ..StatusDetails::default()
+    };
+    Ok(admin::detailed_status(store, details)?.load())
+}
+
+/// Changes no mode of the terminal, so Ctrl-C needs no handler. An error is only shown, because the daemon may return.
+fn draw(load: Result<LoadView, String>) -> std::io::Result<()> {
+    let (height, width) = terminal_size().unwrap_or((24, 80));
+    let screen = load.map_or_else(|error| error + "\n", |load| load.screen(height, width));
+    write!(std::io::stdout(), "{CLEAR_SCREEN}{screen}")?;
+    std::io::stdout().flush()
+}
+
+fn terminal_size() -> Option<(usize, usize)> {
+    let output = Command::new("stty")
+        .args(["size", "--file=/dev/tty"])
+        .output()
+        .ok()?;
+    let (height, width) = std::str::from_utf8(&output.stdout).ok()?.trim().split_once(' ')?;
+    // A serial console reports zeros.
+    let number = |word: &str| word.parse().ok().filter(|number| *number > 0);
+    number(height).zip(number(width))
+}
