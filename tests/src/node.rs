@@ -71,7 +71,24 @@ impl Node {
         command.args(args).stdin(Stdio::null());
         // /tmp can be a tmpfs.
         command.env("BRAMBLE_DISPOSABLE_STORE", "yes");
+        if self.machine_root().exists() {
+            command.env("BRAMBLE_MACHINE_ROOT", self.machine_root());
+        }
         command
+    }
+
+    fn machine_root(&self) -> PathBuf {
+        self.log.with_extension("machine")
+    }
+
+    /// Shows the next daemon a new boot id.
+    ///
+    /// # Panics
+    /// If the id cannot be written.
+    pub fn imitate_boot(&self) {
+        let dir = self.machine_root().join("proc/sys/kernel/random");
+        std::fs::create_dir_all(&dir).unwrap();
+        crate::sh(&dir, "cat /proc/sys/kernel/random/uuid >boot_id");
     }
 
     /// Runs `bramble` with `args` and this node's `--store`, and waits until it ends.

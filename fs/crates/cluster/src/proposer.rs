@@ -99,7 +99,7 @@ impl Proposer {
             }
             self.wait_applied(index).await?;
             if let Err(error) = &answer
-                && !matches!(error, MetaError::Refused(_))
+                && !matches!(error, MetaError::Refused(_) | MetaError::Volume(_))
                 && !(only.is_some() && matches!(error, MetaError::SessionExpired(_)))
             {
                 tracing::warn!(%error, ?attempt, %op, "the cluster rejected a change");

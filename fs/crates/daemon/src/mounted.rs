@@ -14,6 +14,7 @@ use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
 use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
+use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
@@ -110,6 +111,7 @@ impl MountedFilesystem {
             None => None,
         };
         let flusher = task::spawn(Arc::clone(&backend).run(memory_resident_bytes));
+        let events = Arc::clone(&node.commands().events);
         let volumes = Arc::new(Volumes::new(VolumesParts {
             node: node.id(),
             cluster: Arc::clone(node.backend()) as Arc<dyn Backend>,
@@ -119,6 +121,7 @@ impl MountedFilesystem {
             mount: mount.to_owned(),
             nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
             open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
+            report: Box::new(move |text| events.record(EventKind::Volume, text)),
         }));
         *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(

@@ -1,10 +1,11 @@
 //! Stops a node, or leaves it to the next daemon, as a [`DaemonEnd`] says.
 
+use bramble_status::events::RunState;
 use sd_notify::NotifyState;
 
-use super::end::{DaemonEnd, DeviceEnd, FAILURE_STATUS, MountEnd};
+use super::end::{DaemonEnd, DeviceEnd, FAILURE_STATUS, MountEnd, ProcessEnd};
 use super::mounted::{MountedFilesystem, STOP_TIMEOUT};
-use super::node::RunningNode;
+use super::node::{RunningNode, events};
 use super::predecessor;
 use super::process::signals::{Signals, StopRequest};
 use super::process::systemd::notify;
@@ -17,6 +18,14 @@ pub(super) async fn shut_down(
     signals: &mut Signals,
     device: &OwnDevice,
 ) {
+    let is_planned =
+        matches!(end.process, ProcessEnd::Success) && (end.mount != MountEnd::Abandon || mounted.is_none());
+    let state = if is_planned {
+        RunState::Stopped
+    } else {
+        RunState::Failed
+    };
+    events::save_end(&node.commands().events, state).await;
     match (end.mount, mounted) {
         (MountEnd::Unmount | MountEnd::Untouched, mounted) => stop(node, mounted, signals).await,
         (MountEnd::HandOver, Some(mounted)) => {

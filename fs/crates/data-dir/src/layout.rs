@@ -156,8 +156,20 @@ impl Layout {
         self.root.join("repairs")
     }
     #[must_use]
+    pub fn events(&self) -> PathBuf {
+        self.root.join("events")
+    }
+    #[must_use]
+    pub fn running(&self) -> PathBuf {
+        self.root.join("running")
+    }
+    #[must_use]
     pub fn wear(&self) -> PathBuf {
         self.root.join("wear")
+    }
+    #[must_use]
+    pub fn growth(&self) -> PathBuf {
+        self.root.join("growth")
     }
     #[must_use]
     pub fn alerts(&self) -> PathBuf {

@@ -10,6 +10,9 @@ use bramble_volumes::SnapshotShortage;
 use raftstore::latency::Latencies;
 use serde::{Deserialize, Serialize};
 
+use crate::events::{NodeEvent, NodeEvents, NodePresence};
+use crate::space::{DeletedFile, DeviceParts, FilesUse};
+
 /// The status of a node, and of the cluster as that node sees it. `status --json` prints it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
@@ -35,6 +38,9 @@ pub struct Status {
     pub config: Option<Config>,
     #[serde(default)]
     pub volumes: Vec<VolumeUse>,
+    /// Only with the details of the space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FilesUse>,
     /// The few snapshots that hold most, largest first.
     #[serde(default)]
     pub largest_snapshots: Vec<SnapshotUse>,
@@ -46,6 +52,9 @@ pub struct Status {
     pub backups: BackupsStatus,
     #[serde(default)]
     pub web: WebStatus,
+    /// The events of all nodes, if they were asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub events: Option<Vec<NodeEvent>>,
     /// When this status was collected: seconds since 1970, by this node's wall clock.
     #[serde(default)]
     pub at_s: i64,
@@ -114,6 +123,7 @@ pub struct AlertsStatus {
     pub targets: Vec<TargetStatus>,
     /// The last events, the newest first. They are recorded even without an address.
     pub events: Vec<AlertEvent>,
+    pub acknowledgements: Vec<crate::findings::Acknowledgement>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -166,6 +176,9 @@ pub struct ClusterStatus {
     pub inodes: u64,
     /// Bytes of file data. Replicas are not counted.
     pub data_bytes: u64,
+    /// Bytes that programs can still write. `null` without a quorum or a mount.
+    #[serde(default)]
+    pub free_bytes: Option<u64>,
     /// A line for each device that is nearly full.
     #[serde(default)]
     pub full_devices: Vec<String>,
@@ -242,6 +255,9 @@ pub struct MemberStatus {
     /// `null` if the node cannot be reached, or runs an older program.
     #[serde(default)]
     pub vitals: Option<NodeVitals>,
+    /// Only while the vitals are missing, and if this daemon has had them before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seen: Option<crate::LastSeen>,
     /// Unlike the vitals, also known while the node lacks its device: low voltage may be the reason.
     #[serde(default)]
     pub machine: Option<MachineFacts>,
@@ -280,8 +296,24 @@ pub struct NodeVitals {
     pub copies: Option<CopiesReport>,
     /// Time until the device takes no more chunks, at the rate of the last hour. `null` unless they grow.
     pub chunks_full_in_s: Option<u64>,
+    /// `null` from an older program, and until the node has read its store.
+    pub space: Option<DeviceParts>,
+    /// Only with the details of the space.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deleted_files: Option<Vec<DeletedFile>>,
+    pub majority: crate::alerts::MajorityReport,
+    /// Smoothed over about ten syncs, or the time of the sync in progress if that is longer.
+    pub sync_us: Option<u64>,
+    /// Only on request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load: Option<crate::load::NodeLoad>,
     pub times: NodeTimes,
     pub wear: WearStatus,
+    /// `null` from an older program.
+    pub presence: Option<NodePresence>,
+    /// Only between nodes. The status has them in [`Status::events`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub events: Option<NodeEvents>,
     /// Only between nodes. The status has it in [`MemberStatus::machine`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineFacts>,
@@ -316,6 +348,8 @@ pub struct WearStatus {
     pub repaired_s_ago: Option<u64>,
     /// Errors that ext4 has recorded on the device since its last check.
     pub filesystem_errors: Option<u64>,
+    /// Time since that count has grown; `null` after a check.
+    pub filesystem_error_s_ago: Option<u64>,
     /// The device's own estimate. Only eMMC reports one.
     pub life_used_percent: Option<u64>,
     /// Whether the device reports a write cache. If not, the kernel sends it no flush.
@@ -329,6 +363,8 @@ pub struct WearStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceSample {
+    /// The wall clock at the last reading; `null` from an older program.
+    pub end_s: Option<i64>,
     pub duration_s: u64,
     pub written_bytes: u64,
     /// At the end of the sample.

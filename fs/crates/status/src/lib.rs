@@ -9,14 +9,18 @@ mod copies;
 mod data_roles;
 mod device_space;
 mod document;
+pub mod events;
 mod findings;
 mod inspect;
 mod json;
+mod last_seen;
+pub mod load;
 mod machine;
 mod outlook;
 mod probe;
 pub mod process;
 mod snapshot_use;
+pub mod space;
 #[cfg(test)]
 mod testing;
 mod text;
@@ -25,5 +29,6 @@ pub mod web;
 
 pub use self::document::*;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
+pub use self::last_seen::LastSeen;
 pub use self::machine::MachineReader;
 pub use commit::set_commit;

@@ -81,6 +81,7 @@ impl Bench {
             mount: "/mnt/cluster".into(),
             nodes: nodes.clone(),
             open: nodes.clone(),
+            report: Box::new(|_| ()),
         });
         Self {
             cluster,

@@ -15,6 +15,7 @@ use bramble_proto::{
     ForecastRequest, ForecastResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest,
     SetNodeDataRequest, SetNodeDataResponse,
 };
+use bramble_status::events::{EventKind, EventRecorder};
 use raftstore::meta::{NodeInfo, Op};
 use tonic::transport::Channel;
 
@@ -27,6 +28,7 @@ pub struct AdminCommands {
     /// Fingerprint of the cluster's certificate authority. Join tokens contain it.
     pub ca_fingerprint: [u8; 32],
     pub drain: Arc<Drain>,
+    pub events: Arc<EventRecorder>,
     pub maintenance: Arc<ChunkMaintenance>,
 }
 
@@ -37,6 +39,7 @@ impl AdminCommands {
         })?;
         let hash = token.hash();
         self.changes.commit(Op::AddToken { hash, valid_s }).await?;
+        self.events.record(EventKind::Command, "created a join token");
         Ok(token)
     }
 
@@ -55,7 +58,9 @@ impl AdminCommands {
         let (hash, _) = found.ok_or_else(|| {
             WireError::Refused("there is no such token: `bramble token ls` lists the valid ones".into())
         })?;
-        self.changes.commit(Op::ExpireToken { hash }).await
+        self.changes.commit(Op::ExpireToken { hash }).await?;
+        self.events.record(EventKind::Command, "removed a join token");
+        Ok(())
     }
 
     /// Cancels the removal of a node.
@@ -74,6 +79,8 @@ impl AdminCommands {
             ..node
         };
         self.changes.commit(Op::UpdateNode(staying)).await?;
+        self.events
+            .record(EventKind::Command, &format!("cancelled the removal of {name}"));
         Ok(format!(
             "node {name} stays, and gets its share of the chunks again"
         ))
@@ -84,6 +91,8 @@ impl AdminCommands {
         self.cluster
             .directory
             .set_addresses(address_overrides::load(&self.layout));
+        self.events
+            .record(EventKind::Command, "changed the address of another node");
     }
 
     /// Removes this node, which is a temporary one, and gives its session to its owner.
@@ -109,7 +118,10 @@ impl AdminCommands {
     }
 
     pub async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
-        leaders_answer(self.leader_client()?.remove_node(request)).await
+        let change = format!("removed the node {}", request.node);
+        leaders_answer(self.leader_client()?.remove_node(request))
+            .await
+            .inspect(|_| self.events.record(EventKind::Node, &change))
     }
 
     pub async fn forecast(&self, request: ForecastRequest) -> Result<ForecastResponse, WireError> {
@@ -119,8 +131,11 @@ impl AdminCommands {
     }
 
     pub async fn set_node_data(&self, request: SetNodeDataRequest) -> Result<SetNodeDataResponse, WireError> {
+        let data = if request.keeps_data { "all" } else { "none" };
+        let change = format!("set data={data} for the node {}", request.node);
         leaders_answer(self.leader_client()?.set_node_data(request))
             .await
+            .inspect(|_| self.events.record(EventKind::Node, &change))
             .map_err(|error| unknown_to_leader(error, "--data"))
     }
 }

@@ -3,10 +3,12 @@
 pub mod background;
 pub mod backup_host;
 pub mod environment;
+pub mod events;
 pub mod failure;
 pub mod founding;
 pub mod journal_payloads;
 pub mod keep_alive_stats;
+mod load_watch;
 pub mod monitoring;
 pub mod mount_slots;
 pub mod parts;
@@ -118,12 +120,23 @@ impl RunningNode {
                 mount.lease_holder.expect_leases();
             }
         }
-        let monitoring = Monitoring::new(&store, &storage, &environment, &shared, &mount, &maintenance);
+        let ca_fingerprint = credentials.authority.fingerprint()?;
+        let events = events::open(&store, &storage, &shared, ca_fingerprint);
+        let monitoring = Monitoring::new(
+            &store,
+            &storage,
+            &environment,
+            &shared,
+            &mount,
+            &maintenance,
+            &events,
+        );
         let commands = Arc::new(AdminCommands {
             cluster: shared.cluster(),
             changes: shared.system_changes(),
             layout: store.layout.clone(),
-            ca_fingerprint: credentials.authority.fingerprint()?,
+            ca_fingerprint,
+            events,
             drain: Arc::clone(&shared.drain),
             maintenance,
         });
@@ -198,6 +211,7 @@ impl RunningNode {
         }
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);
         monitoring.start(&mut tasks, Arc::clone(&shared.clock));
+        events::start(&mut tasks, &shared, &commands.events, &monitoring.inspector);
         backup_host::start(&mut tasks, &shared, &store, &mount, &monitoring.backups);
         failure::watch_failures(&mut tasks, &shared, &failure);
         Ok(Self {

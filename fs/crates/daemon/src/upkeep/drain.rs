@@ -47,10 +47,7 @@ impl Drain {
             }
         };
         done.map_err(|error| StoreError::io(&path, error))?;
-        let changed = self.on.send_replace(on) != on;
-        if changed {
-            tracing::info!(on, "drain mode changed");
-        }
+        self.on.send_replace(on);
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
 //! Judges the status. Every view shows these findings, and judges nothing itself.
 
+mod acknowledgement;
 mod backups;
 mod cluster;
 mod devices;
+mod failures;
 mod finding;
 mod machines;
 mod nodes;
@@ -12,13 +14,14 @@ mod volumes;
 
 use std::cmp::Reverse;
 
+pub use self::acknowledgement::Acknowledgement;
+pub(crate) use self::devices::scrub_warning;
 pub use self::finding::{Finding, FindingKind};
 use super::document::{Status, Urgency};
 
 impl Status {
-    /// The most urgent first.
-    #[must_use]
-    pub fn findings(&self) -> Vec<Finding> {
+    /// The most urgent first, also the acknowledged ones.
+    pub(crate) fn all_findings(&self) -> Vec<Finding> {
         let mut findings: Vec<_> = cluster::no_quorum(self).into_iter().collect();
         // Without a quorum, the first finding names the missing nodes, and explains missing mounts.
         let has_quorum = findings.is_empty();
@@ -32,8 +35,11 @@ impl Status {
                 findings.extend(nodes::away(self, node).or_else(|| nodes::changing(self, node)));
                 findings.extend(nodes::reported(self, node));
             }
+            findings.extend(failures::unstable(node));
+            findings.extend(failures::filesystem_errors(node));
             findings.extend(devices::in_memory(node));
             findings.extend(devices::full(self, node));
+            findings.extend(devices::slower_than_others(self, node));
             findings.extend(devices::aging(node));
         }
         findings.extend(self.machine_findings());

@@ -55,6 +55,12 @@ impl MachineReader {
         }
     }
 
+    /// Empty if the kernel does not tell.
+    #[must_use]
+    pub fn boot_id(&self) -> String {
+        self.read("proc/sys/kernel/random/boot_id").unwrap_or_default()
+    }
+
     /// Records drops of the voltage, until the node stops.
     pub async fn watch_voltage(self) {
         let sensor = loop {

@@ -185,7 +185,7 @@ impl Status {
             true => format!("the device of {} has failed", node.name),
             false => format!("{} ({}) cannot be reached", node.name, node.listen),
         });
-        let defects = self.findings().into_iter().filter(|finding| {
+        let defects = self.all_findings().into_iter().filter(|finding| {
             matches!(
                 finding.kind,
                 FindingKind::VersionDiffers | FindingKind::ChunksDamaged
@@ -267,8 +267,11 @@ impl WearStatus {
     /// Leaves out the figures that are not known yet.
     pub(crate) fn line(&self) -> String {
         let parts = [
-            Some(format!("in use for {}", human_time(self.running_s))),
-            Some(format!("{} written", human_bytes(self.written_bytes))),
+            Some(format!(
+                "{} written in the device's life",
+                human_bytes(self.written_bytes)
+            )),
+            Some(format!("watched for {}", human_time(self.running_s))),
             self.written_bytes_per_day
                 .map(|bytes| format!("{} a day", human_bytes(bytes))),
             self.sync_day_us

@@ -25,6 +25,7 @@ const REPAIRS_KEPT_S: u64 = 365 * DAY_S;
 pub struct DaemonCounters {
     /// By the monotonic clock.
     pub now_s: u64,
+    pub wall_s: i64,
     pub space: Space,
     pub written_bytes: u64,
     pub chunks_repaired: u64,
@@ -50,6 +51,9 @@ pub(super) struct DeviceHistory {
     chunks_repaired: u64,
     /// Running times of repairs, at least a day apart.
     repairs_s: Vec<u64>,
+    /// The last reading of ext4's count, and the running time at which it has grown.
+    filesystem_errors: Option<u64>,
+    filesystem_error_s: Option<u64>,
     /// The sync times of the first days.
     new_syncs_us: Vec<u64>,
     sample: DeviceSample,
@@ -86,6 +90,15 @@ impl DeviceHistory {
             grown(|counters| counters.now_s),
             grown(|counters| counters.chunks_repaired),
         );
+        // A chart draws a sample back from its end, so no sample may span a long stop.
+        let stopped_s = self
+            .sample
+            .end_s
+            .map_or(0, |end_s| now.wall_s.abs_diff(end_s).saturating_sub(elapsed_s));
+        if stopped_s > SAMPLE_S {
+            self.end_sample();
+        }
+        self.sample.end_s = Some(now.wall_s);
         for (sum, more) in [
             (&mut self.running_s, elapsed_s),
             (&mut self.written_bytes, written_bytes),
@@ -123,6 +136,19 @@ impl DeviceHistory {
             self.end_sample();
         }
         is_complete || repaired > 0
+    }
+
+    /// Returns whether the count has changed. Errors before the first reading may be years old.
+    pub(super) fn note_filesystem_errors(&mut self, count: u64) -> bool {
+        let has_changed = self
+            .filesystem_errors
+            .replace(count)
+            .is_some_and(|before| before != count);
+        if has_changed {
+            // fsck sets the count to 0, so a smaller count also means new errors.
+            self.filesystem_error_s = (count > 0).then_some(self.running_s);
+        }
+        has_changed
     }
 
     pub(super) fn note_repair(&mut self) {
@@ -195,6 +221,10 @@ impl DeviceHistory {
             chunks_repaired: self.chunks_repaired,
             repair_days: self.repairs_s.len() as u64,
             repaired_s_ago: self.repaired_s_ago(),
+            filesystem_errors: self.filesystem_errors,
+            filesystem_error_s_ago: self
+                .filesystem_error_s
+                .map(|at_s| self.running_s.saturating_sub(at_s)),
             full_in_days: self
                 .growth_bytes_per_day()
                 .and_then(|growth| available_bytes.checked_div(growth)),

@@ -86,6 +86,10 @@ impl WearRecorder {
         if history.advance(last, &now, device.and_then(BlockDevice::written_bytes)) {
             self.unsaved.notify_one();
         }
+        let filesystem_errors = device.and_then(BlockDevice::filesystem_errors);
+        if filesystem_errors.is_some_and(|count| history.note_filesystem_errors(count)) {
+            self.unsaved.notify_one();
+        }
         *last = now;
         if let Some(memory) = &self.memory
             && let Err(error) = files::replace_json(&**memory.disk(), &memory.wear(), history)
@@ -93,12 +97,16 @@ impl WearRecorder {
             tracing::debug!(%error, "cannot keep the counters for the next daemon");
         }
         let wear = WearStatus {
-            filesystem_errors: device.and_then(BlockDevice::filesystem_errors),
+            filesystem_errors,
             life_used_percent: device.and_then(BlockDevice::life_used_percent),
             has_write_cache: device.and_then(BlockDevice::has_write_cache),
             ..history.status(last.space.available_bytes)
         };
         (history.times.clone(), wear)
+    }
+
+    pub(crate) fn running_s(&self) -> u64 {
+        self.state.lock().0.running_s
     }
 
     /// Writes the history to the store. Blocks.

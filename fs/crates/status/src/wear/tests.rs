@@ -111,6 +111,29 @@ fn a_second_repair_is_reported_for_a_month() {
 }
 
 #[test]
+fn new_errors_of_ext4_are_reported_for_a_month_or_until_a_check() {
+    let mut life = Life::default();
+    for (count, is_reported) in [(4, false), (5, true), (0, false), (1, true), (1, true)] {
+        life.history.note_filesystem_errors(count);
+        assert_eq!(
+            life.pass(10, 20, 0).starts_with("ext4 recorded an error"),
+            is_reported
+        );
+    }
+    assert_eq!(life.days(30, 10, 20), "");
+}
+
+#[test]
+fn the_bytes_of_a_device_are_not_given_as_those_of_its_store() {
+    let mut history = DeviceHistory::default();
+    (history.running_s, history.written_bytes) = (10, 96 * GIB);
+    assert_eq!(
+        history.status(0).line(),
+        "96 GiB written in the device's life, watched for 10 seconds"
+    );
+}
+
+#[test]
 fn counters_continue_after_a_crash_and_end_with_their_store() {
     let dir = || {
         let disk = SimDisk::new();

@@ -1,0 +1,77 @@
+//! Describes the requests that change the cluster, for the log and the events. The texts have no paths and no secrets.
+
+use std::collections::BTreeMap;
+
+use bramble_backup::client::SNAPSHOT_NAME;
+use bramble_backup::{BackupCall, BackupTask};
+use bramble_proto::volume_request::Action;
+use bramble_status::alerts::AlertCommand;
+use bramble_status::events::EventKind;
+use bramble_volumes::ALL_VOLUMES_OPTION;
+
+/// The volumes themselves report a creation and a removal, because Docker can also ask for these.
+pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
+    let snapshot = |verb: &str, volume: &str, name: &str| {
+        // Each backup takes and removes one of each volume.
+        (name != SNAPSHOT_NAME).then(|| {
+            (
+                EventKind::Snapshot,
+                format!("{verb} the snapshot {volume}@{name}"),
+            )
+        })
+    };
+    let text = match action {
+        Action::Snapshot(request) => return snapshot("took", &request.volume, &request.name),
+        Action::Remove(request) if !request.snapshot.is_empty() => {
+            return snapshot("removed", &request.name, &request.snapshot);
+        }
+        Action::Restore(request) => format!("restored the snapshot {}@{}", request.volume, request.snapshot),
+        Action::Set(request) if request.name.is_empty() => {
+            format!("set {} for all volumes", options(&request.options)?)
+        }
+        Action::Set(request) => format!(
+            "set {} for the volume {}",
+            options(&request.options)?,
+            request.name
+        ),
+        Action::Quota(request) => format!(
+            "set {} for a directory",
+            options(&request.options).unwrap_or_else(|| "no limit".into())
+        ),
+        Action::Create(_) | Action::Remove(_) | Action::List(_) | Action::CheckUnused(_) => return None,
+    };
+    Some((EventKind::Command, text))
+}
+
+fn options<'a>(given: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<String> {
+    let sorted = BTreeMap::from_iter(given)
+        .into_iter()
+        .filter(|(name, _)| *name != ALL_VOLUMES_OPTION);
+    let texts: Vec<_> = sorted.map(|(name, value)| format!("{name}={value}")).collect();
+    (!texts.is_empty()).then(|| texts.join(" "))
+}
+
+pub(super) fn of_alerts(command: &AlertCommand) -> Option<String> {
+    Some(match command {
+        AlertCommand::Add(_) => "added an address for alerts".into(),
+        AlertCommand::Remove(_) => "removed an address for alerts".into(),
+        AlertCommand::Heartbeat(Some(_)) => "set the address of the heartbeat".into(),
+        AlertCommand::Heartbeat(None) => "switched the heartbeat off".into(),
+        AlertCommand::Delay { finding, .. } => format!("changed the delay of the alert {finding}"),
+        AlertCommand::Acknowledge {
+            finding, undo: false, ..
+        } => format!("acknowledged {finding}"),
+        AlertCommand::Acknowledge { finding, .. } => format!("ended the acknowledgement of {finding}"),
+        AlertCommand::Test | AlertCommand::List | AlertCommand::ListFindings => return None,
+    })
+}
+
+pub(super) fn of_backups(call: &BackupCall) -> Option<&'static str> {
+    Some(match call {
+        BackupCall::Configure(settings) if settings.is_on => "changed the settings of backups",
+        BackupCall::Configure(_) => "changed the settings of backups, which are off",
+        BackupCall::Request(BackupTask::Save) => "started a backup",
+        BackupCall::AdoptSchedules(_) => "restored the snapshot schedules",
+        BackupCall::Read | BackupCall::Request(_) | BackupCall::Report(..) => return None,
+    })
+}

@@ -1,0 +1,193 @@
+//! Follows the keep-alives, and finds the length and the cause of an absence. All times are monotonic.
+
+use std::collections::BTreeMap;
+
+use bramble_base::human::human_time;
+use serde::{Deserialize, Serialize};
+
+use super::event::EventKind;
+
+/// A shorter silence of another node can be a late keep-alive.
+const SILENCE_S_MIN: u64 = 5;
+/// A shorter time without a leader can be an election.
+const OUTAGE_S_MIN: u64 = 10;
+/// After this time, all nodes have noticed a return.
+const SETTLE_S: u64 = 3;
+
+/// The part of the events that travels with each check.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodePresence {
+    /// Time since the start of the daemon.
+    pub up_s: u64,
+    /// The unplanned absences of the last day, the newest first.
+    pub absences: Vec<EventKind>,
+    /// Equal on nodes that know the same events.
+    pub events_digest: u32,
+}
+
+/// Seconds since the start of the daemon.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct ContactGap {
+    from_s: u64,
+    until_s: u64,
+    /// Set if the node has seen the cause in itself.
+    own_cause: Option<EventKind>,
+}
+
+impl ContactGap {
+    pub(super) fn length_s(self) -> u64 {
+        self.until_s.saturating_sub(self.from_s)
+    }
+}
+
+/// The observations of a node. With them, another node explains its own absence.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ContactReport {
+    up_s: u64,
+    /// The last time without a leader. It may still last.
+    outage: ContactGap,
+    /// The last silence of each other node.
+    silences: BTreeMap<String, ContactGap>,
+}
+
+impl ContactReport {
+    fn has_ended_within(&self, gap: &ContactGap, window_s: u64) -> bool {
+        self.up_s.saturating_sub(gap.until_s) <= window_s
+    }
+
+    fn outage_within(&self, window_s: u64) -> ContactGap {
+        Some(self.outage)
+            .filter(|gap| self.has_ended_within(gap, window_s))
+            .unwrap_or_default()
+    }
+}
+
+#[derive(Default)]
+struct PeerContact {
+    heard_s: Option<u64>,
+    /// Since when this node could have heard of it.
+    watched_s: u64,
+    is_silent: bool,
+}
+
+#[derive(Default)]
+pub(super) struct ContactWatch {
+    pub(super) report: ContactReport,
+    answered_s: Option<u64>,
+    own_cause: Option<EventKind>,
+    peers: BTreeMap<String, PeerContact>,
+    unexplained: Option<ContactGap>,
+    settles_s: Option<u64>,
+}
+
+impl ContactWatch {
+    /// `answered_s` is the time of the leader's last answer. `silent_s` has each other node, with its silence at that time.
+    /// Returns whether to ask the other nodes, because a node has returned.
+    pub(super) fn observe(
+        &mut self,
+        now_s: u64,
+        answered_s: Option<u64>,
+        silent_s: &BTreeMap<String, Option<u64>>,
+        is_stalled: bool,
+    ) -> bool {
+        if now_s >= std::mem::replace(&mut self.report.up_s, now_s) + SILENCE_S_MIN {
+            self.own_cause = Some(EventKind::Freeze);
+        } else if is_stalled {
+            self.own_cause.get_or_insert(EventKind::DeviceStall);
+        }
+        let gap = ContactGap {
+            from_s: self.answered_s.unwrap_or(0),
+            until_s: now_s,
+            own_cause: self.own_cause,
+        };
+        if gap.length_s() >= SILENCE_S_MIN {
+            self.report.outage = gap;
+        }
+        // An answer from just before a freeze does not end that freeze.
+        let is_fresh = |at_s: &u64| Some(*at_s) > self.answered_s && now_s < at_s + SILENCE_S_MIN;
+        if let Some(answered_s) = answered_s.filter(is_fresh) {
+            self.own_cause = None;
+            let is_first = self.answered_s.replace(answered_s).is_none();
+            if is_first || gap.length_s() >= OUTAGE_S_MIN {
+                self.unexplained = Some(gap).filter(|_| !is_first);
+                self.settles_s = Some(now_s + SETTLE_S);
+            }
+            self.observe_peers(answered_s, silent_s, gap.length_s());
+        }
+        self.settles_s.take_if(|settles_s| *settles_s <= now_s).is_some()
+    }
+
+    fn observe_peers(&mut self, now_s: u64, silent_s: &BTreeMap<String, Option<u64>>, blind_s: u64) {
+        self.peers.retain(|name, _| silent_s.contains_key(name));
+        self.report.silences.retain(|name, _| silent_s.contains_key(name));
+        for (name, silent_s) in silent_s {
+            let unknown = || PeerContact {
+                watched_s: now_s,
+                ..PeerContact::default()
+            };
+            let peer = self.peers.entry(name.clone()).or_insert_with(unknown);
+            if blind_s >= OUTAGE_S_MIN && !peer.is_silent {
+                *peer = unknown();
+            }
+            if !silent_s.is_some_and(|silent_s| silent_s < SILENCE_S_MIN) {
+                // A new leader has heard of nobody, so the others get time to find it.
+                let is_overdue = silent_s.is_some()
+                    || now_s >= peer.heard_s.unwrap_or(peer.watched_s) + SILENCE_S_MIN + blind_s;
+                if is_overdue && !std::mem::replace(&mut peer.is_silent, true) {
+                    tracing::warn!("{name} stopped answering");
+                }
+                continue;
+            }
+            let until_s = now_s.saturating_sub(silent_s.unwrap_or(0));
+            let gap = peer.heard_s.replace(until_s).map(|from_s| ContactGap {
+                from_s,
+                until_s,
+                own_cause: None,
+            });
+            if std::mem::take(&mut peer.is_silent) {
+                let after = gap.map(|gap| format!(" after {}", human_time(gap.length_s())));
+                tracing::info!("{name} is back{}", after.unwrap_or_default());
+            }
+            if gap.is_none_or(|gap| gap.length_s() >= SILENCE_S_MIN) {
+                self.report.silences.extend(gap.map(|gap| (name.clone(), gap)));
+                self.settles_s = Some(now_s + SETTLE_S);
+            }
+        }
+    }
+
+    pub(super) fn has_settled(&self) -> bool {
+        self.answered_s.is_some() && self.settles_s.is_none()
+    }
+
+    /// The cause and the length of this daemon's last outage, once.
+    pub(super) fn explain_outage(&mut self, others: &[ContactReport]) -> Option<(EventKind, u64)> {
+        let gap = self.unexplained.take()?;
+        let window_s = self.report.up_s.saturating_sub(gap.from_s);
+        let ran = |other: &ContactReport| {
+            other.up_s >= window_s && other.outage_within(window_s).own_cause.is_none()
+        };
+        let kept_leader = |other: &ContactReport| {
+            ran(other) && other.outage_within(window_s).length_s() < gap.length_s() / 2
+        };
+        let kind = match gap.own_cause {
+            Some(kind) => kind,
+            None if others.iter().any(kept_leader) => EventKind::CutOff,
+            None if !others.is_empty() && others.iter().all(ran) => EventKind::NetworkDown,
+            None => EventKind::NoMajority,
+        };
+        Some((kind, gap.length_s()))
+    }
+
+    /// For how long the others have missed this node before its start. A Pi has no clock that runs without power.
+    pub(super) fn away_before_start_s(&self, node: &str, others: &[ContactReport]) -> Option<u64> {
+        let missed_s = |other: &ContactReport| {
+            let gap = other.silences.get(node)?;
+            other
+                .has_ended_within(gap, self.report.up_s + SETTLE_S)
+                .then(|| gap.length_s())
+        };
+        others.iter().filter_map(missed_s).min()
+    }
+}

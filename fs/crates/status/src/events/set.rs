@@ -1,0 +1,84 @@
+//! The events that a node knows. Nodes that have merged the same events keep the same ones, in any order of merges.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bramble_base::human::DAY_S;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::event::{EventKind, NodeEvent};
+
+/// Each kind has its own limit, so that a script which creates volumes cannot push out a loss of power.
+pub(super) const OF_KIND_MAX: usize = 40;
+const TEXT_CHARS_MAX: usize = 200;
+
+/// The newest first.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct EventSet(Vec<NodeEvent>);
+
+impl EventSet {
+    pub(super) fn events(&self) -> &[NodeEvent] {
+        &self.0
+    }
+
+    pub(super) fn next_number(&self, now_s: i64) -> u64 {
+        let after_known = self.0.first().map_or(0, |newest| newest.number.saturating_add(1));
+        // With the time in it, the number is also new on a node that has missed many events.
+        after_known.max(now_s.unsigned_abs().saturating_mul(1000))
+    }
+
+    /// Returns whether the set has changed.
+    pub(super) fn merge(&mut self, events: impl IntoIterator<Item = NodeEvent>) -> bool {
+        let before = self.digest();
+        self.0.extend(events.into_iter().map(|event| NodeEvent {
+            node: printable(&event.node),
+            text: printable(&event.text),
+            ..event
+        }));
+        self.0
+            .sort_by_cached_key(|event| Reverse((event.number, event.node.clone(), event.revision)));
+        self.0
+            .dedup_by(|one, other| (one.number, &one.node) == (other.number, &other.node));
+        let mut counts = BTreeMap::new();
+        self.0.retain(|event| {
+            *counts
+                .entry(event.kind)
+                .and_modify(|count| *count += 1)
+                .or_insert(1)
+                <= OF_KIND_MAX
+        });
+        self.digest() != before
+    }
+
+    pub(super) fn digest(&self) -> u32 {
+        let mut hash = Sha256::new();
+        for event in &self.0 {
+            hash.update(event.number.to_le_bytes());
+            hash.update(event.revision.to_le_bytes());
+            hash.update(&event.node);
+        }
+        let hash = hash.finalize();
+        u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]])
+    }
+
+    pub(super) fn of_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a NodeEvent> {
+        self.0.iter().filter(move |event| event.node == node)
+    }
+
+    /// A machine that replaces another one takes its name, but not the absences before `first_number`.
+    pub(super) fn absences_of_day(&self, node: &str, first_number: u64, now_s: i64) -> Vec<EventKind> {
+        self.of_node(node)
+            .filter(|event| event.number >= first_number && event.at_s.abs_diff(now_s) < DAY_S)
+            .map(|event| event.kind)
+            .filter(|kind| kind.counts_against_node())
+            .collect()
+    }
+}
+
+pub(super) fn printable(text: &str) -> String {
+    text.chars()
+        .filter(|character| !character.is_control())
+        .take(TEXT_CHARS_MAX)
+        .collect()
+}

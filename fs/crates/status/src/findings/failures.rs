@@ -1,0 +1,46 @@
+//! Findings about failures that are over, but will probably come again.
+
+use bramble_base::human::{DAY_S, human_time};
+
+use super::finding::{Finding, FindingKind};
+use crate::document::MemberStatus;
+
+const ABSENCES_A_DAY_MIN: usize = 3;
+const FILESYSTEM_ERROR_REPORTED_S: u64 = 30 * DAY_S;
+
+pub(super) fn unstable(node: &MemberStatus) -> Option<Finding> {
+    let (name, absences) = (&node.name, &node.vitals.as_ref()?.presence.as_ref()?.absences);
+    let count = absences.len();
+    let last = absences.first().filter(|_| count >= ABSENCES_A_DAY_MIN)?;
+    let (cause, advice) = last.cause()?;
+    let text = if absences.iter().all(|kind| kind == last) {
+        format!("{name} {cause} {count} times within a day")
+    } else {
+        format!("{name} was away {count} times within a day. The last time, it {cause}")
+    };
+    Some(
+        Finding::new(FindingKind::NodeUnstable, name, text)
+            .advise(advice)
+            .run("bramble events")
+            .extent(count as u64, 0),
+    )
+}
+
+pub(super) fn filesystem_errors(node: &MemberStatus) -> Option<Finding> {
+    let (name, wear) = (&node.name, &node.vitals.as_ref()?.wear);
+    let ago_s = wear
+        .filesystem_error_s_ago
+        .filter(|ago_s| *ago_s < FILESYSTEM_ERROR_REPORTED_S)?;
+    let count = wear.filesystem_errors?;
+    let text = format!(
+        "ext4 recorded an error on the device of {name} {} ago ({count} in total)",
+        human_time(ago_s)
+    );
+    let advice = "Check the unmounted filesystem with `fsck -f`. If errors come again, replace the device";
+    Some(
+        Finding::new(FindingKind::FilesystemErrors, name, text)
+            .advise(advice)
+            .run("journalctl -k -g EXT4-fs")
+            .extent(count, 0),
+    )
+}
