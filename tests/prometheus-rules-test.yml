@@ -27,3 +27,23 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 19m}
       - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="BrambleUnreachable"}', value: 1}]}
+  - name: a finding without a rule fires after a day, and one with a rule does not fire twice
+    interval: 1m
+    input_series:
+      - {series: 'bramble_finding_urgency{job="bramble",name="node_warning",subject="pi-2"}', values: 1+0x1440 stale}
+      - {series: 'bramble_finding_urgency{job="bramble",name="no_quorum"}', values: 2+0x1440}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 23h59m}
+      - expr: *firing
+        eval_time: 24h
+        exp_samples: [{labels: '{alertname="BrambleOtherFinding",subject="pi-2"}', value: 1}]
+      - {expr: *firing, eval_time: 24h1m}
+  - name: an urgent finding without a rule fires after ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'bramble_finding_urgency{job="bramble",name="node_warning",subject="pi-2"}', values: 2+0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="BrambleOtherUrgentFinding",subject="pi-2"}', value: 1}]

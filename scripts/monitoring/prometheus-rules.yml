@@ -92,14 +92,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The device of {{ $labels.subject }} will soon be full"
-          description: "Delete files. `bramble volume ls` shows the sizes of the volumes."
+          description: "Run `bramble df` to see what fills it."
       - alert: BrambleDeviceCriticallyFull
         expr: min by (job, node) (bramble_device_available_bytes / bramble_device_capacity_bytes) <= 0.05
         for: 10m
         labels: {severity: critical}
         annotations:
           summary: "The device of {{ $labels.node }} is 95 % full"
-          description: "It will soon take no more data. Delete files."
+          description: "It will soon take no more data. `bramble df` shows what fills it."
       - alert: BrambleVolumeFull
         expr: max by (job, subject) (bramble_finding{name="volume_full"})
         for: 10m
@@ -124,8 +124,8 @@ groups:
         expr: max by (job, subject) (bramble_finding{name="device_slow"})
         labels: {severity: warning}
         annotations:
-          summary: "The device of {{ $labels.subject }} has become slow"
-          description: "Order a new device. `bramble status --verbose` shows the sync times."
+          summary: "The device of {{ $labels.subject }} is slow"
+          description: "Run `bramble top`. If no other program uses the device, order a new one."
       - alert: BrambleDeviceWorn
         expr: max by (job, subject) (bramble_finding{name="device_worn"})
         labels: {severity: warning}
@@ -167,3 +167,53 @@ groups:
         annotations:
           summary: "Files outside of volumes have no backup"
           description: "`bramble status` names them, and says what to do."
+      - alert: BrambleContainersCutOff
+        expr: max by (job, subject) (bramble_finding{name="containers_cut_off"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Containers on {{ $labels.subject }} cannot use their files"
+          description: "Restart them. `bramble status` names them."
+      - alert: BrambleVolumeShadowed
+        expr: max by (job, subject) (bramble_finding{name="volume_shadowed"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A local volume on {{ $labels.subject }} hides a volume of the cluster"
+          description: "Run `bramble status` on that node."
+      - alert: BrambleNodeUnstable
+        expr: max by (job, subject) (bramble_finding{name="node_unstable"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} fails again and again"
+          description: "Check its power supply and its cable. `bramble events` lists the failures."
+      - alert: BrambleFilesystemErrors
+        expr: max by (job, subject) (bramble_finding{name="filesystem_errors"})
+        labels: {severity: warning}
+        annotations:
+          summary: "ext4 has recorded errors on the device of {{ $labels.subject }}"
+          description: "Run `bramble status`. The device may be failing."
+      # The last rules cover each finding that has no rule above, also one of a newer Bramble.
+      - record: other:bramble_finding_urgency:max
+        expr: |
+          max by (job, name, subject) (bramble_finding_urgency{
+            name!~"alerts_failing|backup_failing|backup_overdue|backup_unproven|chunks_damaged|clock_differs",
+            name!~"containers_cut_off|damage_repeated|data_unreachable|device_failed|device_full|device_slow",
+            name!~"device_worn|files_damaged|files_not_saved|filesystem_errors|low_voltage|no_quorum|node_away",
+            name!~"node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
+            name!~"volume_shadowed",
+          })
+      - alert: BrambleOtherFinding
+        expr: other:bramble_finding_urgency:max
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "A finding lasts: {{ $labels.name }} {{ $labels.subject }}"
+          description: "Run `bramble status`."
+      - alert: BrambleOtherUrgentFinding
+        expr: other:bramble_finding_urgency:max == 2
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "An urgent finding lasts: {{ $labels.name }} {{ $labels.subject }}"
+          description: "Run `bramble status`."

@@ -2,6 +2,7 @@
 #
 # A trigger with a delay also checks the last value before that delay. After a gap in the data, min() alone would fire
 # on a single value. Discovery keeps only the names, so it writes to Zabbix's database only when they change.
+# A sum of 0 is discarded, because it stands for a node that does not answer. A mean without any call has no value.
 zabbix_export:
   version: '6.0'
   groups:
@@ -29,6 +30,15 @@ zabbix_export:
         - macro: '{$BRAMBLE.DELAY.LONG}'
           value: '10m'
           description: Delay for absent nodes and for lack of space.
+        - macro: '{$BRAMBLE.DELAY.OTHER}'
+          value: '1d'
+          description: Delay for findings that have no trigger of their own.
+        - macro: '{$BRAMBLE.MEAN}'
+          value: '3m'
+          description: Sync times and request times are means over this time. It must be longer than the interval.
+      tags:
+        - {tag: class, value: storage}
+        - {tag: target, value: bramble}
       valuemaps:
         - uuid: '4f69041542404811a93070ccd2e71cd0'
           name: Bramble urgency
@@ -41,6 +51,7 @@ zabbix_export:
           name: 'Bramble: Metrics'
           type: HTTP_AGENT
           key: bramble.metrics
+          tags: [{tag: component, value: raw}]
           delay: '{$BRAMBLE.INTERVAL}'
           history: '0'
           trends: '0'
@@ -51,6 +62,7 @@ zabbix_export:
           name: 'Bramble: Urgency'
           type: DEPENDENT
           key: bramble.urgency
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           valuemap: {name: Bramble urgency}
@@ -63,6 +75,7 @@ zabbix_export:
             - uuid: '2fc05a051caf41128f70e3e6679135cc'
               name: 'Bramble: No metrics'
               expression: nodata(/Bramble by HTTP/bramble.urgency,{$BRAMBLE.DELAY.LONG})=1
+              tags: [{tag: scope, value: availability}]
               priority: HIGH
               description: Check that the nodes run. `bramble status --verbose` shows the address of the metrics.
               manual_close: 'YES'
@@ -70,6 +83,7 @@ zabbix_export:
           name: 'Bramble: Nodes that may fail'
           type: DEPENDENT
           key: bramble.nodes_may_fail
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           master_item: {key: bramble.metrics}
@@ -82,6 +96,7 @@ zabbix_export:
           name: 'Bramble: File data'
           type: DEPENDENT
           key: bramble.data_bytes
+          tags: [{tag: component, value: space}]
           delay: '0'
           history: '7d'
           units: B
@@ -95,6 +110,7 @@ zabbix_export:
           name: 'Bramble: Finding no_quorum'
           type: DEPENDENT
           key: bramble.finding.no_quorum
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -106,6 +122,7 @@ zabbix_export:
             - uuid: c2ecf01d4902466aa0df33148819a9af
               name: 'Bramble: No quorum, programs wait'
               expression: 'min(/Bramble by HTTP/bramble.finding.no_quorum,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.no_quorum,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
               priority: HIGH
               description: Are the nodes powered and connected? Run `bramble status`.
               manual_close: 'YES'
@@ -113,6 +130,7 @@ zabbix_export:
           name: 'Bramble: Finding second_cluster'
           type: DEPENDENT
           key: bramble.finding.second_cluster
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -124,6 +142,7 @@ zabbix_export:
             - uuid: c9bf14362c57434f93adc03edc46bf3e
               name: 'Bramble: Former nodes run a second cluster'
               expression: 'min(/Bramble by HTTP/bramble.finding.second_cluster,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.second_cluster,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
               priority: HIGH
               description: '`bramble status` says how to keep one cluster.'
               manual_close: 'YES'
@@ -131,6 +150,7 @@ zabbix_export:
           name: 'Bramble: Finding snapshots_given_up'
           type: DEPENDENT
           key: bramble.finding.snapshots_given_up
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -142,6 +162,7 @@ zabbix_export:
             - uuid: 'a891739424014dd3b1a88ee68971daa0'
               name: 'Bramble: The schedules give up snapshots'
               expression: 'min(/Bramble by HTTP/bramble.finding.snapshots_given_up,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.snapshots_given_up,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: capacity}]
               priority: WARNING
               description: Keep more room on the devices.
               manual_close: 'YES'
@@ -149,6 +170,7 @@ zabbix_export:
           name: 'Bramble: Finding data_unreachable'
           type: DEPENDENT
           key: bramble.finding.data_unreachable
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -160,6 +182,7 @@ zabbix_export:
             - uuid: '6c42f66d3be844eabef6f0b24272318d'
               name: 'Bramble: All nodes with a part of the data are away'
               expression: 'min(/Bramble by HTTP/bramble.finding.data_unreachable,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.data_unreachable,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
               priority: HIGH
               description: '`bramble status` names the nodes to start.'
               manual_close: 'YES'
@@ -167,6 +190,7 @@ zabbix_export:
           name: 'Bramble: Finding alerts_failing'
           type: DEPENDENT
           key: bramble.finding.alerts_failing
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -178,6 +202,7 @@ zabbix_export:
             - uuid: '932e69d2ae5749938e0e2b2831a3e21c'
               name: 'Bramble: Alerts do not arrive'
               expression: 'min(/Bramble by HTTP/bramble.finding.alerts_failing,1d)>0 and last(/Bramble by HTTP/bramble.finding.alerts_failing,#1:now-1d)>0'
+              tags: [{tag: scope, value: notice}]
               priority: WARNING
               description: Run `bramble alert test`.
               manual_close: 'YES'
@@ -185,6 +210,7 @@ zabbix_export:
           name: 'Bramble: Finding backup_failing'
           type: DEPENDENT
           key: bramble.finding.backup_failing
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -196,6 +222,7 @@ zabbix_export:
             - uuid: 'e26c05878bc84b9eb56116ee2477b6d0'
               name: 'Bramble: The last backup has failed'
               expression: 'min(/Bramble by HTTP/bramble.finding.backup_failing,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_failing,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
               priority: WARNING
               description: '`bramble status` says why. `bramble backup now` tries again.'
               manual_close: 'YES'
@@ -203,6 +230,7 @@ zabbix_export:
           name: 'Bramble: Finding backup_overdue'
           type: DEPENDENT
           key: bramble.finding.backup_overdue
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -214,6 +242,7 @@ zabbix_export:
             - uuid: 'd457aaf36dcd4fad8c74ac60206ec198'
               name: 'Bramble: A volume has had no backup for two days'
               expression: 'min(/Bramble by HTTP/bramble.finding.backup_overdue,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_overdue,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
               priority: WARNING
               description: 'Run `bramble backup now`.'
               manual_close: 'YES'
@@ -221,6 +250,7 @@ zabbix_export:
           name: 'Bramble: Finding backup_unproven'
           type: DEPENDENT
           key: bramble.finding.backup_unproven
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -232,6 +262,7 @@ zabbix_export:
             - uuid: '17fe40b6dee64811ab0ffa83d1061d99'
               name: 'Bramble: A trial restore has failed, or is overdue'
               expression: 'min(/Bramble by HTTP/bramble.finding.backup_unproven,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_unproven,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
               priority: WARNING
               description: 'Run `bramble backup test`.'
               manual_close: 'YES'
@@ -239,6 +270,7 @@ zabbix_export:
           name: 'Bramble: Finding files_not_saved'
           type: DEPENDENT
           key: bramble.finding.files_not_saved
+          tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
           trends: '0'
@@ -250,9 +282,24 @@ zabbix_export:
             - uuid: 'a5cb01c08ccd47fdb9dfc67b6ec22ca4'
               name: 'Bramble: Files outside of volumes have no backup'
               expression: 'min(/Bramble by HTTP/bramble.finding.files_not_saved,1d)>0 and last(/Bramble by HTTP/bramble.finding.files_not_saved,#1:now-1d)>0'
+              tags: [{tag: scope, value: notice}]
               priority: WARNING
               description: '`bramble status` names them, and says what to do.'
               manual_close: 'YES'
+        - uuid: '02ab892383db4aab8302b019725110b0'
+          name: 'Bramble: Room for more data'
+          type: DEPENDENT
+          key: 'bramble.data_available_bytes'
+          tags: [{tag: component, value: space}]
+          delay: '0'
+          history: '7d'
+          units: 'B'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_data_available_bytes', value, '']
+              error_handler: DISCARD_VALUE
+            - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
       discovery_rules:
         - uuid: '1e253c8c38f140a8995e2a8b7e414aff'
           name: Nodes
@@ -276,6 +323,7 @@ zabbix_export:
               name: 'Node {#NODE}: Up'
               type: DEPENDENT
               key: 'bramble.node_up[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               master_item: {key: bramble.metrics}
@@ -288,6 +336,7 @@ zabbix_export:
               name: 'Node {#NODE}: Version'
               type: DEPENDENT
               key: 'bramble.node_info[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               value_type: CHAR
@@ -302,6 +351,7 @@ zabbix_export:
               name: 'Node {#NODE}: Memory'
               type: DEPENDENT
               key: 'bramble.node_resident_bytes[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -315,6 +365,7 @@ zabbix_export:
               name: 'Node {#NODE}: Missing chunks'
               type: DEPENDENT
               key: 'bramble.chunks_missing[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               master_item: {key: bramble.metrics}
@@ -327,6 +378,7 @@ zabbix_export:
               name: 'Node {#NODE}: Repaired chunks'
               type: DEPENDENT
               key: 'bramble.chunks_repaired_total[{#NODE}]'
+              tags: [{tag: component, value: wear}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               master_item: {key: bramble.metrics}
@@ -339,6 +391,7 @@ zabbix_export:
               name: 'Node {#NODE}: Capacity'
               type: DEPENDENT
               key: 'bramble.device_capacity_bytes[{#NODE}]'
+              tags: [{tag: component, value: space}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -352,6 +405,7 @@ zabbix_export:
               name: 'Node {#NODE}: Free space'
               type: DEPENDENT
               key: 'bramble.device_available_bytes[{#NODE}]'
+              tags: [{tag: component, value: space}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -364,6 +418,7 @@ zabbix_export:
               name: 'Node {#NODE}: Full in'
               type: DEPENDENT
               key: 'bramble.device_full_in_seconds[{#NODE}]'
+              tags: [{tag: component, value: space}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: s
@@ -377,6 +432,7 @@ zabbix_export:
               name: 'Node {#NODE}: Written in total'
               type: DEPENDENT
               key: 'bramble.device_written_bytes_total[{#NODE}]'
+              tags: [{tag: component, value: wear}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -390,6 +446,7 @@ zabbix_export:
               name: 'Node {#NODE}: Write rate'
               type: DEPENDENT
               key: 'bramble.device_written_bytes_total.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               units: Bps
@@ -404,6 +461,7 @@ zabbix_export:
               name: 'Node {#NODE}: Sync time of the last day'
               type: DEPENDENT
               key: 'bramble.device_sync_recent_seconds[{#NODE}]'
+              tags: [{tag: component, value: wear}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               value_type: FLOAT
@@ -418,6 +476,7 @@ zabbix_export:
               name: 'Node {#NODE}: Sync time when new'
               type: DEPENDENT
               key: 'bramble.device_sync_new_seconds[{#NODE}]'
+              tags: [{tag: component, value: wear}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               value_type: FLOAT
@@ -432,6 +491,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding device_failed'
               type: DEPENDENT
               key: 'bramble.finding.device_failed[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -443,6 +503,7 @@ zabbix_export:
                 - uuid: '6dd3ee324b8c4e8583e21572ad51718c'
                   name: 'Bramble: The device of {#NODE} has failed'
                   expression: 'min(/Bramble by HTTP/bramble.finding.device_failed[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.device_failed[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+                  tags: [{tag: scope, value: availability}]
                   priority: AVERAGE
                   description: Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`.
                   manual_close: 'YES'
@@ -450,6 +511,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding low_voltage'
               type: DEPENDENT
               key: 'bramble.finding.low_voltage[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -462,6 +524,7 @@ zabbix_export:
                 - uuid: 'ff97eeef3f92431d8808d8332bd46c12'
                   name: 'Bramble: The voltage of {#NODE} was too low'
                   expression: 'last(/Bramble by HTTP/bramble.finding.low_voltage[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
                   priority: WARNING
                   description: Use the official power supply, or give the disk a powered hub.
                   manual_close: 'YES'
@@ -469,6 +532,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding clock_differs'
               type: DEPENDENT
               key: 'bramble.finding.clock_differs[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -480,6 +544,7 @@ zabbix_export:
                 - uuid: '0cd8648dabb94c2c8e896a302bda4ccd'
                   name: 'Bramble: The clock of {#NODE} differs from the others'
                   expression: 'min(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: notice}]
                   priority: WARNING
                   description: Check the time with `timedatectl`.
                   manual_close: 'YES'
@@ -487,6 +552,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding store_in_memory'
               type: DEPENDENT
               key: 'bramble.finding.store_in_memory[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -498,6 +564,7 @@ zabbix_export:
                 - uuid: '383f9e32b3b4435691043fc113dcf14b'
                   name: 'Bramble: The store of {#NODE} lies in memory'
                   expression: 'min(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+                  tags: [{tag: scope, value: notice}]
                   priority: HIGH
                   description: A power cut loses its synced data. Run `bramble status`.
                   manual_close: 'YES'
@@ -505,6 +572,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding node_away'
               type: DEPENDENT
               key: 'bramble.finding.node_away[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -516,6 +584,7 @@ zabbix_export:
                 - uuid: bd8d2b90e62f4a8a9f270fb392c9e443
                   name: 'Bramble: {#NODE} is away'
                   expression: 'min(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
                   priority: AVERAGE
                   description: Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine.
                   manual_close: 'YES'
@@ -523,6 +592,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding not_mounted'
               type: DEPENDENT
               key: 'bramble.finding.not_mounted[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -534,6 +604,7 @@ zabbix_export:
                 - uuid: '1facfcdea17e4016a5088e1aba637fee'
                   name: 'Bramble: The filesystem is not mounted on {#NODE}'
                   expression: 'min(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
                   priority: AVERAGE
                   description: '`journalctl -u bramble` on that node says why.'
                   manual_close: 'YES'
@@ -541,6 +612,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding chunks_damaged'
               type: DEPENDENT
               key: 'bramble.finding.chunks_damaged[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -552,6 +624,7 @@ zabbix_export:
                 - uuid: '824e873743ba4138a8ff594f38dcf7ce'
                   name: 'Bramble: {#NODE} cannot repair damaged chunks'
                   expression: 'min(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
                   priority: HIGH
                   description: The device is full, or no node that answers has a good copy.
                   manual_close: 'YES'
@@ -559,6 +632,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding files_damaged'
               type: DEPENDENT
               key: 'bramble.finding.files_damaged[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -570,6 +644,7 @@ zabbix_export:
                 - uuid: '992d3bd0b49e48a3a5161abbebd253ae'
                   name: 'Bramble: {#NODE} has found files without a good copy'
                   expression: 'min(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
                   priority: HIGH
                   description: Restore them from a backup. `bramble status` says how to find them.
                   manual_close: 'YES'
@@ -577,6 +652,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding device_full'
               type: DEPENDENT
               key: 'bramble.finding.device_full[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -588,13 +664,15 @@ zabbix_export:
                 - uuid: a40569ac66e042038044c0c51279f5bf
                   name: 'Bramble: The device of {#NODE} will soon be full'
                   expression: 'min(/Bramble by HTTP/bramble.finding.device_full[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.device_full[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: capacity}]
                   priority: WARNING
-                  description: Delete files. `bramble volume ls` shows the sizes of the volumes.
+                  description: Run `bramble df` to see what fills it.
                   manual_close: 'YES'
             - uuid: fcb2f52920bf4e108551960dc655fe60
               name: 'Node {#NODE}: Finding damage_repeated'
               type: DEPENDENT
               key: 'bramble.finding.damage_repeated[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -607,6 +685,7 @@ zabbix_export:
                 - uuid: '1dd5aa85ec6440b0ab25420f421e3f60'
                   name: 'Bramble: {#NODE} has repaired damage again'
                   expression: 'last(/Bramble by HTTP/bramble.finding.damage_repeated[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
                   priority: WARNING
                   description: Order a new device, and run `bramble scrub --now`.
                   manual_close: 'YES'
@@ -614,6 +693,7 @@ zabbix_export:
               name: 'Node {#NODE}: Finding device_slow'
               type: DEPENDENT
               key: 'bramble.finding.device_slow[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -624,15 +704,17 @@ zabbix_export:
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
               trigger_prototypes:
                 - uuid: f375f304481d43f8b3adf7f7580306ea
-                  name: 'Bramble: The device of {#NODE} has become slow'
+                  name: 'Bramble: The device of {#NODE} is slow'
                   expression: 'last(/Bramble by HTTP/bramble.finding.device_slow[{#NODE}])>0'
+                  tags: [{tag: scope, value: performance}]
                   priority: WARNING
-                  description: Order a new device. `bramble status --verbose` shows the sync times.
+                  description: Run `bramble top`. If no other program uses the device, order a new one.
                   manual_close: 'YES'
             - uuid: '219715e27c56494db50a50501300b1e3'
               name: 'Node {#NODE}: Finding device_worn'
               type: DEPENDENT
               key: 'bramble.finding.device_worn[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -645,10 +727,335 @@ zabbix_export:
                 - uuid: '260a47e8675447e6aa8851b7c191a33f'
                   name: 'Bramble: The device of {#NODE} is worn out'
                   expression: 'last(/Bramble by HTTP/bramble.finding.device_worn[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
                   priority: WARNING
                   description: Order a new device.
                   manual_close: 'YES'
+            - uuid: '84e1bae9efe14f62848130aed92bc4f2'
+              name: 'Node {#NODE}: Syncs a second'
+              type: DEPENDENT
+              key: 'bramble.device_sync_seconds_count.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_sync_seconds_count{node="{#NODE}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: '938688e0b195457898d2ac9a336e2590'
+              name: 'Node {#NODE}: Syncs in progress'
+              type: DEPENDENT
+              key: 'bramble.device_sync_seconds_sum.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_sync_seconds_sum{node="{#NODE}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: '0eb79b29a10f41d19993f174c36d864a'
+              name: 'Node {#NODE}: Sync time'
+              type: CALCULATED
+              key: 'bramble.device_sync_seconds.mean[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '{$BRAMBLE.INTERVAL}'
+              history: '7d'
+              value_type: FLOAT
+              units: s
+              params: 'avg(//bramble.device_sync_seconds_sum.rate[{#NODE}],{$BRAMBLE.MEAN})/avg(//bramble.device_sync_seconds_count.rate[{#NODE}],{$BRAMBLE.MEAN})'
+              preprocessing:
+                - {type: CHECK_NOT_SUPPORTED, parameters: [''], error_handler: DISCARD_VALUE}
+            - uuid: 'acfe3850d98949fb9139feffad182f72'
+              name: 'Node {#NODE}: Requests a second'
+              type: DEPENDENT
+              key: 'bramble.request_seconds_count.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_request_seconds_count{node="{#NODE}",call=~"lookup|change|open|close|read|write|fsync"}', function, sum]
+                  error_handler: DISCARD_VALUE
+                - {type: NOT_MATCHES_REGEX, parameters: ['^0$'], error_handler: DISCARD_VALUE}
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: '1687b8c5453643b281be14a323413a00'
+              name: 'Node {#NODE}: Requests in progress'
+              type: DEPENDENT
+              key: 'bramble.request_seconds_sum.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_request_seconds_sum{node="{#NODE}",call=~"lookup|change|open|close|read|write|fsync"}', function, sum]
+                  error_handler: DISCARD_VALUE
+                - {type: NOT_MATCHES_REGEX, parameters: ['^0$'], error_handler: DISCARD_VALUE}
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: '9833a08b344146f1a4c3afe94b994d0a'
+              name: 'Node {#NODE}: Request time'
+              type: CALCULATED
+              key: 'bramble.request_seconds.mean[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '{$BRAMBLE.INTERVAL}'
+              history: '7d'
+              value_type: FLOAT
+              units: s
+              params: 'avg(//bramble.request_seconds_sum.rate[{#NODE}],{$BRAMBLE.MEAN})/avg(//bramble.request_seconds_count.rate[{#NODE}],{$BRAMBLE.MEAN})'
+              preprocessing:
+                - {type: CHECK_NOT_SUPPORTED, parameters: [''], error_handler: DISCARD_VALUE}
+            - uuid: 'd8ea3decbf7d4fb9b858850d4436cfd6'
+              name: 'Node {#NODE}: Syncs of programs a second'
+              type: DEPENDENT
+              key: 'bramble.program_sync_seconds_count.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_syncs_total{node="{#NODE}"}', function, sum]
+                  error_handler: DISCARD_VALUE
+                - {type: NOT_MATCHES_REGEX, parameters: ['^0$'], error_handler: DISCARD_VALUE}
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: 'abd997c10a9e4c7b9fae0dfd25c0d646'
+              name: 'Node {#NODE}: Syncs of programs in progress'
+              type: DEPENDENT
+              key: 'bramble.program_sync_seconds_sum.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_sync_seconds_total{node="{#NODE}"}', function, sum]
+                  error_handler: DISCARD_VALUE
+                - {type: NOT_MATCHES_REGEX, parameters: ['^0$'], error_handler: DISCARD_VALUE}
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+            - uuid: 'ed94c8d013b740fa88b23a0b090ccc67'
+              name: 'Node {#NODE}: Sync time of programs'
+              type: CALCULATED
+              key: 'bramble.program_sync_seconds.mean[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '{$BRAMBLE.INTERVAL}'
+              history: '7d'
+              value_type: FLOAT
+              units: s
+              params: 'avg(//bramble.program_sync_seconds_sum.rate[{#NODE}],{$BRAMBLE.MEAN})/avg(//bramble.program_sync_seconds_count.rate[{#NODE}],{$BRAMBLE.MEAN})'
+              preprocessing:
+                - {type: CHECK_NOT_SUPPORTED, parameters: [''], error_handler: DISCARD_VALUE}
+            - uuid: 'df24f60d819e4693be9ca58ac0d3e4d9'
+              name: 'Node {#NODE}: Device busy'
+              type: DEPENDENT
+              key: 'bramble.device_busy_seconds_total.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: '%'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_busy_seconds_total{node="{#NODE}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: MULTIPLIER, parameters: ['100']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: 'db939847fd41460f91e5e89eab9e9fdf'
+              name: 'Node {#NODE}: Write rate of Bramble'
+              type: DEPENDENT
+              key: 'bramble.device_own_written_bytes_total.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: 'Bps'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_own_written_bytes_total{node="{#NODE}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: '2ea6c3ef9c1342298e4387e07aeee755'
+              name: 'Node {#NODE}: Write rate of other programs'
+              type: DEPENDENT
+              key: 'bramble.device_others_written_bytes_total.rate[{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: 'Bps'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_others_written_bytes_total{node="{#NODE}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: 'c98a89ad12f34c9cb12949828f10a6fb'
+              name: 'Node {#NODE}: Space of Bramble'
+              type: DEPENDENT
+              key: 'bramble.device_used_bytes.own[{#NODE}]'
+              tags: [{tag: component, value: space}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              units: 'B'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_used_bytes{node="{#NODE}",part=~"files|snapshots|internal"}', function, sum]
+                  error_handler: DISCARD_VALUE
+                - {type: NOT_MATCHES_REGEX, parameters: ['^0$'], error_handler: DISCARD_VALUE}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+            - uuid: '75b0f0056dd64149997935f099d9e4b9'
+              name: 'Node {#NODE}: Space of other programs'
+              type: DEPENDENT
+              key: 'bramble.device_used_bytes.others[{#NODE}]'
+              tags: [{tag: component, value: space}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              units: 'B'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_device_used_bytes{node="{#NODE}",part="other_programs"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+            - uuid: '69b01cb7303e4adb9795210bba3f8f60'
+              name: 'Node {#NODE}: Finding containers_cut_off'
+              type: DEPENDENT
+              key: 'bramble.finding.containers_cut_off[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="containers_cut_off",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '7d671451a1c74424a2eb1283a34ab0b0'
+                  name: 'Bramble: Containers on {#NODE} cannot use their files'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: Restart them. `bramble status` names them.
+                  manual_close: 'YES'
+            - uuid: '415faf45154149408cffa52ebe456198'
+              name: 'Node {#NODE}: Finding volume_shadowed'
+              type: DEPENDENT
+              key: 'bramble.finding.volume_shadowed[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="volume_shadowed",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'ccc495e04b204077b4cedad4e9d29fdd'
+                  name: 'Bramble: A local volume on {#NODE} hides a volume of the cluster'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: AVERAGE
+                  description: Run `bramble status` on that node.
+                  manual_close: 'YES'
+            - uuid: 'c9d9b8227c264af397636aefef33e3db'
+              name: 'Node {#NODE}: Finding node_unstable'
+              type: DEPENDENT
+              key: 'bramble.finding.node_unstable[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="node_unstable",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: '1f233d84e4be4309b1c1346bdf627600'
+                  name: 'Bramble: {#NODE} fails again and again'
+                  expression: 'last(/Bramble by HTTP/bramble.finding.node_unstable[{#NODE}])>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: WARNING
+                  description: Check its power supply and its cable. `bramble events` lists the failures.
+                  manual_close: 'YES'
+            - uuid: 'a17a76cd0edf4adb8315069174b8f8a9'
+              name: 'Node {#NODE}: Finding filesystem_errors'
+              type: DEPENDENT
+              key: 'bramble.finding.filesystem_errors[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="filesystem_errors",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: '94df0533ea4a4f7f9403e31b8b629c69'
+                  name: 'Bramble: ext4 has recorded errors on the device of {#NODE}'
+                  expression: 'last(/Bramble by HTTP/bramble.finding.filesystem_errors[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: WARNING
+                  description: Run `bramble status`. The device may be failing.
+                  manual_close: 'YES'
           graph_prototypes:
+            - uuid: '1236753821274e4c9605f983e668fc67'
+              name: 'Node {#NODE}: Waiting times'
+              ymin_type_1: FIXED
+              graph_items:
+                - sortorder: '0'
+                  color: '8A63CF'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_sync_seconds.mean[{#NODE}]'}
+                - sortorder: '1'
+                  color: 'E08A1E'
+                  item: {host: Bramble by HTTP, key: 'bramble.program_sync_seconds.mean[{#NODE}]'}
+                - sortorder: '2'
+                  color: '1A9E96'
+                  item: {host: Bramble by HTTP, key: 'bramble.request_seconds.mean[{#NODE}]'}
+            - uuid: '005c69003ade470fadb63a824e0ca86b'
+              name: 'Node {#NODE}: Writes'
+              ymin_type_1: FIXED
+              graph_items:
+                - sortorder: '0'
+                  color: '8A63CF'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_own_written_bytes_total.rate[{#NODE}]'}
+                - sortorder: '1'
+                  color: 'E08A1E'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_others_written_bytes_total.rate[{#NODE}]'}
+            - uuid: 'fc8c101971ab4b86a9ba3a5c4735e552'
+              name: 'Node {#NODE}: Owners of the space'
+              type: STACKED
+              ymin_type_1: FIXED
+              graph_items:
+                - sortorder: '0'
+                  color: '8A63CF'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_used_bytes.own[{#NODE}]'}
+                - sortorder: '1'
+                  color: 'E08A1E'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_used_bytes.others[{#NODE}]'}
+                - sortorder: '2'
+                  color: 'CCCCCC'
+                  item: {host: Bramble by HTTP, key: 'bramble.device_available_bytes[{#NODE}]'}
             - uuid: '2bd80cc47a6f48d4ac61be4d55190630'
               name: 'Node {#NODE}: Space'
               ymin_type_1: FIXED
@@ -673,8 +1080,9 @@ zabbix_export:
             - uuid: '2ebc060d365c4b71a3e29ac990c86b1f'
               name: 'Bramble: The device of {#NODE} is 95 % full'
               expression: 'max(/Bramble by HTTP/bramble.device_available_bytes[{#NODE}],{$BRAMBLE.DELAY.LONG})<=0.05*last(/Bramble by HTTP/bramble.device_capacity_bytes[{#NODE}])'
+              tags: [{tag: scope, value: capacity}]
               priority: HIGH
-              description: It will soon take no more data. Delete files.
+              description: It will soon take no more data. `bramble df` shows what fills it.
               manual_close: 'YES'
         - uuid: bf088eb23ad1469c8a1642dcf8329f14
           name: Volumes
@@ -698,6 +1106,7 @@ zabbix_export:
               name: 'Volume {#VOLUME}: Used'
               type: DEPENDENT
               key: 'bramble.volume_used_bytes[{#VOLUME}]'
+              tags: [{tag: component, value: space}, {tag: volume, value: '{#VOLUME}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -711,6 +1120,7 @@ zabbix_export:
               name: 'Volume {#VOLUME}: Limit'
               type: DEPENDENT
               key: 'bramble.volume_limit_bytes[{#VOLUME}]'
+              tags: [{tag: component, value: space}, {tag: volume, value: '{#VOLUME}'}]
               delay: '0'
               history: '7d'
               units: B
@@ -724,6 +1134,7 @@ zabbix_export:
               name: 'Volume {#VOLUME}: Finding volume_full'
               type: DEPENDENT
               key: 'bramble.finding.volume_full[{#VOLUME}]'
+              tags: [{tag: component, value: health}, {tag: volume, value: '{#VOLUME}'}]
               delay: '0'
               history: '7d'
               trends: '0'
@@ -735,6 +1146,7 @@ zabbix_export:
                 - uuid: ace37db48cd84a659b7697df5b95f119
                   name: 'Bramble: Volume {#VOLUME} is nearly full'
                   expression: 'min(/Bramble by HTTP/bramble.finding.volume_full[{#VOLUME}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_full[{#VOLUME}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: capacity}]
                   priority: WARNING
                   description: Delete files in it, or raise its limit with `bramble volume set`.
                   manual_close: 'YES'
@@ -749,3 +1161,254 @@ zabbix_export:
                 - sortorder: '1'
                   color: '888888'
                   item: {host: Bramble by HTTP, key: 'bramble.volume_limit_bytes[{#VOLUME}]'}
+        # A sum over the nodes would jump whenever one of them does not answer.
+        - uuid: '4ac257c57120430f865f1dd787aa0ed9'
+          name: Load of volumes
+          type: DEPENDENT
+          key: bramble.loads
+          delay: '0'
+          lifetime: '7d'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_TO_JSON
+              parameters: [bramble_volume_syncs_total]
+            - type: JAVASCRIPT
+              parameters:
+                - |
+                  return JSON.stringify(JSON.parse(value).map(function (sample) {
+                    return {'{#NODE}': sample.labels.node, '{#VOLUME}': sample.labels.volume};
+                  }));
+            - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+          item_prototypes:
+            - uuid: 'fd5bae3676d54406acf45e648a2eb9f7'
+              name: 'Volume {#VOLUME} on {#NODE}: Syncs a second'
+              type: DEPENDENT
+              key: 'bramble.volume_syncs_total.rate["{#VOLUME}",{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}, {tag: volume, value: '{#VOLUME}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_syncs_total{node="{#NODE}",volume="{#VOLUME}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: '3f1521bb807e4fd3bf55152a00546367'
+              name: 'Volume {#VOLUME} on {#NODE}: Write rate'
+              type: DEPENDENT
+              key: 'bramble.volume_written_bytes_total.rate["{#VOLUME}",{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}, {tag: volume, value: '{#VOLUME}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: 'Bps'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_written_bytes_total{node="{#NODE}",volume="{#VOLUME}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: '0919fbfb31234f8b88e5125cf0bda2d7'
+              name: 'Volume {#VOLUME} on {#NODE}: Read rate'
+              type: DEPENDENT
+              key: 'bramble.volume_read_bytes_total.rate["{#VOLUME}",{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}, {tag: volume, value: '{#VOLUME}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: 'Bps'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_read_bytes_total{node="{#NODE}",volume="{#VOLUME}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+            - uuid: '822f78aedcdc4e8fada669b687c50869'
+              name: 'Volume {#VOLUME} on {#NODE}: Waiting'
+              type: DEPENDENT
+              key: 'bramble.volume_wait_seconds_total.rate["{#VOLUME}",{#NODE}]'
+              tags: [{tag: component, value: load}, {tag: node, value: '{#NODE}'}, {tag: volume, value: '{#VOLUME}'}]
+              delay: '0'
+              history: '7d'
+              value_type: FLOAT
+              units: '%'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_volume_wait_seconds_total{node="{#NODE}",volume="{#VOLUME}"}', value, '']
+                  error_handler: DISCARD_VALUE
+                - {type: CHANGE_PER_SECOND, parameters: ['']}
+                - {type: MULTIPLIER, parameters: ['100']}
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['5m']}
+          graph_prototypes:
+            - uuid: '10a7f2d884aa4ff4bf0d05e23c02e59f'
+              name: 'Volume {#VOLUME} on {#NODE}: Load'
+              ymin_type_1: FIXED
+              graph_items:
+                - sortorder: '0'
+                  color: '8A63CF'
+                  item: {host: Bramble by HTTP, key: 'bramble.volume_syncs_total.rate["{#VOLUME}",{#NODE}]'}
+                - sortorder: '1'
+                  color: 'E08A1E'
+                  yaxisside: RIGHT
+                  item: {host: Bramble by HTTP, key: 'bramble.volume_written_bytes_total.rate["{#VOLUME}",{#NODE}]'}
+        # The last rules cover each finding that has no trigger above, also one of a newer Bramble.
+        - uuid: 'f85b785512fe46859de7fda470fe2b9f'
+          name: Other findings
+          type: DEPENDENT
+          key: bramble.findings
+          delay: '0'
+          lifetime: '1d'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_TO_JSON
+              parameters: [bramble_finding_urgency]
+            - type: JAVASCRIPT
+              parameters:
+                - |
+                  var covered = [
+                    'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven', 'chunks_damaged',
+                    'clock_differs', 'containers_cut_off', 'damage_repeated', 'data_unreachable', 'device_failed',
+                    'device_full', 'device_slow', 'device_worn', 'files_damaged', 'files_not_saved',
+                    'filesystem_errors', 'low_voltage', 'no_quorum', 'node_away', 'node_unstable', 'not_mounted',
+                    'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed'
+                  ];
+                  return JSON.stringify(JSON.parse(value).filter(function (sample) {
+                    return covered.indexOf(sample.labels.name) < 0;
+                  }).map(function (sample) {
+                    return {'{#FINDING}': sample.labels.name, '{#SUBJECT}': sample.labels.subject};
+                  }));
+            - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+          item_prototypes:
+            - uuid: 'ca9d9875c94343efa3ccb4d5f9d7b5af'
+              name: 'Bramble: Finding {#FINDING} {#SUBJECT}'
+              type: DEPENDENT
+              key: 'bramble.finding_urgency[{#FINDING},"{#SUBJECT}"]'
+              tags: [{tag: component, value: health}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding_urgency{name="{#FINDING}",subject="{#SUBJECT}"}', value, '']
+                  error_handler: CUSTOM_VALUE
+                  error_handler_params: '0'
+              trigger_prototypes:
+                - uuid: 'f903deb14116484ea3f38e298e25a3d8'
+                  name: 'Bramble: A finding lasts: {#FINDING} {#SUBJECT}'
+                  expression: 'min(/Bramble by HTTP/bramble.finding_urgency[{#FINDING},"{#SUBJECT}"],{$BRAMBLE.DELAY.OTHER})>0 and last(/Bramble by HTTP/bramble.finding_urgency[{#FINDING},"{#SUBJECT}"],#1:now-{$BRAMBLE.DELAY.OTHER})>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: WARNING
+                  description: Run `bramble status`.
+                  manual_close: 'YES'
+                - uuid: '384aa768833f4d8b978bb02d15225aef'
+                  name: 'Bramble: An urgent finding lasts: {#FINDING} {#SUBJECT}'
+                  expression: 'min(/Bramble by HTTP/bramble.finding_urgency[{#FINDING},"{#SUBJECT}"],{$BRAMBLE.DELAY.LONG})>1 and last(/Bramble by HTTP/bramble.finding_urgency[{#FINDING},"{#SUBJECT}"],#1:now-{$BRAMBLE.DELAY.LONG})>1'
+                  tags: [{tag: scope, value: notice}]
+                  priority: HIGH
+                  description: Run `bramble status`.
+                  manual_close: 'YES'
+      dashboards:
+        - uuid: 'b999a7c3bcc5435b8c8e277e18b7b6e1'
+          name: Bramble
+          auto_start: 'NO'
+          pages:
+            - name: Why is it slow?
+              widgets:
+                - type: ITEM
+                  name: Status
+                  x: '0'
+                  'y': '0'
+                  width: '12'
+                  height: '2'
+                  fields:
+                    - {type: ITEM, name: itemid, value: {host: Bramble by HTTP, key: bramble.urgency}}
+                    - {type: INTEGER, name: show, value: '2'}
+                    - {type: INTEGER, name: adv_conf, value: '1'}
+                    - {type: INTEGER, name: decimal_places, value: '0'}
+                - type: ITEM
+                  name: Nodes that may fail
+                  x: '12'
+                  'y': '0'
+                  width: '12'
+                  height: '2'
+                  fields:
+                    - {type: ITEM, name: itemid, value: {host: Bramble by HTTP, key: bramble.nodes_may_fail}}
+                    - {type: INTEGER, name: show, value: '2'}
+                    - {type: INTEGER, name: adv_conf, value: '1'}
+                    - {type: INTEGER, name: decimal_places, value: '0'}
+                - type: GRAPH_PROTOTYPE
+                  name: Waiting times
+                  x: '0'
+                  'y': '2'
+                  width: '24'
+                  height: '5'
+                  fields:
+                    - {type: GRAPH_PROTOTYPE, name: graphid, value: {host: Bramble by HTTP, name: 'Node {#NODE}: Waiting times'}}
+                    - {type: INTEGER, name: columns, value: '3'}
+                    - {type: INTEGER, name: rows, value: '1'}
+                - type: GRAPH_PROTOTYPE
+                  name: Writes
+                  x: '0'
+                  'y': '7'
+                  width: '24'
+                  height: '5'
+                  fields:
+                    - {type: GRAPH_PROTOTYPE, name: graphid, value: {host: Bramble by HTTP, name: 'Node {#NODE}: Writes'}}
+                    - {type: INTEGER, name: columns, value: '3'}
+                    - {type: INTEGER, name: rows, value: '1'}
+                - type: GRAPH_PROTOTYPE
+                  name: Volumes
+                  x: '0'
+                  'y': '12'
+                  width: '24'
+                  height: '15'
+                  fields:
+                    - {type: GRAPH_PROTOTYPE, name: graphid, value: {host: Bramble by HTTP, name: 'Volume {#VOLUME} on {#NODE}: Load'}}
+                    - {type: INTEGER, name: columns, value: '3'}
+                    - {type: INTEGER, name: rows, value: '3'}
+            - name: What fills it?
+              widgets:
+                - type: ITEM
+                  name: File data
+                  x: '0'
+                  'y': '0'
+                  width: '12'
+                  height: '2'
+                  fields:
+                    - {type: ITEM, name: itemid, value: {host: Bramble by HTTP, key: bramble.data_bytes}}
+                    - {type: INTEGER, name: show, value: '2'}
+                - type: ITEM
+                  name: Room for more data
+                  x: '12'
+                  'y': '0'
+                  width: '12'
+                  height: '2'
+                  fields:
+                    - {type: ITEM, name: itemid, value: {host: Bramble by HTTP, key: bramble.data_available_bytes}}
+                    - {type: INTEGER, name: show, value: '2'}
+                - type: GRAPH_PROTOTYPE
+                  name: Devices
+                  x: '0'
+                  'y': '2'
+                  width: '24'
+                  height: '5'
+                  fields:
+                    - {type: GRAPH_PROTOTYPE, name: graphid, value: {host: Bramble by HTTP, name: 'Node {#NODE}: Owners of the space'}}
+                    - {type: INTEGER, name: columns, value: '3'}
+                    - {type: INTEGER, name: rows, value: '1'}
+                - type: GRAPH_PROTOTYPE
+                  name: Volumes
+                  x: '0'
+                  'y': '7'
+                  width: '24'
+                  height: '15'
+                  fields:
+                    - {type: GRAPH_PROTOTYPE, name: graphid, value: {host: Bramble by HTTP, name: 'Volume {#VOLUME}: Space'}}
+                    - {type: INTEGER, name: columns, value: '3'}
+                    - {type: INTEGER, name: rows, value: '3'}

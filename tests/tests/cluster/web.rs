@@ -100,6 +100,20 @@ impl Background {
         Self(child)
     }
 
+    /// A program that syncs often in the volume `db`, and writes to a plain directory.
+    fn writer(cluster: &Cluster) -> Self {
+        let script = r#"mkdir -p "$0/private-name"; while sleep 0.5; do
+            dd if=/dev/urandom of="$0/volumes/db/private-name" bs=16K count=10 oflag=dsync conv=notrunc status=none
+            date >"$0/private-name/log"
+        done"#;
+        Self::start(
+            cluster,
+            Command::new("sh")
+                .args(["-c", script])
+                .arg(&cluster.node(0).mount),
+        )
+    }
+
     fn daemon(cluster: &Cluster, node: &Node, web_setting: &str) -> Self {
         let mut command = node.command(&["run", "--docker-plugin", "off", "--store"]);
         command
@@ -159,6 +173,36 @@ fn one_node_reports_on_the_cluster_also_without_a_quorum() {
     );
     assert_eq!(node.status().0["node"]["mounted"], false);
     wait_for_text(node, "/", "Only 1 of 3 nodes");
+}
+
+#[test]
+fn the_page_names_the_load_the_space_and_the_events() {
+    let cluster = watched_cluster("web_answers");
+    let (node, _writer) = (cluster.node(1), Background::writer(&cluster));
+    let page = wait_for_text(node, "/", "db causes");
+    for text in ["more fit", "The largest part is in web", "created the volume db"] {
+        wait_for_text(node, "/", text);
+    }
+    let series = format!(
+        "bramble_volume_syncs_total{{node=\"{}\",volume=\"/\"}}",
+        cluster.node(0).name
+    );
+    let metrics = wait_for_text(node, "/metrics", &series);
+    prometheus::check_metrics(&cluster, &metrics);
+    assert!(!page.contains("private-name") && !metrics.contains("private-name"));
+}
+
+#[test]
+fn the_page_helps_with_a_dead_node() {
+    let cluster = watched_cluster("web_dead");
+    let (node, victim) = (cluster.node(0), cluster.node(2));
+    wait_for_text(node, "/", "<title>OK");
+    victim.kill9();
+    let page = wait_for_text(node, "/", "--token TOKEN");
+    let line = format!("{}</title><path d='M", victim.name);
+    let mut missing = vec!["bramble token", &victim.listen, &line, "UTC"];
+    missing.retain(|text| !page.contains(text));
+    assert!(missing.is_empty(), "the page lacks {missing:?}");
 }
 
 #[test]

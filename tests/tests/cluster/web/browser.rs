@@ -4,12 +4,16 @@ use super::*;
 
 const QUIET: &str = "--headless --no-sandbox --disable-gpu --no-first-run --no-proxy-server --disable-sync \
     --disable-background-networking --disable-component-update --hide-scrollbars --enable-logging=stderr";
-const SCREENS: [(&str, &str); 3] = [
-    ("phone", "--window-size=390,1500"),
-    ("desktop", "--window-size=1200,900"),
+const SCREENS: [(&str, &str); 4] = [
+    ("phone", "--window-size=390,3600"),
     (
-        "dark",
-        "--window-size=1200,900 --blink-settings=preferredColorScheme=0",
+        "phone-dark",
+        "--window-size=390,3600 --blink-settings=preferredColorScheme=0",
+    ),
+    ("desktop", "--window-size=1200,2400"),
+    (
+        "desktop-dark",
+        "--window-size=1200,2400 --blink-settings=preferredColorScheme=0",
     ),
 ];
 
@@ -47,9 +51,12 @@ fn chromium_shows_each_urgency() {
     let refused = cluster.node(0).cli(&["volume", "create", "<b>web"]);
     assert!(!refused.status.success());
     eprintln!("a volume named like markup: {}", describe(&refused));
+    let writer = Background::writer(&cluster);
+    wait_for_text(cluster.node(0), "/", "db causes");
     photograph(&cluster, "OK");
     cluster.node(2).kill9();
     photograph(&cluster, "LOOK");
+    drop(writer);
     cluster.node(1).kill9();
     photograph(&cluster, "ACT");
 }

@@ -67,7 +67,7 @@ fn the_dashboard_has_data_and_a_killed_node_fires_an_alert() {
     let dashboard = fs::read(monitoring_dir().join("grafana-dashboard.json")).unwrap();
     let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
-        for target in panel["targets"].as_array().unwrap() {
+        for target in panel["targets"].as_array().into_iter().flatten() {
             let expression = target["expr"]
                 .as_str()
                 .unwrap()

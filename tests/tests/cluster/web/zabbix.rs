@@ -63,6 +63,7 @@ impl<'a> Zabbix<'a> {
             "discoveryRules",
             "graphs",
             "valueMaps",
+            "templateDashboards",
         ];
         let rules: Value = kinds.into_iter().map(|kind| (kind, create.clone())).collect();
         let source = fs::read_to_string(monitoring_dir().join("zabbix-template.yaml")).unwrap();
@@ -75,6 +76,7 @@ impl<'a> Zabbix<'a> {
             ("{$BRAMBLE.INTERVAL}", "3s"),
             ("{$BRAMBLE.DELAY.SHORT}", "15s"),
             ("{$BRAMBLE.DELAY.LONG}", "30s"),
+            ("{$BRAMBLE.DELAY.OTHER}", "40s"),
         ];
         let host = json!({
             "host": "cluster",
@@ -83,6 +85,14 @@ impl<'a> Zabbix<'a> {
             "macros": macros.map(|(name, value)| json!({ "macro": name, "value": value })),
         });
         self.call("host.create", host);
+    }
+
+    fn wait_for_value_above_zero(&self, name: &str) {
+        let params = json!({ "host": "cluster", "filter": { "name": name }, "output": ["lastvalue"] });
+        poll(name, || {
+            let item = self.list("item", params.clone()).pop()?;
+            (item["lastvalue"].as_str()?.parse::<f64>().ok()? > 0.0).then_some(())
+        });
     }
 
     fn wait_for_problems(&self, expected: &[&str]) {
@@ -101,6 +111,40 @@ impl<'a> Zabbix<'a> {
             assert!(unsupported.is_empty(), "{unsupported:#?}");
         }
     }
+}
+
+#[test]
+#[ignore = "needs Zabbix"]
+fn the_template_shows_the_load_and_reports_any_lasting_finding() {
+    let cluster = watched_cluster("zabbix_load");
+    let zabbix = Zabbix::start(&cluster);
+    zabbix.add_cluster();
+    let (node, _writer) = (&cluster.node(0).name, Background::writer(&cluster));
+    for item in [
+        "Sync time",
+        "Request time",
+        "Sync time of programs",
+        "Space of Bramble",
+    ] {
+        zabbix.wait_for_value_above_zero(&format!("Node {node}: {item}"));
+    }
+    zabbix.wait_for_value_above_zero(&format!("Volume db on {node}: Syncs a second"));
+    zabbix.wait_for_value_above_zero(&format!("Volume / on {node}: Write rate"));
+    assert_eq!(zabbix.list("templatedashboard", json!({})).len(), 1);
+    for kind in ["item", "trigger"] {
+        for entry in zabbix.list(kind, json!({ "host": "cluster", "selectTags": "extend" })) {
+            assert!(entry["tags"][0].is_object(), "{entry}");
+        }
+    }
+
+    let drained = cluster.node(2);
+    let _ = drained.cli_ok(&["drain"]);
+    zabbix.wait_for_problems(&[&format!(
+        "Bramble: A finding lasts: node_drained {}",
+        drained.name
+    )]);
+    let _ = drained.cli_ok(&["drain", "--undo"]);
+    zabbix.wait_for_problems(&[]);
 }
 
 #[test]

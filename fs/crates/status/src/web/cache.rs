@@ -1,9 +1,11 @@
-//! Shares one collection of the status between all requests.
+//! Shares one collection of the status between all requests for a view.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::human::calendar::utc_offset_s;
 use bramble_base::task;
+use bramble_proto::StatusDetails;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
@@ -15,58 +17,60 @@ use crate::Status;
 /// A collection asks every node, so the server repeats its answers for this time.
 pub(super) const STATUS_AGE_MAX: Duration = Duration::from_secs(5);
 
-pub(super) struct StatusCache {
-    collect: Box<dyn Fn() -> BoxFuture<'static, Status> + Send + Sync>,
-    latest: Mutex<Option<Arc<CachedStatus>>>,
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum WebView {
+    Page,
+    Metrics,
 }
 
-/// A status with its views. Each view is rendered at most once.
-pub(super) struct CachedStatus {
-    status: Status,
-    collected_at: Instant,
-    page: OnceLock<Bytes>,
-    metrics: OnceLock<Bytes>,
+impl WebView {
+    /// Monitoring systems ask all day, so the metrics do without the costly details.
+    fn details(self) -> StatusDetails {
+        StatusDetails {
+            load: true,
+            programs: false,
+            space: self == Self::Page,
+            events: self == Self::Page,
+        }
+    }
+
+    fn render(self, status: &Status) -> String {
+        match self {
+            Self::Page => page::render(status, utc_offset_s()),
+            Self::Metrics => metrics::render(status),
+        }
+    }
+}
+
+pub(super) struct StatusCache {
+    collect: Box<dyn Fn(StatusDetails) -> BoxFuture<'static, Status> + Send + Sync>,
+    /// In the order of [`WebView`].
+    latest: [Mutex<Option<(Instant, Bytes)>>; 2],
 }
 
 impl StatusCache {
-    pub(super) fn new(collect: impl Fn() -> BoxFuture<'static, Status> + Send + Sync + 'static) -> Arc<Self> {
+    pub(super) fn new(
+        collect: impl Fn(StatusDetails) -> BoxFuture<'static, Status> + Send + Sync + 'static,
+    ) -> Arc<Self> {
         Arc::new(Self {
             collect: Box::new(collect),
-            latest: Mutex::default(),
+            latest: Default::default(),
         })
     }
 
-    pub(super) async fn get(self: Arc<Self>) -> Arc<CachedStatus> {
+    pub(super) async fn get(self: Arc<Self>, view: WebView) -> Bytes {
         // Otherwise each client that hangs up early would cause another collection.
         task::outlive_caller(async move {
-            let mut latest = self.latest.lock().await;
-            if let Some(cached) = &*latest
-                && cached.collected_at.elapsed() < STATUS_AGE_MAX
+            let mut latest = self.latest[view as usize].lock().await;
+            if let Some((collected_at, body)) = &*latest
+                && collected_at.elapsed() < STATUS_AGE_MAX
             {
-                return Arc::clone(cached);
+                return body.clone();
             }
-            let cached = CachedStatus {
-                status: (self.collect)().await,
-                collected_at: Instant::now(),
-                page: OnceLock::new(),
-                metrics: OnceLock::new(),
-            };
-            Arc::clone(latest.insert(Arc::new(cached)))
+            let body = Bytes::from(view.render(&(self.collect)(view.details()).await));
+            *latest = Some((Instant::now(), body.clone()));
+            body
         })
         .await
-    }
-}
-
-impl CachedStatus {
-    pub(super) fn page(&self) -> Bytes {
-        self.page
-            .get_or_init(|| page::render(&self.status).into())
-            .clone()
-    }
-
-    pub(super) fn metrics(&self) -> Bytes {
-        self.metrics
-            .get_or_init(|| metrics::render(&self.status).into())
-            .clone()
     }
 }

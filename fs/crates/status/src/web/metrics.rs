@@ -1,12 +1,13 @@
 //! The status in Prometheus's text format. Monitoring systems depend on the names and labels, so they never change.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 
 use bramble_backup::VolumeBackupStatus;
 use bramble_base::human::DAY_S;
 use raftstore::latency::{BUCKET_BOUNDS_US, Latencies};
 
+use crate::load::{CallCounts, DeviceCounts, VOLUME_TOTALS_MAX};
 use crate::{MemberStatus, NodeVitals, Status, VolumeUse};
 
 /// Name, help text, and value. An unknown value has no sample, because 0 would look like a measurement.
@@ -27,6 +28,9 @@ const OF_CLUSTER: &[Metric<Status>] = &[
     }),
     ("data_bytes", "File data, without replicas.", |status| {
         Some(status.cluster.data_bytes)
+    }),
+    ("data_available_bytes", "File data that still fits.", |status| {
+        status.cluster.free_bytes
     }),
     ("backups_on", "1 if nightly backups are switched on.", |status| {
         Some(status.backups.repository.is_some().into())
@@ -62,6 +66,9 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
 ];
 
 const OF_VITALS: &[Metric<NodeVitals>] = &[
+    ("node_uptime_seconds", "Time since the daemon started.", |node| {
+        Some(node.presence.as_ref()?.up_s)
+    }),
     ("chunks_damaged", "Chunks that wait for a repair.", |node| {
         Some(node.chunks_damaged)
     }),
@@ -94,6 +101,47 @@ const OF_AGING: &[Metric<NodeVitals, f64>] = &[
     ),
     ("device_life_used_ratio", "The device's own estimate.", |node| {
         Some(node.wear.life_used_percent? as f64 / 100.0)
+    }),
+];
+
+const OF_DEVICE_LOAD: &[Metric<DeviceCounts, f64>] = &[
+    (
+        "device_busy_seconds_total",
+        "Time in which the device worked.",
+        |device| Some(seconds(device.busy_us)),
+    ),
+    ("device_own_written_bytes_total", "Writes of Bramble.", |device| {
+        Some(device.bramble_bytes as f64)
+    }),
+    (
+        "device_others_written_bytes_total",
+        "Estimated writes of other programs.",
+        |device| Some(device.others_bytes? as f64),
+    ),
+];
+
+const OF_VOLUME_LOAD: &[Metric<CallCounts, f64>] = &[
+    ("volume_requests_total", "The kernel's requests.", |counts| {
+        Some(counts.calls as f64)
+    }),
+    ("volume_syncs_total", "Syncs of programs.", |counts| {
+        Some(counts.syncs as f64)
+    }),
+    (
+        "volume_sync_seconds_total",
+        "Time of the syncs of programs.",
+        |counts| Some(seconds(counts.sync_us)),
+    ),
+    ("volume_written_bytes_total", "Writes of programs.", |counts| {
+        Some(counts.written_bytes as f64)
+    }),
+    (
+        "volume_read_bytes_total",
+        "Reads that missed the kernel's cache.",
+        |counts| Some(counts.read_bytes as f64),
+    ),
+    ("volume_wait_seconds_total", "Time of the requests.", |counts| {
+        Some(seconds(counts.wait_us))
     }),
 ];
 
@@ -132,14 +180,7 @@ const OF_BACKUP: &[Metric<VolumeBackupStatus, i64>] = &[
 pub(super) fn render(status: &Status) -> String {
     let mut out = Exposition::default();
     out.table(OF_CLUSTER, &[(String::new(), status)]);
-    out.family("finding", "gauge", "1 while the finding lasts.");
-    let findings = status
-        .findings()
-        .into_iter()
-        .map(|finding| (finding.kind.name(), finding.subject));
-    for (name, subject) in findings.collect::<BTreeSet<_>>() {
-        out.sample("", &labels(&[("name", name), ("subject", &subject)]), 1);
-    }
+    findings(&mut out, status);
     nodes(&mut out, &status.cluster.nodes);
     out.family(
         "witness_full_in_seconds",
@@ -179,6 +220,23 @@ pub(super) fn render(status: &Status) -> String {
     out.text
 }
 
+fn findings(out: &mut Exposition, status: &Status) {
+    let mut urgencies = BTreeMap::new();
+    // Of several findings with the same labels, the most urgent comes first.
+    for finding in status.findings() {
+        let labels = labels(&[("name", finding.kind.name()), ("subject", &finding.subject)]);
+        urgencies.entry(labels).or_insert(finding.urgency);
+    }
+    out.family("finding", "gauge", "1 while the finding lasts.");
+    for labels in urgencies.keys() {
+        out.sample("", labels, 1);
+    }
+    out.family("finding_urgency", "gauge", "1 LOOK, 2 ACT.");
+    for (labels, urgency) in &urgencies {
+        out.sample("", labels, urgency.exit_status());
+    }
+}
+
 fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     let nodes: Vec<_> = nodes
         .iter()
@@ -197,6 +255,8 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     let vitals: Vec<_> = vitals.collect();
     out.table(OF_VITALS, &vitals);
     out.table(OF_AGING, &vitals);
+    load(out, &vitals);
+    space(out, &vitals);
     out.family("device_sync_seconds", "histogram", "Time of the journal's syncs.");
     let mut requests = Vec::new();
     for (name, node) in &vitals {
@@ -212,6 +272,43 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     out.family("request_seconds", "histogram", "Time of the kernel's requests.");
     for (labels, times) in requests {
         out.histogram(&labels, times);
+    }
+}
+
+fn load(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
+    let (mut devices, mut volumes) = (Vec::new(), Vec::new());
+    for (name, node) in nodes {
+        let Some(load) = &node.load else { continue };
+        devices.push((name.clone(), &load.device_total));
+        for total in load.totals.iter().take(VOLUME_TOTALS_MAX) {
+            volumes.push((
+                format!("{name},{}", labels(&[("volume", &total.volume)])),
+                &total.counts,
+            ));
+        }
+    }
+    // Zabbix repeats its discovery whenever the order changes.
+    volumes.sort_by(|a, b| a.0.cmp(&b.0));
+    out.table(OF_DEVICE_LOAD, &devices);
+    out.table(OF_VOLUME_LOAD, &volumes);
+}
+
+fn space(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
+    out.family("device_used_bytes", "gauge", "Space on the device, by its owner.");
+    for (name, node) in nodes {
+        let Some(parts) = node.space else { continue };
+        for (part, bytes) in [
+            ("files", Some(parts.files_bytes)),
+            ("snapshots", parts.snapshots_bytes),
+            ("internal", Some(parts.internal_bytes)),
+            ("reusable", Some(parts.garbage_bytes)),
+            ("other_programs", Some(parts.other_programs_bytes)),
+            ("reserved", Some(parts.reserved_bytes)),
+        ] {
+            if let Some(bytes) = bytes {
+                out.sample("", &format!("{name},{}", labels(&[("part", part)])), bytes);
+            }
+        }
     }
 }
 

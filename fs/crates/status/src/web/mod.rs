@@ -1,8 +1,11 @@
 //! The read-only HTTP server of a node: the status page at `/`, and metrics at `/metrics`.
 
 mod address;
+mod axis;
 mod cache;
 mod chart;
+#[cfg(test)]
+mod example;
 mod html;
 mod metrics;
 mod page;
@@ -18,7 +21,7 @@ use std::time::Duration;
 use bramble_base::backoff::next_backoff;
 use futures::FutureExt as _;
 
-pub use self::address::WEB_VARIABLE;
+pub use self::address::{WEB_VARIABLE, setting_warning};
 use self::cache::StatusCache;
 use super::{Inspector, WebStatus};
 use bramble_data_dir::address::NodeAddress;
@@ -70,9 +73,9 @@ async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspecto
     let url = Some(format!("http://{reached_at}/"));
     tracing::info!(url, "serving the status page and the metrics");
     inspector.set_web(&WebStatus { url, problem: None });
-    let cache = StatusCache::new(move || {
+    let cache = StatusCache::new(move |details| {
         let inspector = Arc::clone(&inspector);
-        async move { inspector.status().await }.boxed()
+        async move { inspector.status_with(details).await }.boxed()
     });
     let requester = tokio::select! {
         never = server::accept(&port.listener, &cache) => match never {},

@@ -1,27 +1,30 @@
 //! The status as one HTML page, without scripts or other resources.
 
-use std::cmp::Reverse;
+mod events;
+mod load;
+mod space;
+#[cfg(test)]
+mod tests;
+
 use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bramble_base::human::{human_bytes, human_millis, human_time};
+use bramble_base::human::calendar::format_time;
 use sha2::{Digest as _, Sha256};
 
-use super::chart;
+use super::chart::{self, ChartLine, LineChart};
 use super::html::Html;
 use crate::commit::version_text;
 use crate::findings::{Finding, FindingKind};
 use crate::text::node_row;
-use crate::{DeviceSample, MemberStatus, Status, Urgency, WearStatus};
+use crate::{MemberStatus, Status, Urgency};
 
 const STYLE: &str = include_str!("page.css");
 const REFRESH_S: u32 = 30;
 
 const FINDINGS_SHOWN: usize = 8;
 const NODES_SHOWN: usize = 24;
-const VOLUMES_SHOWN: usize = 20;
-const EVENTS_SHOWN: usize = 8;
 
 /// Allows only the page's own style sheet. Browsers that know hashes ignore `unsafe-inline`, and older ones need it.
 pub(super) static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
@@ -31,22 +34,23 @@ pub(super) static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-pub(super) fn render(status: &Status) -> String {
+pub(super) fn render(status: &Status, utc_offset_s: i64) -> String {
     let mut page = StatusPage {
         status,
         findings: &status.findings(),
+        utc_offset_s,
         html: Html::default(),
     };
     page.head();
     page.banner();
     page.advice();
     page.nodes();
-    page.html.markup("<div class=halves><div>");
-    page.volumes();
-    page.html.markup("</div><div>");
+    page.load();
+    page.space();
     page.events();
+    page.last_days();
     page.html.add(
-        "</div></div><p class=foot><small>Version {} · Refreshes every {} seconds · <a href=metrics>Metrics</a></small>\n",
+        "<p class=foot><small>Version {} · Refreshes every {} seconds · <a href=metrics>Metrics</a></small>\n",
         &[&version_text(&status.version, &status.commit), &REFRESH_S],
     );
     page.html.finish()
@@ -55,10 +59,11 @@ pub(super) fn render(status: &Status) -> String {
 struct StatusPage<'a> {
     status: &'a Status,
     findings: &'a [Finding],
+    utc_offset_s: i64,
     html: Html,
 }
 
-impl StatusPage<'_> {
+impl<'a> StatusPage<'a> {
     /// The word for the most urgent of the selected findings. It is also a class of the style sheet.
     fn word(&self, select: impl Fn(&&Finding) -> bool) -> &'static str {
         self.findings
@@ -66,6 +71,10 @@ impl StatusPage<'_> {
             .find(select)
             .map_or(Urgency::Ok, |finding| finding.urgency)
             .word()
+    }
+
+    fn local_s(&self, wall_s: i64) -> i64 {
+        wall_s.saturating_add(self.utc_offset_s)
     }
 
     fn head(&mut self) {
@@ -76,9 +85,16 @@ impl StatusPage<'_> {
             &[&REFRESH_S, &self.word(|_| true)],
         );
         self.html.markup(STYLE);
+        let now = format_time(self.local_s(self.status.at_s), "%a %-d %b, %H:%M:%S");
+        let zone = match self.utc_offset_s {
+            0 => "UTC".into(),
+            ahead_s @ 1.. => format_time(ahead_s, "UTC+%H:%M"),
+            behind_s => format_time(-behind_s, "UTC-%H:%M"),
+        };
         self.html.add(
-            "</style><p class=brand>Bramble <small>as seen from {}</small></p>",
-            &[&self.status.node.name],
+            "</style><p class=stale>This page is from {}. Reload it.</p>\
+             <header><p class=brand>Bramble <small>as seen from {}</small></p><p>{} <small>{}</small></p></header>",
+            &[&now, &self.status.node.name, &now, &zone],
         );
     }
 
@@ -89,9 +105,14 @@ impl StatusPage<'_> {
             None => (state.as_str(), "There is nothing to do."),
         };
         self.html.add(
-            "<div class='banner {}'><b>{}</b><h1>{}</h1><p>{}</p></div>",
+            "<div class='banner {}'><b>{}</b><div><h1>{}</h1><p>{}</p></div></div>",
             &[&word, &word, &headline, &rest],
         );
+        let acknowledged = self.status.acknowledged_findings();
+        for finding in acknowledged.iter().take(FINDINGS_SHOWN) {
+            self.note(&format!("Acknowledged: {}", finding.public_text()));
+        }
+        self.more(acknowledged.len(), FINDINGS_SHOWN, "bramble status");
     }
 
     fn advice(&mut self) {
@@ -110,19 +131,24 @@ impl StatusPage<'_> {
                 );
             }
             self.html.prose(&finding.advice);
-            self.html.add("<pre>{}</pre></div>", &[&finding.command]);
+            self.html.add("<pre>{}</pre>", &[&finding.command]);
+            if finding.command.contains("--token TOKEN") {
+                self.note("`bramble token` on a working node prints the TOKEN.");
+            }
+            self.html.markup("</div>");
         }
-        self.end_list(self.findings.len(), FINDINGS_SHOWN, "`bramble status`");
+        self.more(self.findings.len(), FINDINGS_SHOWN, "bramble status");
+        self.html.markup("</div>");
     }
 
     fn nodes(&mut self) {
         let nodes = &self.status.cluster.nodes;
-        self.html
-            .markup("<h2>Nodes <small>with their last 24 hours</small></h2><div class=nodes>");
+        self.html.markup("<div class=nodes>");
         for node in nodes.iter().take(NODES_SHOWN) {
             self.node(node);
         }
-        self.end_list(nodes.len(), NODES_SHOWN, "`bramble node ls`");
+        self.html.markup("</div>");
+        self.more(nodes.len(), NODES_SHOWN, "bramble node ls");
         if let Some(hint) = self.status.witness_hint() {
             self.note(&hint);
         }
@@ -135,127 +161,81 @@ impl StatusPage<'_> {
             FindingKind::VolumeFull => false,
             _ => finding.subject == node.name,
         });
+        // The absence may be acknowledged.
+        let word = if !node.reachable && word == Urgency::Ok.word() {
+            Urgency::Look.word()
+        } else {
+            word
+        };
         let [name, state, detail] = node_row(node);
         self.html.add(
-            "<div class='card {}'><span class='tag right'>{}</span><h3>{}</h3><p>{}</p>",
-            &[&word, &state, &name, &detail],
+            "<div class='card {}'><span class='tag right'>{}</span><h3>{} <small>{}</small></h3><p>{}</p>",
+            &[&word, &state, &name, &node.listen, &detail],
         );
-        if node.reachable && node.capacity_bytes > 0 {
-            let used_bytes = node.capacity_bytes.saturating_sub(node.available_bytes);
-            chart::gauge(&mut self.html, used_bytes, node.capacity_bytes);
-        }
-        if let Some(wear) = node.vitals.as_ref().map(|vitals| &vitals.wear) {
-            self.chart("Sync time", wear, DeviceSample::sync_mean_us, human_millis);
-            self.chart(
-                "Writes in 30 min",
-                wear,
-                |sample| Some(sample.written_bytes),
-                human_bytes,
-            );
-            self.chart("Used space", wear, |sample| Some(sample.used_bytes), human_bytes);
-            self.html.add("<p><small>{}</small></p>", &[&wear.line()]);
+        if let Some(vitals) = &node.vitals {
+            self.html.add("<p><small>{}</small></p>", &[&vitals.wear.line()]);
         }
         self.html.markup("</div>");
     }
 
-    fn chart(
-        &mut self,
-        title: &str,
-        wear: &WearStatus,
-        value_of: fn(&DeviceSample) -> Option<u64>,
-        format: fn(u64) -> String,
-    ) {
-        let values: Vec<_> = wear.samples.iter().map(value_of).collect();
-        let peak = values.iter().flatten().max();
-        let peak = peak.map_or("no data".into(), |peak| format!("up to {}", format(*peak)));
+    fn lines(&self) -> Vec<ChartLine<'a>> {
+        let nodes = self.status.cluster.nodes.iter().take(NODES_SHOWN);
+        nodes
+            .enumerate()
+            .filter_map(|(index, node)| ChartLine::of(index, node))
+            .collect()
+    }
+
+    /// All nodes share one chart, so a slow device stands out.
+    fn chart(&mut self, chart: &LineChart) {
+        let (mut lines, end_s) = (self.lines(), self.local_s(self.status.at_s));
+        lines.retain(|line| !line.is_old());
+        chart.draw(&mut self.html, &lines, end_s);
+    }
+
+    /// The charts of the nodes that have been away for long.
+    fn last_days(&mut self) {
+        for mut line in self.lines().into_iter().filter(ChartLine::is_old) {
+            let end_s = self
+                .local_s(self.status.at_s)
+                .saturating_sub_unsigned(std::mem::take(&mut line.age_s));
+            self.html.add(
+                "<h2>The last day of {} <small>until {}</small></h2><div class=card><div class=columns>",
+                &[&line.name, &format_time(end_s, "%-d %b, %H:%M")],
+            );
+            for chart in [chart::SYNC_TIME, chart::WRITE_RATE, chart::USED_SPACE] {
+                chart.draw(&mut self.html, std::slice::from_ref(&line), end_s);
+            }
+            self.html.markup("</div></div>");
+        }
+    }
+
+    /// Opens a card that begins with the answer. `command` gives the same answer with more details.
+    fn question(&mut self, question: &str, command: &str, answer: &str, rest: &str) {
         self.html.add(
-            "<p><small class=right>{}</small><small>{}</small></p>",
-            &[&peak, &title],
+            "<h2>{} <small><code>{}</code></small></h2><div class=card><p class=answer>",
+            &[&question, &command],
         );
-        // All nodes share one scale, so a slow device stands out.
-        let vitals = self.status.cluster.nodes.iter().flat_map(|node| &node.vitals);
-        let top = vitals
-            .flat_map(|vitals| &vitals.wear.samples)
-            .filter_map(value_of)
-            .max();
-        chart::columns(&mut self.html, &values, top.unwrap_or(0));
+        self.html.prose(answer);
+        self.html.markup("</p><p>");
+        self.html.prose(rest);
+        self.html.markup("</p>");
     }
 
-    fn volumes(&mut self) {
-        let mut volumes: Vec<_> = self.status.volumes.iter().collect();
-        volumes.sort_by_key(|volume| {
-            let percent = volume
-                .limit_bytes
-                .map(|limit| chart::scaled(volume.used_bytes, limit, 100));
-            Reverse((percent, volume.used_bytes))
-        });
-        self.html.markup("<h2>Volumes</h2><div class=card>");
-        for volume in volumes.iter().take(VOLUMES_SHOWN) {
-            let word = self
-                .word(|finding| finding.kind == FindingKind::VolumeFull && finding.subject == volume.name);
-            let limit = volume
-                .limit_bytes
-                .map_or("no limit".into(), |limit| format!("of {}", human_bytes(limit)));
-            self.html.add(
-                "<div class='row {}'><span class=right>{} <small>{}</small></span><b>{}</b>",
-                &[&word, &human_bytes(volume.used_bytes), &limit, &volume.name],
-            );
-            if let Some(limit) = volume.limit_bytes {
-                chart::gauge(&mut self.html, volume.used_bytes, limit);
-            }
-            let backups = &self.status.backups.volumes;
-            if let Some(backup) = backups.iter().find(|backup| backup.name == volume.name) {
-                self.html
-                    .add("<p><small>{}</small></p>", &[&self.status.backup_ages(backup)]);
-            }
-            self.html.markup("</div>");
-        }
-        if volumes.is_empty() {
-            self.note("There are no volumes. `bramble volume create NAME` creates one.");
-        } else if self.status.backups.repository.is_none() {
-            self.note("Backups are off. `bramble backup to` switches them on.");
-        } else if let Some(activity) = self.status.backup_activity() {
-            self.note(&format!("Backup: {activity}."));
-        }
-        self.end_list(volumes.len(), VOLUMES_SHOWN, "`bramble volume ls`");
-        if let Some(backup) = &self.status.backups.outside_backup {
-            self.note(&format!(
-                "Files outside of volumes: {}.",
-                self.status.backup_ages(backup)
-            ));
-        }
-    }
-
-    fn events(&mut self) {
-        let alerts = &self.status.alerts;
-        self.html.markup("<h2>Last events</h2><div class=card>");
-        for event in alerts.events.iter().take(EVENTS_SHOWN) {
-            let age_s = self.status.age_s(event.at_s);
-            let word = event.urgency.word();
-            self.html.add(
-                "<p class='row {}'><small class=right>{} ago</small><span class=tag>{}</span> {}</p>",
-                &[&word, &human_time(age_s), &word, &event.text],
-            );
-        }
-        if alerts.events.is_empty() {
-            self.note("No problem has lasted long enough for an alert.");
-        }
-        if alerts.targets.is_empty() {
-            self.note("Nobody gets alerts. `bramble alert to` adds an address.");
-        }
-        self.html.markup("</div>");
-    }
-
-    fn end_list(&mut self, count: usize, shown: usize, command: &str) {
+    fn more(&mut self, count: usize, shown: usize, command: &str) {
         if count > shown {
-            self.note(&format!("{command} lists {} more.", count - shown));
+            self.note(&format!("`{command}` lists {} more.", count - shown));
         }
-        self.html.markup("</div>");
     }
 
     fn note(&mut self, text: &str) {
-        self.html.markup("<p class=row><small>");
+        self.html.markup("<p class=note><small>");
         self.html.prose(text);
         self.html.markup("</small></p>");
     }
+}
+
+/// `/` stands for the files outside of volumes.
+fn volume_title(name: &str) -> &str {
+    if name == "/" { "outside of volumes" } else { name }
 }

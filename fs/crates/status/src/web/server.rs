@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::cache::StatusCache;
+use super::cache::{StatusCache, WebView};
 
 const CONNECTIONS_MAX: usize = 64;
 /// Browsers also send the cookies of all websites on the same host.
@@ -71,8 +71,8 @@ async fn answer(cache: Arc<StatusCache>, request: Request<()>) -> hyper::http::R
             PLAIN,
             "This server is read-only.\n".into(),
         ),
-        "" => (StatusCode::OK, HTML, cache.get().await.page()),
-        "/metrics" => (StatusCode::OK, PROMETHEUS, cache.get().await.metrics()),
+        "" => (StatusCode::OK, HTML, cache.get(WebView::Page).await),
+        "/metrics" => (StatusCode::OK, PROMETHEUS, cache.get(WebView::Metrics).await),
         _ => (
             StatusCode::NOT_FOUND,
             PLAIN,

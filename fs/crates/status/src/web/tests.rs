@@ -3,91 +3,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::example::{example, fill_volumes, grow};
 use super::*;
+use crate::findings::FindingKind;
 use crate::testing::{switch_off, three, vitals_of};
-use crate::{AlertEvent, DeviceSample, Status, TargetStatus, Urgency, VolumeUse};
+use crate::{Status, TargetStatus};
 
 const MARKUP: &str = "<script>alert('&\"')</script>";
-
-/// A cluster with a day of history, and a volume for each name.
-fn example(volumes: &[&str]) -> Status {
-    let mut status = three();
-    status.version = env!("CARGO_PKG_VERSION").into();
-    for node in 0..3_u64 {
-        let wear = &mut vitals_of(&mut status, node as usize).wear;
-        (wear.written_bytes, wear.written_bytes_per_day) = ((3100 - 150 * node) << 30, Some(7 << 30));
-        wear.running_s = 36_000_000;
-        let sample = |n: u64| DeviceSample {
-            duration_s: 1800,
-            written_bytes: (260 - 8 * n.abs_diff(28) + n * n % 7 * 9) << 20,
-            used_bytes: ((17 + node) << 30) - ((47 - n) << 25),
-            syncs: 1,
-            syncs_us: 11_000 + 3000 * node + (n + node).pow(3) % 11 * 700,
-        };
-        wear.samples = (0..48).map(sample).collect();
-    }
-    let volume = |(name, n): (&&str, u64)| VolumeUse {
-        name: (*name).into(),
-        used_bytes: (6200 << 20) / n,
-        limit_bytes: Some(10 << 30),
-        ..VolumeUse::default()
-    };
-    status.volumes = volumes.iter().zip(1..).map(volume).collect();
-    status.alerts.events.push(AlertEvent {
-        at_s: -300_000,
-        name: "node_away".into(),
-        subject: "pi-3".into(),
-        urgency: Urgency::Ok,
-        text: "pi-3 is back.".into(),
-        advice: String::new(),
-        command: String::new(),
-    });
-    status
-}
-
-fn fill_volumes(status: &mut Status) {
-    status
-        .volumes
-        .iter_mut()
-        .for_each(|volume| volume.used_bytes = 9500 << 20);
-}
-
-#[test]
-#[ignore = "writes pages into target/screenshots, for work on the layout"]
-#[expect(clippy::disallowed_methods, reason = "files of a test")]
-fn write_example_pages() {
-    let write = |name: &str, status: &Status| {
-        std::fs::create_dir_all("../../../target/screenshots").unwrap();
-        std::fs::write(
-            format!("../../../target/screenshots/{name}.html"),
-            page::render(status),
-        )
-        .unwrap();
-    };
-    write("manual", &example(&["zabbix", "web"]));
-    let mut status = example(&["zabbix", "web", MARKUP]);
-    write("OK", &status);
-    status.volumes[2].used_bytes = 9500 << 20;
-    switch_off(&mut status, 2);
-    status.cluster.nodes[2].silent_ms = Some(900_000);
-    write("LOOK", &status);
-    switch_off(&mut status, 1);
-    status.cluster.waiting_for = Some(String::new());
-    write("ACT", &status);
-}
-
-#[test]
-fn the_page_stays_small() {
-    for (volumes, bytes_max) in [(10, 20_000), (1000, 22_000)] {
-        let mut status = example(&vec!["wordpress_database"; volumes]);
-        fill_volumes(&mut status);
-        status.alerts.events = vec![status.alerts.events[0].clone(); 100];
-        let page = page::render(&status);
-        println!("{volumes} volumes: {} bytes", page.len());
-        assert!(page.len() <= bytes_max);
-        assert_eq!(page.contains("lists 980 more"), volumes == 1000);
-    }
-}
 
 #[test]
 fn names_are_escaped() {
@@ -95,7 +17,7 @@ fn names_are_escaped() {
     fill_volumes(&mut status);
     status.cluster.nodes[1].name = MARKUP.into();
     status.alerts.events[0].text = MARKUP.into();
-    let page = page::render(&status);
+    let page = page::render(&status, 0);
     assert!(page.contains("&lt;script&gt;alert(&#39;&amp;&quot;&#39;)") && !page.contains("<script"));
     let metrics = metrics::render(&status);
     assert!(metrics.contains(r#"{volume="a\\\n"}"#) && metrics.contains(r#"'&\"'"#));
@@ -103,7 +25,10 @@ fn names_are_escaped() {
 
 #[test]
 fn paths_and_errors_stay_private() {
-    let mut status = three();
+    let mut status = example(&["web"]);
+    let row = &mut vitals_of(&mut status, 0).load.as_mut().unwrap().rows[0];
+    (row.volume, row.program, row.container) =
+        ("/secret".into(), Some("secret".into()), Some("secret".into()));
     status.node.store = "/secret".into();
     status.warnings = vec!["/secret".into()];
     vitals_of(&mut status, 1).warnings = vec!["/secret".into()];
@@ -113,7 +38,7 @@ fn paths_and_errors_stay_private() {
     });
     for waiting_for in [None, Some("secret".into())] {
         status.cluster.waiting_for = waiting_for;
-        for view in [page::render(&status), metrics::render(&status)] {
+        for view in [page::render(&status, 0), metrics::render(&status)] {
             assert!(view.contains("warning") && !view.contains("secret"), "{view}");
         }
     }
@@ -134,6 +59,7 @@ fn metrics_have_one_sample_for_each_known_value() {
         r#"node_up{node="pi-3"} 0"#,
         r#"finding{name="node_away",subject="pi-3"} 1"#,
         r#"finding{name="node_warning",subject="pi-1"} 1"#,
+        r#"finding_urgency{name="node_warning",subject="pi-1"} 1"#,
         r#"device_full_in_seconds{node="pi-1"} 172800"#,
         r#"device_sync_seconds_bucket{node="pi-1",le="0.001"} 3"#,
         r#"device_sync_seconds_bucket{node="pi-1",le="+Inf"} 7"#,
@@ -153,6 +79,84 @@ fn metrics_have_one_sample_for_each_known_value() {
 }
 
 #[test]
+fn metrics_have_the_counters_of_top_and_df() {
+    let metrics = metrics::render(&example(&["db", "web"]));
+    for line in [
+        "data_available_bytes 40802189312",
+        r#"volume_syncs_total{node="pi-1",volume="db"} 340"#,
+        r#"volume_written_bytes_total{node="pi-1",volume="db"} 15300000"#,
+        r#"volume_wait_seconds_total{node="pi-1",volume="db"} 8.67"#,
+        r#"volume_read_bytes_total{node="pi-2",volume="web"} 4194304"#,
+        r#"device_busy_seconds_total{node="pi-1"} 4.1"#,
+        r#"device_others_written_bytes_total{node="pi-2"} 400000"#,
+        r#"device_used_bytes{node="pi-1",part="other_programs"} 1610612736"#,
+    ] {
+        assert!(metrics.contains(&format!("\nbramble_{line}\n")), "{line}");
+    }
+}
+
+/// Gives each optional metric a value, and lets each node report a load for each volume.
+fn complete(status: &mut Status) {
+    status.alerts.targets = vec![TargetStatus::default(); 17];
+    for volume in &mut status.volumes {
+        volume.inodes_max = Some(1);
+        let backup = bramble_backup::VolumeBackupStatus {
+            saved_at_s: Some(0),
+            proven_at_s: Some(0),
+            ..Default::default()
+        };
+        status.backups.outside_backup = Some(backup.clone());
+        status.backups.volumes.push(backup);
+    }
+    for vitals in status.cluster.nodes.iter_mut().flat_map(|node| &mut node.vitals) {
+        let wear = &mut vitals.wear;
+        [wear.filesystem_errors, wear.full_in_days, wear.life_used_percent] = [Some(1); 3];
+        [wear.sync_new_us, wear.sync_day_us] = [Some(1); 2];
+        vitals.times.requests = bramble_fuse::request_times();
+        vitals
+            .load
+            .as_mut()
+            .unwrap()
+            .totals
+            .resize_with(status.volumes.len(), Default::default);
+    }
+}
+
+#[test]
+fn the_series_stay_within_the_limit_of_the_manual() {
+    let manual = std::fs::read_to_string("../../../docs/MONITORING.md").unwrap();
+    assert!(manual.contains("30 + 340 × nodes + 6 × volumes + 2 × findings"));
+    for (nodes, volumes) in [(3, 10), (3, 200), (12, 4096)] {
+        let mut status = example(&vec!["web"; volumes]);
+        grow(&mut status, nodes as u64);
+        complete(&mut status);
+        let metrics = metrics::render(&status);
+        let count = |start: &str| metrics.lines().filter(|line| line.starts_with(start)).count();
+        let series = count("bramble_") - 2 * count("bramble_finding{");
+        println!("{nodes} nodes, {volumes} volumes: {series} series without findings");
+        assert!(series <= 30 + 340 * nodes + 6 * volumes);
+    }
+}
+
+#[test]
+fn the_last_rule_covers_exactly_the_findings_without_a_rule() {
+    let read = |path: &str| std::fs::read_to_string(format!("../../../scripts/monitoring/{path}")).unwrap();
+    let [prometheus, zabbix] = ["prometheus-rules.yml", "zabbix-template.yaml"].map(|path| {
+        let text = read(path);
+        let (own, last) = text.split_once("# The last rules").unwrap();
+        let own = own
+            .split("bramble_finding{name=\"")
+            .skip(1)
+            .filter_map(|rest| rest.split('"').next());
+        let own: BTreeSet<_> = own.map(|name| FindingKind::named(name).expect(name)).collect();
+        let excluded = last.split(['"', '\'', '|']).filter_map(FindingKind::named);
+        assert_eq!(own, excluded.collect(), "{path}");
+        own
+    });
+    assert_eq!(prometheus, zabbix);
+}
+
+#[test]
 fn a_witness_that_stands_in_has_a_forecast() {
     let mut status = three();
     status.cluster.nodes[2].without_data = true;
@@ -163,7 +167,7 @@ fn a_witness_that_stands_in_has_a_forecast() {
     assert!(metrics.contains(r#"node_keeps_data{node="pi-3"} 0"#) && !metrics.contains(forecast));
     switch_off(&mut status, 1);
     assert!(metrics::render(&status).contains(forecast));
-    let page = page::render(&status);
+    let page = page::render(&status, 0);
     assert!(page.contains("up, witness") && page.contains("lasts about 10 minutes"));
 }
 
@@ -199,7 +203,7 @@ fn the_manual_and_the_templates_name_existing_metrics() {
 fn counting_cache() -> (Arc<StatusCache>, Arc<AtomicU32>) {
     let collections = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&collections);
-    let cache = StatusCache::new(move || {
+    let cache = StatusCache::new(move |_| {
         counter.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(1))
             .map(|()| three())
@@ -211,7 +215,7 @@ fn counting_cache() -> (Arc<StatusCache>, Arc<AtomicU32>) {
 #[tokio::test(start_paused = true)]
 async fn requests_share_a_collection_even_if_its_client_leaves() {
     let (cache, collections) = counting_cache();
-    let get = || Arc::clone(&cache).get();
+    let get = || Arc::clone(&cache).get(cache::WebView::Page);
     assert!(get().now_or_never().is_none());
     tokio::join!(get(), get());
     tokio::time::sleep(cache::STATUS_AGE_MAX).await;
