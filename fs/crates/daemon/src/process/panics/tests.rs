@@ -55,7 +55,10 @@ fn work_that_outlives_its_runtime_does_not_abort_the_daemon() {
         return work_on_after_shutdown();
     }
     let (dir, thread) = (tempfile::tempdir().unwrap(), std::thread::current());
-    let output = Command::new(std::env::current_exe().unwrap())
+    let output = Command::new("env")
+        // Without an emulator, the kernel cannot start a program of another architecture.
+        .args(std::env::var_os("BRAMBLE_TEST_EMULATOR"))
+        .arg(std::env::current_exe().unwrap())
         .args(["--exact", thread.name().unwrap(), "--nocapture"])
         .env(CHILD_VARIABLE, "1")
         // The abort may write a core file.
