@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Well below the time for which other nodes wait for the vitals.
 const REFRESH_WAIT_MAX: Duration = Duration::from_millis(200);
+const INTERVAL_MIN: Duration = Duration::from_secs(15);
 
 pub(super) struct Reading<T> {
     value: watch::Sender<Option<T>>,
@@ -47,14 +48,15 @@ impl<T> Reading<T> {
         pace: ReadingPace,
         measure: impl Fn() -> F,
     ) {
-        let mut delay = pace.first_after;
+        let (started, mut delay) = (Instant::now(), pace.first_after);
         loop {
             let _ = timeout(delay, self.wanted.notified()).await;
             let begun = Instant::now();
             let log = |error: E| tracing::debug!(%error, "cannot measure the use of the device");
             self.value.send_replace(measure().await.map_err(log).ok());
             sleep((begun.elapsed() * pace.pause_factor).min(pace.interval)).await;
-            delay = pace.interval;
+            // A new node still creates files of its store, which an old reading would give to other programs.
+            delay = started.elapsed().clamp(INTERVAL_MIN, pace.interval);
         }
     }
 }

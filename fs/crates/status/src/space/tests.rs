@@ -180,3 +180,23 @@ async fn requests_neither_wait_for_a_slow_device_nor_keep_it_busy() {
     }
     assert_eq!(reading.get(|count| *count), Some(3));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_measures_more_often() {
+    let (reading, started, times_s) = (
+        Reading::new(),
+        Instant::now(),
+        std::cell::RefCell::new(Vec::new()),
+    );
+    let pace = ReadingPace {
+        first_after: Duration::ZERO,
+        interval: Duration::from_secs(100),
+        pause_factor: 20,
+    };
+    let measure = || async {
+        times_s.borrow_mut().push(started.elapsed().as_secs());
+        Ok::<_, Infallible>(())
+    };
+    let _ = tokio::time::timeout(Duration::from_secs(350), reading.keep_measured(pace, measure)).await;
+    assert_eq!(times_s.into_inner(), [0, 15, 30, 60, 120, 220, 320]);
+}
