@@ -157,7 +157,7 @@ fn a_week_of_snapshots_shows_what_was_there_and_gives_its_space_back() {
     wait_for("small writes to move into chunks", PATIENCE, || {
         (chunk_bytes() > 0).then_some(())
     });
-    let (before, began) = (chunk_bytes(), Instant::now());
+    let began = Instant::now();
     for name in snapshots.keys() {
         volume(&nodes[2], &["rm", &format!("week@{name}")]);
     }
