@@ -39,6 +39,7 @@ impl Maintainer {
     pub(super) async fn usage_loop(self: Arc<Self>) {
         let (mut open, mut needs_walk, mut counted_at) = (OpenCounts::default(), true, 0);
         let mut last_survey = Instant::now()..Instant::now();
+        let (mut earlier_unsettled, mut compared_at) = (BTreeSet::new(), Instant::now());
         let store = &self.replicator.store;
         loop {
             let changed = self.watcher.take_uncounted();
@@ -71,6 +72,13 @@ impl Maintainer {
             if let Err(error) = counted {
                 tracing::warn!(%error, "cannot count the garbage in chunks");
                 tokio::time::sleep(self.options.retry_after).await;
+            }
+            if compared_at.elapsed() >= self.options.dead_grace {
+                // No event reports a chunk that never got a reference, and its writer may propose nothing more.
+                if !earlier_unsettled.is_disjoint(&open.unsettled) {
+                    self.replicator.floor_needed.notify_one();
+                }
+                (earlier_unsettled, compared_at) = (open.unsettled.clone(), Instant::now());
             }
             task::next_round(ROOM_CHECK_INTERVAL).await;
         }

@@ -54,6 +54,25 @@ async fn deleted_chunks_go_on_every_node() {
 }
 
 #[tokio::test]
+async fn an_idle_node_releases_a_chunk_that_no_file_has_used() {
+    let cluster = ChunkCluster::new(3);
+    let (node, merger) = (cluster.node(1), cluster.merger(1));
+    let _maintenance = ChunkMaintenance::start(
+        node.replicator.clone(),
+        node.watcher.clone(),
+        maintenance_options(),
+    );
+    let written = node.replicator.write(&node.namer, bytes(1, 1000)).await;
+    let guard = written.expect("write");
+    eventually("the node has it", || node.has(guard.id)).await;
+    drop(guard);
+    tokio::select! {
+        () = merger.run_floor() => unreachable!(),
+        () = eventually("the chunk is dropped", || node.chunks().is_empty()) => {}
+    }
+}
+
+#[tokio::test]
 async fn a_chunk_whose_op_is_under_way_is_kept() {
     let cluster = ChunkCluster::new(3);
     let node = cluster.node(1);
