@@ -60,6 +60,15 @@ impl Webhook {
     }
 }
 
+/// On this machine's disk, the nodes would also report how full that disk is.
+fn separate_machines() -> Options {
+    Options {
+        namespaces: true,
+        device_mib: Some(1024),
+        ..Options::default()
+    }
+}
+
 fn shorten(cluster: &Cluster, alert: &str, time: &str) {
     if !full() {
         let _ = cluster.node(0).cli_ok(&["alert", "delay", alert, time]);
@@ -156,8 +165,8 @@ fn isolated_node(name: &str) -> OwnCluster {
     Cluster::own(
         name,
         Options {
-            namespaces: true,
-            ..Options::one_node()
+            nodes: 1,
+            ..separate_machines()
         },
     )
 }
@@ -226,13 +235,7 @@ fn services_get_what_they_expect_and_their_reasons_are_shown() {
 
 #[test]
 fn a_warning_is_sent_and_can_be_acknowledged() {
-    let cluster = Cluster::own(
-        "alert_warning",
-        Options {
-            namespaces: true,
-            ..Options::default()
-        },
-    );
+    let cluster = Cluster::own("alert_warning", separate_machines());
     let (hook, node, dir) = (
         Webhook::add(&cluster),
         cluster.node(0),
@@ -267,13 +270,7 @@ fn a_warning_is_sent_and_can_be_acknowledged() {
 
 /// Cuts the network until the nodes that it isolates have recorded an alert. Returns the messages that follow.
 fn messages_after_outage(name: &str, is_switch: bool) -> Vec<Value> {
-    let cluster = Cluster::own(
-        name,
-        Options {
-            namespaces: true,
-            ..Options::default()
-        },
-    );
+    let cluster = Cluster::own(name, separate_machines());
     let (hook, network, follower) = (Webhook::add(&cluster), cluster.network(), cluster.follower());
     shorten(&cluster, "no_quorum", "6s");
     let isolated: Vec<_> = (0..3)
@@ -335,11 +332,9 @@ fn a_restart_of_the_switch_sends_one_calm_message() {
 #[test]
 fn each_cause_sends_one_message_and_one_when_it_is_over() {
     let options = Options {
-        namespaces: true,
         parents: true,
-        device_mib: Some(1024),
         limit: MINUTE * brief_or_full(10, 60),
-        ..Options::default()
+        ..separate_machines()
     };
     let cluster = Cluster::own("alerts", options);
     let hook = Webhook::add(&cluster);
