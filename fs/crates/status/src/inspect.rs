@@ -225,7 +225,7 @@ impl Inspector {
         }
         match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
             Ok(answer) => answer.map(drop),
-            Err(_) => Err(WireError::NotNow("no majority confirms a leader".into())),
+            Err(_) => Err(WireError::unconfirmed_leader()),
         }
     }
 
@@ -593,7 +593,7 @@ impl Inspector {
         }
         // Most often, a missing quorum is why the mount is late.
         let quorum = tokio::time::timeout_at(end, self.quorum()).await;
-        quorum.map_err(|_| WireError::NotNow("no majority confirms a leader".into()))??;
+        quorum.map_err(|_| WireError::unconfirmed_leader())??;
         mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
     }
 

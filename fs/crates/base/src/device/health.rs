@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const SECTOR_BYTES: u64 = 512;
 
 /// The directories in sysfs for a filesystem and its device.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BlockDevice {
     /// The whole device, because writes to any partition wear it.
     disk: PathBuf,

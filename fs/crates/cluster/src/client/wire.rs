@@ -83,6 +83,11 @@ impl WireError {
         ))
     }
 
+    #[must_use]
+    pub fn unconfirmed_leader() -> Self {
+        Self::NotNow("no majority confirms a leader".into())
+    }
+
     /// True if the callee runs, but has another authority of this cluster.
     #[must_use]
     pub fn is_other_authority(&self) -> bool {

@@ -308,7 +308,7 @@ async fn read_index(raft: Raft, directory: Arc<Directory>) -> Result<u64, WireEr
             Err(forwarded_error(forward, &directory))
         }
         Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-            Err(WireError::NotNow("no majority confirms a leader".into()))
+            Err(WireError::unconfirmed_leader())
         }
         Err(RaftError::Fatal(error)) => Err(WireError::Stopped(error.to_string())),
     }

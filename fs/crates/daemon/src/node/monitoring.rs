@@ -94,14 +94,15 @@ impl Monitoring {
         events: &Arc<EventRecorder>,
     ) -> Self {
         let (layout, clock) = (&store.layout, &*shared.clock);
+        let device = blocking::in_place(|| BlockDevice::under(layout.root()));
         let (wear, alerts) = blocking::in_place(|| {
-            let (memory, device) = (MemoryDir::of(layout.root()), BlockDevice::under(layout.root()));
+            let memory = MemoryDir::of(layout.root());
             let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
             let repaired_at_s = Repairs::new(layout, clock).last_at_s();
             let wear = WearRecorder::open(
                 layout.clone(),
                 is_run_dir_in_memory().then(|| memory.copies().clone()),
-                device,
+                device.clone(),
                 boot_id,
                 repaired_at_s,
                 clock,
@@ -130,7 +131,7 @@ impl Monitoring {
             mount: mount.clone(),
             journal: Arc::clone(&shared.journal),
             chunks: Arc::clone(&shared.chunks),
-            device: blocking::in_place(|| BlockDevice::under(layout.root())),
+            device,
             docker: environment.docker.clone(),
             clock: Arc::clone(&shared.clock),
         });
