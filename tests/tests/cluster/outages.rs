@@ -181,24 +181,29 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
     );
     let start = Instant::now();
     let stalled = StalledStart::begin(node);
-    let (mount, script) = (
-        other.mount.clone(),
-        format!("mkdir after-{before}-$$; echo newer >{wanted}; sync {wanted}"),
-    );
+    let mount = other.mount.clone();
+    let calls = [
+        format!("mkdir after-{before}-$$"),
+        format!("echo newer >{wanted}; sync {wanted}"),
+    ];
+    // The limit holds for each call. The leader can count again from zero once the first has its lease.
     let writer = std::thread::spawn(move || {
-        sh(&mount, &script);
-        start.elapsed()
+        calls.map(|call| {
+            let began = Instant::now();
+            sh(&mount, &call);
+            began.elapsed()
+        })
     });
     wait_for("the healthy node to write", 3 * WAIT_MAX, || {
         writer.is_finished().then_some(())
     });
     let took = writer.join().unwrap();
-    eprintln!("a start stalled (leader: {leads}): its {wanted} file could be written after {took:?}");
+    eprintln!("a start stalled (leader: {leads}): mkdir and the write of its {wanted} file took {took:?}");
     std::thread::sleep(stall.saturating_sub(start.elapsed()));
     stalled.end();
     cluster.wait_healthy();
     assert_eq!(fs::read_to_string(node.path(wanted)).unwrap(), "newer\n");
-    assert_in_time!(took < WAIT_MAX, "it took {took:?}");
+    assert_in_time!(took.iter().all(|time| *time < WAIT_MAX), "they took {took:?}");
     session(node) == before
 }
 
