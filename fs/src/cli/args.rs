@@ -148,7 +148,7 @@ pub(super) enum Command {
         #[arg(long, hide = true, conflicts_with = "valid")]
         valid_s: Option<u64>,
     },
-    /// List the nodes, remove a node, or change a node's address.
+    /// List or remove nodes, or change their address or data.
     Node {
         #[command(subcommand)]
         command: NodeCommand,

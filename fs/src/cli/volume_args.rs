@@ -28,7 +28,8 @@ pub(super) enum VolumeCommand {
     },
     /// Remove a volume and delete its files, or remove a snapshot.
     ///
-    /// The snapshots of a removed volume stay. A volume that was created with --keep also keeps its files.
+    /// The snapshots of a removed volume stay. A volume keeps its files if it was created with --keep, or in an
+    /// existing directory.
     Rm {
         #[command(flatten)]
         store: StoreArg,
@@ -52,7 +53,8 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Change the --size, --inodes, --keep or --snapshots of a volume. The other options cannot be changed.
+    /// Change the --size, --inodes, --keep or --snapshots of a volume.
+    #[command(mut_args(hide_if_fixed))]
     Set {
         #[command(flatten)]
         store: StoreArg,
@@ -152,4 +154,13 @@ pub(super) struct VolumeOptionArgs {
     /// Any of the options above as OPTION=VALUE, for scripts. Can be repeated.
     #[arg(short = 'o', long = "opt")]
     pub(super) option: Vec<String>,
+}
+
+/// The options that only a new volume takes. They still parse, so that the daemon can explain its refusal.
+fn hide_if_fixed(option: clap::Arg) -> clap::Arg {
+    let is_fixed = matches!(
+        option.get_id().as_str(),
+        "uid" | "gid" | "mode" | "path" | "replicas"
+    );
+    option.hide(is_fixed)
 }
