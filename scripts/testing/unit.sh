@@ -35,7 +35,7 @@ build_units() {
         # whole workspace, so cargo does not compile them again.
         build_tests "$logs/unit-programs" test --no-run --lib -p "$crate" -p bramble-simulation
     else
-        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test tiers
+        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test tables --test tiers
     fi
 }
 

@@ -1,4 +1,4 @@
-//! Prints the results of a test in one form, so that a script can collect them.
+//! Prints the results of a test in the form that `scripts/performance` copies into the documents.
 
 use std::fmt::Display;
 use std::time::Duration;

@@ -1,0 +1,84 @@
+# Fills the tables of a Markdown page with the results of scripts/performance, and prints the page.
+#
+#   awk -f tables.awk RUN.out... PAGE.md
+#
+# The page selects the figures. A comment <!-- run: RUN --> before a table names its run. The table's first heading,
+# the first cell of a row and the heading of a column then name a figure in the run's output. A comment
+# <!-- RUN: ROW --> in a first cell replaces the run and the row. A figure that is missing is an error.
+
+function trimmed(text) {
+    gsub(/^ +| +$/, "", text)
+    return text
+}
+
+# Returns the number of cells.
+function split_row(line, into,    count, at) {
+    gsub(/^\||\| *$/, "", line)
+    count = split(line, into, "|")
+    for (at = 1; at <= count; at++) into[at] = trimmed(into[at])
+    return count
+}
+
+function figure(run, table, row, column) {
+    column = tolower(column)
+    if ((run, table, row, column) in figures) return figures[run, table, row, column]
+    # A page can show one row of several tables.
+    if ((run, row, table, column) in figures) return figures[run, row, table, column]
+    if (!((run, table) in tables) && (run, row, column) in first_figures) return first_figures[run, row, column]
+    print FILENAME ":" FNR ": the run " run " has no '" column "' of '" row "'" >"/dev/stderr"
+    has_failed = 1
+}
+
+FNR == 1 {
+    is_page = FILENAME ~ /\.md$/
+    run = is_page ? "" : FILENAME
+    gsub(/.*\/|\.out$/, "", run)
+    line_of_table = 0
+}
+
+{ line_of_table = /^\|/ ? line_of_table + 1 : 0 }
+line_of_table == 1 { columns = split_row($0, headings) }
+
+!is_page && line_of_table > 2 {
+    split_row($0, cells)
+    tables[run, headings[1]] = 1
+    for (at = 2; at <= columns; at++) {
+        column = tolower(headings[at])
+        # The lab prints a dash for a row that has failed.
+        if (cells[at] == "-") continue
+        figures[run, headings[1], cells[1], column] = cells[at]
+        if (!((run, cells[1], column) in first_figures)) first_figures[run, cells[1], column] = cells[at]
+    }
+}
+
+!is_page && sub(/.*figure: /, "") {
+    split_row($0, cells)
+    key = run SUBSEP cells[1] SUBSEP "result"
+    earlier = key in first_figures ? first_figures[key] ", " : ""
+    first_figures[key] = earlier cells[2]
+}
+
+!is_page { next }
+
+/^<!-- run: .* -->$/ { run = $3 }
+/^[^|<]/ { run = "" }
+
+run != "" && line_of_table > 2 {
+    split_row($0, cells)
+    row_run = run
+    row = cells[1]
+    if (sub(/.*<!-- /, "", row) && sub(/ -->$/, "", row)) {
+        row_run = substr(row, 1, index(row, ": ") - 1)
+        row = substr(row, index(row, ": ") + 2)
+    }
+    $0 = "| " cells[1] " |"
+    for (at = 2; at <= columns; at++) {
+        bold = cells[at] ~ /^\*\*/ ? "**" : ""
+        # On the page, a dash marks a figure that does not apply.
+        $0 = $0 " " (cells[at] == "-" ? "-" : bold figure(row_run, headings[1], row, headings[at]) bold) " |"
+    }
+}
+
+{ print }
+
+END { exit has_failed }
