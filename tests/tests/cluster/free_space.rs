@@ -12,7 +12,8 @@ const FILE_MIB: u64 = 16;
 fn df_follows_allocations_and_removals() {
     let options = Options {
         device_mib: Some(512),
-        limits: vec![("journal_bytes_max", 32 << 20)],
+        // Each segment that an idle node prepares would take 8 MiB between two readings.
+        limits: vec![("journal_bytes_max", 32 << 20), ("journal_ready_bytes", 0)],
         ..Options::default()
     };
     let cluster = Cluster::own("free_space", options);
