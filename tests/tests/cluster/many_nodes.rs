@@ -38,7 +38,7 @@ fn processor_time(cluster: &Cluster, work: impl FnOnce()) -> Duration {
 
 #[test]
 #[ignore = "a measurement"]
-fn twelve_nodes_cost_at_most_four_times_as_much_as_three() {
+fn twelve_nodes_cost_in_proportion_to_their_number() {
     const WRITES: u32 = 300;
     // Both clusters run at once, so that other work on the machine affects them alike.
     let three = Cluster::own("three", Options::default());
@@ -73,8 +73,9 @@ fn twelve_nodes_cost_at_most_four_times_as_much_as_three() {
         figure::time(format!("{what}, twelve nodes"), many);
         many.div_duration_f64(few)
     });
+    // Linear growth gives more than 4 x, because the leader has 11 followers in place of 2.
     assert_in_time!(
-        idle <= 4.0 && write <= 3.0,
+        idle <= 4.5 && write <= 3.0,
         "{idle:.2} x while idle, {write:.2} x for a write"
     );
 }
