@@ -36,6 +36,15 @@ FNR == 1 {
     line_of_table = 0
 }
 
+!is_page && sub(/.*figure: /, "") {
+    split_row($0, cells)
+    key = run SUBSEP cells[1] SUBSEP "result"
+    earlier = key in first_figures ? first_figures[key] ", " : ""
+    first_figures[key] = earlier cells[2]
+    # A test can print a figure between two rows of a table.
+    next
+}
+
 { line_of_table = /^\|/ ? line_of_table + 1 : 0 }
 line_of_table == 1 { columns = split_row($0, headings) }
 
@@ -49,13 +58,6 @@ line_of_table == 1 { columns = split_row($0, headings) }
         figures[run, headings[1], cells[1], column] = cells[at]
         if (!((run, cells[1], column) in first_figures)) first_figures[run, cells[1], column] = cells[at]
     }
-}
-
-!is_page && sub(/.*figure: /, "") {
-    split_row($0, cells)
-    key = run SUBSEP cells[1] SUBSEP "result"
-    earlier = key in first_figures ? first_figures[key] ", " : ""
-    first_figures[key] = earlier cells[2]
 }
 
 !is_page { next }

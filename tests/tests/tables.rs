@@ -11,8 +11,8 @@ const RESULTS: &str = "\
 
 | wait  | ext4 | bramble |
 |-------|-----:|--------:|
-| write | 9 ms |       - |
 test a ... figure: pause | 1 s
+| write | 9 ms |       - |
 figure: pause | 2 s";
 
 /// Returns `row` with the figures of [`RESULTS`].
