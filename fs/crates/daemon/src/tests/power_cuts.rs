@@ -505,7 +505,14 @@ async fn check(node: &RunningNode, history: &History, progress: &WorkloadProgres
         outline(&found),
         allowed.iter().map(outline).collect::<Vec<_>>()
     );
-    // The status gives up on the quorum too soon for a busy machine. The caller's next write shows it.
+    // One status gives up on the quorum too soon for a busy machine.
+    let quorum = async {
+        while !node.inspector().status().await.cluster.quorum {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let has_quorum = tokio::time::timeout(PATIENCE, quorum).await.is_ok();
+    assert!(has_quorum, "{what}: the status shows no quorum");
     let status = node.inspector().status().await;
     assert_eq!(status.raft.voters, 1, "{what}");
     assert_eq!(
