@@ -5,6 +5,7 @@ mod append_stream;
 mod batch_connection;
 pub mod chunk_transport;
 pub mod commit_reports;
+pub mod confirmations;
 pub mod directory;
 mod entry_groups;
 pub(crate) mod followers;

@@ -29,6 +29,7 @@ use tonic::transport::Channel;
 use super::answers::{AnswerStream, TransferProgress};
 use super::append_stream::{self, AppendAnswers, AppendInput};
 use super::commit_reports::{CommitWaiters, merge_reports};
+use super::confirmations::Confirmations;
 use super::directory::Directory;
 use super::entry_groups::group_entries;
 use super::followers::Followers;
@@ -62,6 +63,7 @@ pub struct Network {
     transfers: Arc<Transfers>,
     waiters: Arc<CommitWaiters>,
     followers: Arc<Followers>,
+    confirmations: Arc<Confirmations>,
 }
 
 impl Network {
@@ -79,7 +81,13 @@ impl Network {
             transfers,
             waiters,
             followers: Arc::default(),
+            confirmations: Arc::default(),
         }
+    }
+
+    #[must_use]
+    pub fn confirmations(&self) -> Arc<Confirmations> {
+        Arc::clone(&self.confirmations)
     }
 
     /// Connects this network and its clones with the Raft that uses them.
@@ -218,13 +226,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let (target, followers) = (self.target, Arc::clone(&self.network.followers));
+        let open = self.network.confirmations.track(target);
+        let sending = Arc::clone(&open);
         if self.lane == Lane::Urgent {
             if followers.is_stray(target) {
                 let error = WireError::NotNow("no majority follows this leader".into());
                 return Box::pin(future::ready(Err(rpc_error(error))));
             }
             // A heartbeat is a single request, which costs less than a stream.
-            return stream_append_sequential(self, input, option);
+            let input = input.inspect(move |request| sending.note_request(request));
+            return Box::pin(async move {
+                let results = stream_append_sequential(self, input, option).await?;
+                Ok(results.inspect(move |result| open.note_answer(result)).boxed())
+            });
         }
         let waiters = Arc::clone(&self.network.waiters);
         let is_learner = move || followers.is_learner(target);
@@ -240,6 +254,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let sent = Arc::<AtomicU64>::default();
             let counted = Arc::clone(&sent);
             let requests = requests
+                .inspect(move |request| sending.note_request(request))
                 .inspect(move |_| _ = counted.fetch_add(1, Ordering::Relaxed))
                 .boxed();
             let answers = match tokio::time::timeout(OPEN_TIMEOUT, self.open_appends(requests)).await {
@@ -253,7 +268,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let go_on = matches!(result, Ok(Ok(_)));
                 Some((result.map_err(rpc_error), go_on.then_some(answers)))
             });
-            Ok(results.boxed() as BoxStream<'s, _>)
+            Ok(results.inspect(move |result| open.note_answer(result)).boxed())
         })
     }
 

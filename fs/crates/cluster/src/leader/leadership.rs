@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bramble_data_dir::config::SEGMENT_BYTES_MIN;
 use bramble_proto::{KeepAliveRequest, KeepAliveResponse};
-use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -17,6 +16,7 @@ use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, Session
 use super::contacts::LeaderContacts;
 use super::lease_manager::LeaseManager;
 use super::liveness::Liveness;
+use crate::client::confirmations::{Confirmations, RequestStamp};
 use crate::client::directory::Directory;
 use crate::client::wire::WireError;
 use crate::coalesce::Coalescer;
@@ -30,6 +30,8 @@ const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
 const PROMPT_NODES_MAX: usize = 3;
 /// After this time, a keep-alive gets heartbeats of its own.
 const HEARTBEAT_WAIT_MAX: Duration = raft::HEARTBEAT_INTERVAL.saturating_add(Duration::from_millis(50));
+/// A read index fails if no majority confirms the leader within this time.
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_millis(1100);
 
 /// The index of a proposal's log entry, and the answer to the proposal.
 pub type Decided = (u64, Result<Reply, MetaError>);
@@ -41,7 +43,8 @@ pub struct Leadership {
     meta: Arc<MetaStore>,
     directory: Arc<Directory>,
     clock: Arc<dyn Clock>,
-    liveness: Arc<Liveness>,
+    liveness: Liveness,
+    confirmations: Arc<Confirmations>,
     contacts: Arc<LeaderContacts>,
     leases: Arc<LeaseManager>,
     /// The term in which this node has applied everything that earlier leaders committed.
@@ -59,19 +62,23 @@ impl Leadership {
         meta: Arc<MetaStore>,
         directory: Arc<Directory>,
         clock: Arc<dyn Clock>,
-        liveness: Arc<Liveness>,
+        confirmations: Arc<Confirmations>,
         contacts: Arc<LeaderContacts>,
     ) -> Self {
-        let (asked, members) = (raft.clone(), Arc::clone(&directory));
-        let reads = Coalescer::spawn(move || read_index(asked.clone(), Arc::clone(&members)));
+        let shared = (raft.clone(), Arc::clone(&directory), Arc::clone(&confirmations));
+        let reads = Coalescer::spawn(move || {
+            let (raft, directory, confirmations) = shared.clone();
+            async move { read_index(&raft, &directory, &confirmations, Heartbeats::Own).await }
+        });
         let leases = LeaseManager::new(Arc::clone(&meta));
         Self {
             id,
             raft,
             meta,
             directory,
+            liveness: Liveness::new(Arc::clone(&clock)),
             clock,
-            liveness,
+            confirmations,
             contacts,
             leases,
             ready_term: AtomicU64::new(0),
@@ -253,8 +260,14 @@ impl Leadership {
 
     /// Whether a majority soon acknowledges a message that Raft sends after this call. Causes no message.
     async fn next_heartbeat_confirms(&self) -> bool {
-        let option = LinearizerOption::new(Some(Duration::ZERO), false).with_wait_timeout(HEARTBEAT_WAIT_MAX);
-        self.raft.get_read_linearizer(option).await.is_ok()
+        read_index(
+            &self.raft,
+            &self.directory,
+            &self.confirmations,
+            Heartbeats::Periodic,
+        )
+        .await
+        .is_ok()
     }
 
     fn has_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
@@ -299,13 +312,49 @@ pub fn system_proposal(op: Op, clock: &dyn Clock) -> Proposal {
     }
 }
 
+/// The heartbeats that confirm a read index, unless entries do so earlier.
+enum Heartbeats {
+    Own,
+    Periodic,
+}
+
 /// Confirms with a majority that this node leads. openraft's leader lease is not enough: a voter that
 /// restarts forgets that it has granted one, so another leader may be elected before the lease ends.
-async fn read_index(raft: Raft, directory: Arc<Directory>) -> Result<u64, WireError> {
-    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-        Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+async fn read_index(
+    raft: &Raft,
+    directory: &Directory,
+    confirmations: &Confirmations,
+    heartbeats: Heartbeats,
+) -> Result<u64, WireError> {
+    let (sends, wait) = match heartbeats {
+        Heartbeats::Own => (true, CONFIRMATION_WAIT_MAX),
+        Heartbeats::Periodic => (false, HEARTBEAT_WAIT_MAX),
+    };
+    let round = confirmations.begin_round();
+    let option = LinearizerOption::new(Some(Duration::ZERO), sends).with_wait_timeout(wait);
+    match raft.get_read_linearizer(option).await {
+        Ok(linearizer) => {
+            let (read, metrics) = (linearizer.read_log_id(), raft.metrics());
+            let since = RequestStamp {
+                term: read.committed_leader_id().term,
+                round,
+            };
+            let groups = || {
+                metrics
+                    .borrow_watched()
+                    .membership_config
+                    .membership()
+                    .get_joint_config()
+                    .clone()
+            };
+            let majority = confirmations.until_majority(*linearizer.node_id(), since, groups);
+            tokio::time::timeout(wait, majority)
+                .await
+                .map_err(|_| WireError::unconfirmed_leader())?;
+            Ok(read.index())
+        }
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-            Err(forwarded_error(forward, &directory))
+            Err(forwarded_error(forward, directory))
         }
         Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
             Err(WireError::unconfirmed_leader())

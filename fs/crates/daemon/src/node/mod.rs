@@ -60,7 +60,7 @@ use super::upkeep::{drain, stall};
 pub struct RunningNode {
     id: NodeId,
     store: Store,
-    raft: Raft,
+    pub(super) raft: Raft,
     meta: Arc<MetaStore>,
     journal: Arc<Journal>,
     backend: Arc<NodeBackend>,
@@ -110,7 +110,14 @@ impl RunningNode {
         storage.meta.observe(changes.clone());
         let (raft, directory, peers, handles) =
             parts::start_raft(&store, &storage, &credentials, &environment).await?;
-        let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
+        let shared = parts::build(
+            &store,
+            &storage,
+            &environment,
+            (raft, directory, peers),
+            &handles,
+            device,
+        );
         let maintenance = parts::start_maintenance(&storage, &shared);
         let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
         let mount = MountSlots::new(shared.session.mounted_flag());

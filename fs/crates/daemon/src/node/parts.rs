@@ -14,6 +14,7 @@ use bramble_cluster::backend::{NodeBackend, NodeBackendParts};
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::chunk_transport::GrpcChunkTransport;
 use bramble_cluster::client::commit_reports::CommitWaiters;
+use bramble_cluster::client::confirmations::Confirmations;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::leader_client::LeaderClient;
 use bramble_cluster::client::peers::Peers;
@@ -21,7 +22,6 @@ use bramble_cluster::client::raft_network::Network;
 use bramble_cluster::client::transfers::Transfers;
 use bramble_cluster::leader::contacts::LeaderContacts;
 use bramble_cluster::leader::leadership::Leadership;
-use bramble_cluster::leader::liveness::Liveness;
 use bramble_cluster::proposer::Proposer;
 use bramble_cluster::raft::{self, Raft};
 use bramble_cluster::session::SessionKeeper;
@@ -46,11 +46,12 @@ use crate::upkeep::leftovers::Leftovers;
 use crate::upkeep::stall::StallDetector;
 use crate::upkeep::storage::{Storage, StorageError};
 
-/// Handles into Raft's network and state machine, for background tasks.
+/// Handles into Raft's network and state machine.
 pub(crate) struct RaftHandles {
     /// Snapshots that other nodes are receiving.
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) waiters: Arc<CommitWaiters>,
+    confirmations: Arc<Confirmations>,
     /// Metadata states that need a checksum, for the comparison with other nodes.
     pub(crate) checkpoints: Checkpoints,
 }
@@ -118,11 +119,11 @@ pub(crate) fn build(
     storage: &Storage,
     environment: &Environment,
     (raft, directory, peers): (Raft, Arc<Directory>, Arc<Peers>),
+    handles: &RaftHandles,
     device: Option<DeviceSpeed>,
 ) -> NodeParts {
     let id = store.identity.node_id;
     let (meta, clock) = (Arc::clone(&storage.meta), Arc::clone(&environment.clock));
-    let liveness = Arc::new(Liveness::new(Arc::clone(&clock)));
     let contacts = Arc::new(LeaderContacts::new(Arc::clone(&clock)));
     let leadership = Arc::new(Leadership::new(
         id,
@@ -130,7 +131,7 @@ pub(crate) fn build(
         Arc::clone(&meta),
         Arc::clone(&directory),
         Arc::clone(&clock),
-        liveness,
+        Arc::clone(&handles.confirmations),
         Arc::clone(&contacts),
     ));
     let leader = Arc::new(LeaderClient::new(
@@ -254,6 +255,7 @@ pub(crate) async fn start_raft(
     let handles = RaftHandles {
         transfers,
         waiters,
+        confirmations: network.confirmations(),
         checkpoints: machine.checkpoints().clone(),
     };
     Ok((raft, directory, peers, handles))

@@ -25,6 +25,7 @@ mod absences;
 mod addresses;
 mod checksums;
 mod joins;
+mod late_answers;
 mod leases;
 mod ownership;
 mod power_cuts;
