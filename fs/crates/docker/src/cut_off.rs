@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket};
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 
 /// The daemon mounts the filesystem after this time, even if Docker has not answered.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +26,10 @@ pub struct CutOffContainers {
 }
 
 impl CutOffContainers {
+    fn remove(&self, container: &Container) {
+        self.running.lock().retain(|name| *name != container.name());
+    }
+
     #[must_use]
     pub fn start_warning(&self) -> Option<String> {
         let names = self.given_up.lock().join(" ");
@@ -67,9 +72,10 @@ pub async fn find(docker: &DockerSocket, mount: &Path) -> Vec<Container> {
     containers.into_iter().filter(uses).collect()
 }
 
-/// Restarts the containers, one after the other.
+/// Restarts the containers, one after the other. Returns once `status` names none of them.
 pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Arc<CutOffContainers>) {
     *shown.running.lock() = containers.iter().map(Container::name).collect();
+    let mut watches = JoinSet::new();
     for container in containers {
         let name = container.name();
         tracing::warn!(
@@ -77,15 +83,52 @@ pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Ar
             "restarting a container that has lost the filesystem"
         );
         match restart_one(&docker, &container).await {
-            Ok(()) => shown.running.lock().retain(|other| *other != name),
-            Err(error) => tracing::error!(
-                container = name,
-                %error,
-                "cannot restart a container: run `docker {} {name}`", if container.is_task() { "kill" } else { "restart" }
-            ),
+            Ok(()) => shown.remove(&container),
+            Err(error) => {
+                watches.spawn(watch_failed(docker.clone(), container, error, Arc::clone(&shown)));
+            }
         }
         tokio::time::sleep(RESTART_INTERVAL).await;
     }
+    watches.join_all().await;
+}
+
+/// Keeps the warning until a person or Swarm has restarted or replaced the container.
+async fn watch_failed(
+    docker: DockerSocket,
+    container: Container,
+    error: DockerError,
+    shown: Arc<CutOffContainers>,
+) {
+    let mut started_at = None;
+    // Docker also refuses to kill a container that has just ended.
+    if !is_replaced(&docker, &container, &mut started_at).await {
+        let (name, command) = (
+            container.name(),
+            if container.is_task() { "kill" } else { "restart" },
+        );
+        tracing::error!(container = name, %error, "cannot restart a container: run `docker {command} {name}`");
+        while !is_replaced(&docker, &container, &mut started_at).await {
+            tokio::time::sleep(RESTART_INTERVAL).await;
+        }
+    }
+    shown.remove(&container);
+}
+
+/// `started_at` keeps the first start time that Docker reports.
+async fn is_replaced(docker: &DockerSocket, container: &Container, started_at: &mut Option<String>) -> bool {
+    let Ok(listed) = docker.containers().await else {
+        return false;
+    };
+    // Outside of Swarm, nothing starts a container that a failed restart has stopped.
+    if !listed
+        .iter()
+        .any(|now| now.id == container.id && (now.is_active() || !now.is_task()))
+    {
+        return true;
+    }
+    let details = docker.inspect_container(&container.id).await;
+    details.is_ok_and(|now| *started_at.get_or_insert_with(|| now.started_at()) != now.started_at())
 }
 
 async fn restart_one(docker: &DockerSocket, container: &Container) -> Result<(), DockerError> {

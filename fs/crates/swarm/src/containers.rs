@@ -96,6 +96,12 @@ impl Container {
 pub struct ContainerDetails(Value);
 
 impl ContainerDetails {
+    /// Differs after each start of the container.
+    #[must_use]
+    pub fn started_at(&self) -> String {
+        self.0["State"]["StartedAt"].to_string()
+    }
+
     /// Whether the container has a restart policy, and its last start failed for lack of the filesystem at `mount`.
     /// A container that a person has stopped has no such error.
     #[must_use]

@@ -1,5 +1,6 @@
 //! Tests the plugin over its socket, with volumes in memory.
 
+mod cut_off;
 mod environment;
 mod memory;
 mod protocol;
