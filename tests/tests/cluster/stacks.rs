@@ -318,7 +318,16 @@ fn services_come_up_on_another_node_with_their_data() {
         let booted = Instant::now();
         let before = shop.orders();
         shop.wait_orders(before + 5);
+        let mut shown = Instant::now();
         let rows = wait_for("the service to answer after a blackout", PATIENCE, || {
+            if shown.elapsed() > PATIENCE / 3 {
+                // Only Swarm knows why it starts no task.
+                eprintln!(
+                    "{}",
+                    describe(&hosts[0].try_docker(&["service", "ps", "--no-trunc", "web"]))
+                );
+                shown = Instant::now();
+            }
             (0..3).find_map(|at| page(at, "rows"))
         });
         assert_eq!(rows.trim_end(), written);
