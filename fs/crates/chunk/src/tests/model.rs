@@ -279,7 +279,7 @@ impl Run {
 /// Returns how many bits were flipped, and how many copies repaired.
 async fn run(seed: u64) -> (u64, u64) {
     let mut run = Run {
-        cluster: ChunkCluster::new(3),
+        cluster: ChunkCluster::impatient(3),
         model: Model::default(),
         rng: StdRng::seed_from_u64(seed),
         on_their_way: Vec::new(),

@@ -68,7 +68,7 @@ async fn the_chain_skips_a_node_that_fails() {
 #[tokio::test]
 async fn a_slow_or_hanging_node_does_not_hold_up_the_writer() {
     for slow in [2, 3] {
-        let cluster = ChunkCluster::new(3);
+        let cluster = ChunkCluster::impatient(3);
         let ino = cluster.create(1, "f");
         cluster.net.set(
             slow,

@@ -84,10 +84,8 @@ pub struct ChunkCluster {
 pub fn replicator_options() -> ReplicatorOptions {
     ReplicatorOptions {
         put_timeout: Duration::from_secs(5),
-        put_hedge_after: Duration::from_millis(60),
         backoff_min: Duration::from_millis(2),
         backoff_max: Duration::from_millis(10),
-        read_hedge_after: Duration::from_millis(40),
         read_patience: Duration::from_millis(100),
         ..ReplicatorOptions::default()
     }
@@ -126,6 +124,16 @@ impl ChunkCluster {
     /// Nodes 1 to `count`, each with a session.
     pub fn new(count: u64) -> Arc<Self> {
         Self::with_options(count, &replicator_options())
+    }
+
+    /// Its nodes soon ask another node. On a busy machine, they also do so without a fault.
+    pub fn impatient(count: u64) -> Arc<Self> {
+        let options = ReplicatorOptions {
+            put_hedge_after: Duration::from_millis(60),
+            read_hedge_after: Duration::from_millis(40),
+            ..replicator_options()
+        };
+        Self::with_options(count, &options)
     }
 
     pub fn with_options(count: u64, options: &ReplicatorOptions) -> Arc<Self> {
