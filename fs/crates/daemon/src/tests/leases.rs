@@ -279,6 +279,7 @@ async fn three_holders(lab: &mut Lab) -> ([RunningNode; 3], [Arc<Puppet>; 3]) {
     let puppets = nodes.each_ref().map(Puppet::on);
     for puppet in &puppets {
         until("validity", async || puppet.state().valid.is_some()).await;
+        until("the link", async || puppet.state().session.is_some()).await;
     }
     (nodes, puppets)
 }
