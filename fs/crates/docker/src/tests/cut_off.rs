@@ -38,7 +38,7 @@ async fn serve(
 async fn check_end(label: &str, field: &str, value: &str) {
     let dir = tempfile::tempdir().unwrap();
     let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
-    std::fs::write(pid_file(docker.path()), "1").unwrap();
+    std::os::unix::fs::symlink(dir.path(), pid_file(docker.path())).unwrap();
     let listed = json!({ "Id": "db", "State": "running", "StartedAt": "noon", "Labels": { label: "" } });
     let container = Arc::new(Mutex::new(listed.clone()));
     let (refusals, mut refused) = tokio::sync::mpsc::channel(1);
