@@ -66,15 +66,18 @@ fn files_are_whole_after_a_crash_and_in_a_snapshot() {
         let is_placed = || (node.status().chunks_count() > 0).then_some(());
         wait_for("a chunk on each node", PATIENCE, is_placed);
     }
-    // A long run kills each host's daemon three times.
-    for round in 0..brief_or_full(1, 9) {
-        crash_while_replacing(&cluster, round, brief_or_full(40, 100));
-    }
+    // A daemon can die just after a commit. Such a round proves nothing, so another follows.
+    let wanted = brief_or_full(1, 9);
+    let lossy = (0..3 * wanted)
+        .filter(|round| crash_while_replacing(&cluster, *round, brief_or_full(40, 100)))
+        .take(wanted)
+        .count();
+    assert_in_time!(lossy == wanted, "most nodes died when they had nothing to lose");
 }
 
 /// Replaces `files` files again and again on one node, kills its daemon, and checks the files from another
-/// node.
-fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) {
+/// node. Returns whether the daemon had uncommitted replacements.
+fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) -> bool {
     let (victim, other) = (round % 3, (round + 1) % 3);
     let [dir, seen] = [victim, other].map(|node| cluster.node(node).path("volumes/conf"));
     (0..files).for_each(|version| replace(&dir, version, files).unwrap());
@@ -128,5 +131,5 @@ fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) {
     cluster.start(victim);
     cluster.node(victim).wait_healthy();
     assert_eq!(versions(&dir, files), left, "the node that died sees other files");
-    assert_in_time!(in_flight > 0, "the node died when it had nothing to lose");
+    in_flight > 0
 }
