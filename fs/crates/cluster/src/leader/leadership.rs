@@ -30,7 +30,7 @@ const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
 const PROMPT_NODES_MAX: usize = 3;
 /// After this time, a keep-alive gets heartbeats of its own.
 const HEARTBEAT_WAIT_MAX: Duration = raft::HEARTBEAT_INTERVAL.saturating_add(Duration::from_millis(50));
-/// A read index fails if no majority confirms the leader within this time.
+/// A read index waits this long for openraft, and as long again for [`Confirmations`].
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_millis(1100);
 
 /// The index of a proposal's log entry, and the answer to the proposal.

@@ -60,7 +60,7 @@ use super::upkeep::{drain, stall};
 pub struct RunningNode {
     id: NodeId,
     store: Store,
-    pub(super) raft: Raft,
+    raft: Raft,
     meta: Arc<MetaStore>,
     journal: Arc<Journal>,
     backend: Arc<NodeBackend>,

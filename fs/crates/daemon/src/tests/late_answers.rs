@@ -48,7 +48,8 @@ impl RelayedNode {
     }
 
     fn last_index(&self) -> Option<u64> {
-        self.node.raft.metrics().borrow_watched().last_log_index
+        let metrics = self.node.commands().cluster.raft.metrics();
+        metrics.borrow_watched().last_log_index
     }
 }
 
@@ -85,10 +86,10 @@ async fn answers_from_before_a_read_do_not_confirm_the_leader() {
     for follower in &followers {
         follower.answers.send_replace(false);
     }
-    let metrics = leader.raft.metrics();
-    let before = metrics.borrow_watched().last_log_index;
+    let raft = &leader.commands().cluster.raft;
+    let before = raft.metrics().borrow_watched().last_log_index;
     let entry = system_proposal(Op::Reap { inodes: vec![] }, &SystemClock);
-    leader.raft.client_write_ff(entry, None).await.unwrap();
+    raft.client_write_ff(entry, None).await.unwrap();
     for follower in &followers {
         until("the entry", async || follower.last_index() > before).await;
         follower.requests.send_replace(false);
