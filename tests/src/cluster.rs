@@ -463,7 +463,7 @@ impl Cluster {
         };
         let _ = fs::create_dir_all(&dir);
         for node in &self.nodes {
-            for log in ["keepalived.log", "check.log"] {
+            for log in ["keepalived.log", "check.log", "docker.log"] {
                 let _ = fs::copy(
                     node.log.with_file_name(log),
                     dir.join(format!("{}.{log}", node.name)),
