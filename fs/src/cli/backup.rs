@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bramble_backup::client::{self, BackupDaemon, BackupError};
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, RunClaim};
-use bramble_base::human::DAY_S;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{BackupRequest, VolumeRequest};
 use clap::{Args, Subcommand};
@@ -25,8 +24,6 @@ use crate::command::{CommandResult, text};
 
 /// The daemon waits for a quorum, and commits up to two changes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
-/// The clone of a large volume takes long.
-const VOLUME_TIMEOUT: Duration = Duration::from_secs(DAY_S);
 
 /// Save all files each night to a restic repository, and restore them from there.
 #[derive(Debug, Args)]
@@ -93,7 +90,7 @@ impl BackupDaemon for LocalDaemon<'_> {
 
     fn volume(&self, action: Action) -> Result<String, BackupError> {
         let request = VolumeRequest { action: Some(action) };
-        let answer = ask(self.0, VOLUME_TIMEOUT, async |mut client| {
+        let answer = ask(self.0, admin::TREE_TIMEOUT, async |mut client| {
             Ok(client.volume(request).await?.into_inner().json)
         });
         answer.map_err(BackupError::Daemon)

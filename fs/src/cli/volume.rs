@@ -25,10 +25,8 @@ use tonic::transport::Channel;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
-use crate::command::admin::{TIMEOUT, ask};
+use crate::command::admin::{ask, volume_timeout};
 
-/// A clone or a restore takes longer for more files. The daemon itself ends one that makes no progress.
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
@@ -218,8 +216,7 @@ fn run(store: &Path, action: Action) -> Result<String, String> {
         Action::Restore(restore) => Some((restore.volume, restore.snapshot)),
         _ => None,
     };
-    let limit = if source.is_some() { COPY_TIMEOUT } else { TIMEOUT };
-    ask(store, limit, async |client| {
+    ask(store, volume_timeout(&action), async |client| {
         let answer = send(client.clone(), action);
         match source.filter(|_| std::io::stderr().is_terminal()) {
             Some((volume, snapshot)) => tokio::select! {

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_base::human::DAY_S;
 use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
 use bramble_data_dir::memory_dir::served_layout;
 use bramble_proto::admin_client::AdminClient;
+use bramble_proto::volume_request::Action;
 use bramble_proto::{
     CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusDetails, StatusRequest,
 };
@@ -28,9 +30,24 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow device may need several seconds for all that a node keeps in memory.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// For a request that takes longer for more files. The daemon itself ends one that makes no progress.
+pub(crate) const TREE_TIMEOUT: Duration = Duration::from_secs(DAY_S);
 
 /// After this time without an answer, a command asks whether the majority is missing.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
+
+/// The limit for a request about volumes.
+pub(crate) fn volume_timeout(action: &Action) -> Duration {
+    match action {
+        // These copy a tree, or adopt an existing directory.
+        Action::Create(_) | Action::Restore(_) | Action::Quota(_) => TREE_TIMEOUT,
+        Action::Remove(_)
+        | Action::List(_)
+        | Action::Set(_)
+        | Action::Snapshot(_)
+        | Action::CheckUnused(_) => TIMEOUT,
+    }
+}
 
 /// Like [`ask_explained`], for synchronous code.
 pub(crate) fn ask<T>(

@@ -123,8 +123,8 @@ pub(super) fn volume_path(name: &str, store: &Path, mount: &Path) -> ImportResul
 }
 
 fn ask_daemon<T: DeserializeOwned>(store: &Path, action: Action) -> ImportResult<T> {
-    let request = VolumeRequest { action: Some(action) };
-    let json = admin::ask(store, admin::TIMEOUT, async |mut client| {
+    let json = admin::ask(store, admin::volume_timeout(&action), async |mut client| {
+        let request = VolumeRequest { action: Some(action) };
         Ok(client.volume(request).await?.into_inner().json)
     });
     serde_json::from_str(&json.map_err(ImportError::Daemon)?).map_err(|error| {

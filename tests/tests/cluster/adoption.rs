@@ -4,7 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh};
+
+use crate::copies::with_devices;
+use crate::top::throttle;
 
 const DIRECTORIES: usize = 100;
 
@@ -72,4 +76,38 @@ fn a_large_directory_becomes_a_volume_while_its_site_runs() {
         longest < Duration::from_millis(brief_or_full(3000, 500)),
         "a call took {longest:?}"
     );
+}
+
+#[test]
+fn commands_wait_for_an_adoption_on_a_slow_device() {
+    /// Longer than a command waits for a request that does not depend on the number of files.
+    const SLOW_TIME: Duration = Duration::from_secs(33);
+    let cluster = Cluster::own("slow_adoption", with_devices(1, 1024));
+    let node = cluster.node(0);
+    sh(
+        &node.mount,
+        "for dir in site uploads; do mkdir $dir; (cd $dir; seq 10000 | xargs touch); done; sync .",
+    );
+    let uploads = node.path("uploads");
+    let commands = [
+        ["volume", "create", "site", "--path", "site"],
+        ["volume", "quota", uploads.to_str().unwrap(), "--inodes", "10"],
+    ];
+    throttle(&cluster, node, 2);
+    let were_running = std::thread::scope(|scope| {
+        let running = commands.each_ref().map(|args| scope.spawn(|| node.cli(args)));
+        std::thread::sleep(SLOW_TIME);
+        let were_running = running.iter().all(|command| !command.is_finished());
+        throttle(&cluster, node, 10_000);
+        for command in running {
+            let output = command.join().unwrap();
+            assert!(output.status.success(), "{}", describe(&output));
+        }
+        were_running
+    });
+    let _ = node.cli_ok(&["volume", "snapshot", "site", "first"]);
+    sh(&node.mount, "test $(ls .snapshots/site/first | wc -l) = 10000");
+    let refused = File::create(uploads.join("more")).unwrap_err();
+    assert_eq!(refused.raw_os_error(), Some(libc::EDQUOT));
+    assert_in_time!(were_running, "the device was too fast");
 }

@@ -22,7 +22,7 @@ fn with_devices() -> Options {
 
 /// Limits a daemon to 10 MiB and `requests` writes a second. A program shares the limits if it writes its id to the
 /// returned file. The janitor removes the control group.
-fn throttle(cluster: &Cluster, node: &Node, requests: u32) -> PathBuf {
+pub(crate) fn throttle(cluster: &Cluster, node: &Node, requests: u32) -> PathBuf {
     let name = format!(
         "{}-{}-io",
         cluster.janitor().dir().file_name().unwrap().display(),
