@@ -7,7 +7,7 @@ use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::layout::Layout;
 use raftstore::disk::RealDisk;
 
-use super::{Lab, create, free_address, sees, until};
+use super::{Lab, create, sees, until};
 use crate::offline::set_address::{ChangedAddress, set_address};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,7 +18,7 @@ async fn nodes_that_all_have_new_addresses_find_each_other() {
     for node in [third, second, first] {
         node.stop().await;
     }
-    let listens: Vec<NodeAddress> = (0..3).map(|_| free_address().into()).collect();
+    let listens: Vec<NodeAddress> = (0..3).map(|_| lab.reserve_address().into()).collect();
     for store in 0..3 {
         let layout = Layout::new(Arc::new(RealDisk), &lab.store(store));
         for (node, listen) in listens.iter().enumerate() {

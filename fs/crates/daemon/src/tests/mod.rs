@@ -1,8 +1,9 @@
 //! Three nodes in one process, over loopback TLS; and one, on a device that loses power.
 
-use std::net::{SocketAddr, TcpListener};
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bramble_backend::{Backend, Propose, ReadSet};
@@ -14,6 +15,7 @@ use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
 use raftstore::meta::{FEATURE_LEVEL, FileKind, NewInode, Op, ROOT_INO, Reply};
+use tokio::net::TcpSocket;
 
 use super::node::RunningNode;
 use super::node::environment::Environment;
@@ -41,10 +43,7 @@ struct Lab {
     dir: tempfile::TempDir,
     token: Option<JoinToken>,
     configs: Vec<Config>,
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    reserved_ports: Mutex<Vec<TcpSocket>>,
 }
 
 impl Lab {
@@ -53,13 +52,25 @@ impl Lab {
             dir: tempfile::tempdir().unwrap(),
             token: None,
             configs: Vec::new(),
+            reserved_ports: Mutex::default(),
         }
+    }
+
+    /// An address that refuses connections until a node listens on it. The kernel picks its port for no other socket.
+    fn reserve_address(&self) -> SocketAddr {
+        let socket = TcpSocket::new_v4().unwrap();
+        // With this option, a node can listen on the port while this socket stays bound to it.
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+        self.reserved_ports.lock().unwrap().push(socket);
+        address
     }
 
     fn config(&self, name: &str) -> Config {
         Config {
             name: name.into(),
-            listen: free_address().into(),
+            listen: self.reserve_address().into(),
             mount: self.dir.path().join("mnt"),
             engine: EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
@@ -230,6 +241,14 @@ fn show_log() {
         .try_init();
 }
 
+#[test]
+fn no_two_nodes_of_a_lab_get_the_same_address() {
+    let lab = Lab::new();
+    // Without reservations, the kernel almost always repeats one of so many ports.
+    let addresses: BTreeSet<_> = (0..300).map(|_| lab.config("n").listen.to_string()).collect();
+    assert_eq!(addresses.len(), 300);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_form_lose_their_leader_and_go_on() {
     show_log();
@@ -304,7 +323,7 @@ async fn tokens_and_names_are_checked() {
         Arc::new(RealDisk),
         &lab.store(9),
         &config,
-        &free_address().into(),
+        &lab.reserve_address().into(),
         &good,
     )
     .await

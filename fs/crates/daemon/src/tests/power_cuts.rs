@@ -8,7 +8,7 @@
 //! in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::recording_disk::{Cut, Phase, RecordingDisk, WorkloadProgress};
-use super::{PATIENCE, create_op, environment, free_address, until};
+use super::{Lab, PATIENCE, create_op, environment, until};
 use crate::node::RunningNode;
 use crate::node::environment::Environment;
 use crate::offline::create;
@@ -136,6 +136,8 @@ impl History {
 /// What the nodes of this test have in common.
 struct TestSetup {
     listener: TcpListener,
+    /// The configured address. It differs from the shared listener's, so that no node reaches another one.
+    address: SocketAddr,
     seed: u64,
 }
 
@@ -143,7 +145,7 @@ impl TestSetup {
     fn config(&self) -> Config {
         Config {
             name: "alone".into(),
-            listen: free_address().into(),
+            listen: self.address.into(),
             mount: "/mnt".into(),
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::Wait,
@@ -530,8 +532,10 @@ async fn a_power_cut_at_any_sync_of_a_nodes_life_loses_nothing_acknowledged() {
         .and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or(1);
     println!("BRAMBLE_TEST_SEED={seed}");
+    let lab = Lab::new();
     let setup = Arc::new(TestSetup {
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
+        address: lab.reserve_address(),
         seed,
     });
     let (cuts, history) = record(&setup).await;
