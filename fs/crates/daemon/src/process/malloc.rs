@@ -11,8 +11,8 @@ use bramble_status::process::memory_resident_bytes;
 
 use super::memory_lock;
 
-/// Each arena keeps its own free memory, so a second one adds about 10 MB to the peak of a busy leader.
-const ARENAS_MAX: libc::c_int = 1;
+/// Each arena keeps its own free memory. Two are enough, because few threads allocate much at a time.
+const ARENAS_MAX: libc::c_int = 2;
 /// Larger than any buffer that is allocated often.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 4 << 20;
 /// Free memory that malloc keeps at the end of an arena: a few chunks.
