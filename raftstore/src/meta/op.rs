@@ -366,7 +366,7 @@ pub enum Op {
     Volume(VolumeOp),
     /// Raises the cluster's feature level. A level below the current one changes nothing.
     SetFeatureLevel {
-        /// The new level. Every node must support it (see [`FEATURE_LEVEL`]).
+        /// The new level. Every node must support it (see [`super::FEATURE_LEVEL`]).
         level: u32,
     },
     /// Changes nothing. Every node computes a checksum of its state right after this entry, and the nodes

@@ -145,7 +145,7 @@ impl Reader {
         tables::cluster(self.kv.as_ref())
     }
 
-    /// The cluster's feature level. See [`FEATURE_LEVEL`].
+    /// The cluster's feature level. See [`super::FEATURE_LEVEL`].
     pub fn feature_level(&self) -> Result<u32, KvError> {
         tables::feature_level(self.kv.as_ref())
     }

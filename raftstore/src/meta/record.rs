@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 use super::{Reader, keys, tables};
 use crate::kv::KvError;
 
-/// From this feature level on, nodes may propose [`super::Op::SetRecord`].
-pub const SHARED_RECORDS_LEVEL: u32 = 5;
-
 /// Longest value of a [`SharedRecord`].
 pub const SHARED_RECORD_BYTES_MAX: usize = 256 << 10;
 

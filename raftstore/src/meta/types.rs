@@ -16,79 +16,6 @@ pub type Ino = u64;
 /// The root directory's inode.
 pub const ROOT_INO: Ino = 1;
 
-/// The highest feature level that this program supports.
-///
-/// All nodes must change the state in the same way, also while they run different versions. So a change to
-/// what `apply` does with an entry takes effect only from a new level on. The leader raises the cluster's
-/// level once every node supports it.
-///
-/// - 1: limits for each log entry, and the operations from [`super::Op::SetFeatureLevel`] on.
-/// - 2: an operation changes at most 4,096 extents or locks, instead of 16,384.
-/// - 3: temporary nodes.
-/// - 4: the rules of each constant below that has this value.
-/// - 5: shared records.
-/// - 6: snapshots that copy nothing, and copies in steps.
-/// - 7 to 10: the rules of each constant below that has this value.
-pub const FEATURE_LEVEL: u32 = 10;
-
-/// From this feature level on, all nodes report their writes, and no daemon takes a replayed call for a real one.
-pub const REPLAYS_LEVEL: u32 = 10;
-
-/// From this feature level on, a file can begin without a name, and get one later.
-pub const UNNAMED_FILES_LEVEL: u32 = 10;
-
-/// From this feature level on, a large directory becomes a project in steps.
-pub const ADOPTIONS_LEVEL: u32 = 9;
-
-/// From this feature level on, all nodes report whose locks they want. So a slow node can keep its session.
-pub const SLOW_NODES_LEVEL: u32 = 9;
-
-/// From this feature level on, one operation can move bytes that several files or snapshots share.
-pub const RELOCATIONS_LEVEL: u32 = 8;
-
-/// From this feature level on, a snapshot keeps no row that repeats the next version, and none of a deleted file.
-pub(super) const MINIMAL_HISTORY_LEVEL: u32 = 8;
-
-/// From this feature level on, a step of a copy, of a removal or of a recount reads a limited number of rows.
-pub(super) const BOUNDED_WALKS_LEVEL: u32 = 8;
-
-/// From this feature level on, the state counts the bytes that are allocated and not written.
-pub(super) const RESERVATIONS_LEVEL: u32 = 8;
-
-/// From this feature level on, any node with room may stand in for a home of a chunk.
-pub const STAND_INS_LEVEL: u32 = 7;
-
-/// From this feature level on, programs can change a file of a removed volume while it has a name.
-pub const SURVIVING_FILES_LEVEL: u32 = 7;
-
-/// From this feature level on, the state lists each name that a project has for a file of another project.
-pub const FOREIGN_NAMES_LEVEL: u32 = 7;
-
-/// From this feature level on, each leader records the id from which a node has rejoined.
-pub const RECORDED_REJOINS_LEVEL: u32 = 7;
-
-/// From this feature level on, no node deletes a backup because its id in the repository has changed.
-pub const CHANGED_IDS_LEVEL: u32 = 7;
-
-/// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
-/// [`super::VolumeOp::BeginCopy`] on.
-pub const SAVED_ROWS_LEVEL: u32 = 6;
-
-/// From this feature level on, the leader may propose a [`super::JoinOp`].
-pub const JOIN_OPS_LEVEL: u32 = 4;
-
-/// From this feature level on, names and extents count for the size of their project.
-pub const CHARGED_ROWS_LEVEL: u32 = 4;
-
-/// From this feature level on, a directory that existed before its volume stays when the volume is removed.
-pub const KEPT_DIRECTORIES_LEVEL: u32 = 4;
-
-/// From this feature level on, the directories above a volume cannot be renamed.
-pub const FIXED_VOLUME_PATHS_LEVEL: u32 = 4;
-
-/// From this feature level on, a node whose device has failed may add a [temporary node](NodeInfo::owner).
-pub const TEMPORARY_NODES_LEVEL: u32 = 3;
-
 /// The name of a temporary node is the name of its owner, and this. No other name may contain a plus sign.
 const TEMPORARY_SUFFIX: &str = "+temporary";
 
@@ -321,9 +248,6 @@ pub enum LockKind {
     /// A node runs the file as a program. Always shared, and only from [`EXECUTION_LOCKS_LEVEL`] on.
     Execution,
 }
-
-/// From this feature level on, all nodes can decode [`LockKind::Execution`].
-pub const EXECUTION_LOCKS_LEVEL: u32 = 4;
 
 /// The holder of a lock. The kernel's token is unique on one node while the session lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

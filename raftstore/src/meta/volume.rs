@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::levels::SURVIVING_FILES_LEVEL;
 use super::types::*;
 use crate::clock::Timestamp;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raftstore::meta::{FEATURE_LEVEL, STAND_INS_LEVEL};
+use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -16,10 +16,6 @@ use crate::{admin, os, trace};
 
 const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
-/// The feature level of the last release.
-const RELEASED_LEVEL: u32 = 6;
-/// From this feature level on, a node can be without data.
-const DATA_ROLES_LEVEL: u32 = 10;
 /// The cluster refuses a command that leaves fewer nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
 const SCRUB_TIME_MAX: Duration = Duration::from_secs(600);
@@ -53,7 +49,9 @@ impl Cluster {
     pub fn found(rng: &mut StdRng, nodes: Option<u8>, without_data: Option<u8>) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
-            RELEASED_LEVEL
+            // An administrator may also skip a release.
+            let [.., (_, older), (_, previous)] = RELEASES;
+            *[previous, previous, older].choose(rng).unwrap()
         } else {
             FEATURE_LEVEL
         };

@@ -3,12 +3,14 @@
 pub(crate) mod old_stores;
 
 use std::fs;
+use std::mem::discriminant;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Node, Options, brief_or_full, sh};
+use bramble_tests::{Cluster, Node, Options, brief_or_full, run, sh, try_run, wait_for_ok};
+use serde_json::Value;
 
 use super::successors::Tenant;
 
@@ -95,10 +97,9 @@ fn run_volume_command(node: &Node, command: &str) {
 /// Runs each volume command on `administrator`, on files that all nodes have written.
 fn check_volume_commands(nodes: &[Node], administrator: &Node, name: &str) {
     let volume = |command: &str| run_volume_command(administrator, &command.replace("NAME", name));
-    // Each script ends with a commit, because a node of 7ec512a can lose changes that a volume command overtakes.
     let on_all = |script: &str| {
         for node in nodes {
-            sh(&node.mount, &format!("{}; sync .", script.replace("NAME", name)));
+            sh(&node.mount, &script.replace("NAME", name));
         }
     };
     volume("create NAME-new --size 5M");
@@ -124,6 +125,51 @@ fn check_volume_commands(nodes: &[Node], administrator: &Node, name: &str) {
         volume(&format!("rm {removed}"));
     }
     on_all("test ! -e NAME/site; test ! -e volumes/NAME-clone");
+}
+
+/// Checks that `new` has each field of `old`, with the same type. Optional values and lists differ between nodes.
+fn assert_keeps_fields(old: &Value, new: &Value, at: &str) {
+    match (old, new) {
+        (Value::Null, _) | (_, Value::Null) => {}
+        (Value::Object(old), Value::Object(new)) => {
+            for (name, value) in old {
+                let at = format!("{at}/{name}");
+                assert_keeps_fields(value, new.get(name).expect(&at), &at);
+            }
+        }
+        (Value::Array(old), Value::Array(new)) => {
+            for (old, new) in old.iter().zip(new) {
+                assert_keeps_fields(old, new, at);
+            }
+        }
+        _ => assert_eq!(discriminant(old), discriminant(new), "{at}"),
+    }
+}
+
+/// Both releases judge the cluster alike, and each command line understands both daemons.
+fn check_mixed_status(new: &Node, old: &Node) {
+    let [of_old, of_new] = [old, new].map(|node| {
+        wait_for_ok("only the versions to differ", PATIENCE, || {
+            let status = node.status().0;
+            let mut findings = status["findings"].as_array().unwrap().iter();
+            let is_calm =
+                findings.all(|finding| finding["name"] == "version_differs") && status["nodes_may_fail"] == 1;
+            if is_calm {
+                Ok(status)
+            } else {
+                Err(status["findings"].to_string())
+            }
+        })
+    });
+    assert_keeps_fields(&of_old, &of_new, "");
+    for (program, node) in [(previous_program(), new), (bramble(), old)] {
+        let store = node.store.to_str().unwrap();
+        let said = describe(&try_run(&program, ["status", "--store", store]));
+        assert!(said.contains("runs version"), "{said}");
+        for command in ["df", "events", "volume ls", "drain --undo"] {
+            run(&program, command.split(' ').chain(["--store", store]));
+        }
+    }
 }
 
 #[test]
@@ -164,8 +210,7 @@ fn nodes_of_two_releases_work_together() {
         }
         installed.install(&bramble());
         if index < 2 {
-            let refusal = node.cli(&["node", "set", "node3", "--data", "none"]).stderr;
-            assert!(String::from_utf8_lossy(&refusal).contains("once all nodes run this version"));
+            check_mixed_status(node, &nodes[2]);
         }
         super::sqlite_wal::check_second_node_waits(
             &nodes[(index + 1) % 3],

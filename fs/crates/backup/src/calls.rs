@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::results::{BackupResults, BackupTask, RunClaim, RunEvent};
 use super::settings::BackupSettings;
 
-/// From this feature level on, each node saves the files outside of volumes, and knows the rule `yearly`.
-pub const WHOLE_TREE_LEVEL: u32 = 9;
 /// Marks a volume that a restore is filling. No run saves it.
 pub(super) const RESTORING_LABEL: &str = "bramble.restoring";
 

@@ -17,7 +17,7 @@ mod status;
 mod tests;
 mod worker_process;
 
-pub use self::calls::{BackupCall, BackupOverview, WHOLE_TREE_LEVEL};
+pub use self::calls::{BackupCall, BackupOverview};
 pub use self::outside::{OUTSIDE_NAME, shown_backup_name};
 pub use self::results::{BackupTask, ByteProgress, RunClaim};
 pub use self::retention::BackupRetention;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
 use raftstore::clock::Clock;
-use raftstore::meta::{MetaStore, SharedRecord, Volume};
+use raftstore::meta::{MetaStore, SharedRecord, Volume, WHOLE_TREE_LEVEL};
 
-use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition, WHOLE_TREE_LEVEL};
+use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
 use super::outside::{self, OUTSIDE_NAME};
 use super::results::{BackupResults, BackupTask};
 use super::settings::BackupSettings;

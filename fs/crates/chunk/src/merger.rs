@@ -12,7 +12,9 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use raftstore::kv::KvError;
-use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, Extent, FileMerge, Ino, Merge, MetaError, Op, Source};
+use raftstore::meta::{
+    CHUNK_BYTES_MAX, ChunkId, Extent, FileMerge, Ino, Merge, MetaError, Op, SHARED_CHUNKS_LEVEL, Source,
+};
 
 use super::ids::ChunkNamer;
 use super::rate_limit::Budget;
@@ -26,8 +28,6 @@ const RUN_EXTENTS_MAX: usize = 2048;
 /// The rate limit counts at least this many bytes for a chunk, since even a small one costs a sync on three
 /// nodes and a log entry.
 pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
-/// Feature level from which on files may share a merged chunk.
-pub(super) const SHARED_CHUNKS_LEVEL: u32 = 1;
 /// Files that are merged at the same time, so that their chunks share the replicas' syncs.
 const FILES_AT_A_TIME: usize = 8;
 

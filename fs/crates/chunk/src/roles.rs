@@ -7,8 +7,6 @@ use std::collections::BTreeSet;
 use raftstore::kv::KvError;
 use raftstore::meta::{NodeId, Op, Reader, SharedRecord};
 
-/// From this feature level on, every leader knows nodes without data.
-pub const DATA_ROLES_LEVEL: u32 = 10;
 /// A cluster that has nodes without data needs this many others.
 pub const DATA_NODES_MIN: usize = 2;
 

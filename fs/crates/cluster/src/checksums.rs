@@ -13,7 +13,7 @@ use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_proto::NodeReport;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::meta::{MetaStore, NodeId, Op};
+use raftstore::meta::{CHECKPOINT_LEVEL, MetaStore, NodeId, Op};
 use raftstore::state_machine::{Checkpoints, StateSum};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -21,8 +21,6 @@ use tokio::time::Instant;
 use super::leader::leadership::Leadership;
 use super::session::SessionKeeper;
 
-/// From this feature level on, every node supports checkpoints.
-const CHECKPOINT_LEVEL: u32 = 1;
 /// Time between two checkpoints of one leader.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// A leader proposes a checkpoint after this time even if the log was not cut. Only a checkpoint finds damage

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backup::client::BackupDaemon as _;
-use bramble_backup::{
-    BackupCall, BackupOverview, BackupTask, OUTSIDE_NAME, WHOLE_TREE_LEVEL, shown_backup_name,
-};
+use bramble_backup::{BackupCall, BackupOverview, BackupTask, OUTSIDE_NAME, shown_backup_name};
 use bramble_base::human::progress::ProgressMeter;
 use raftstore::clock::SystemClock;
+use raftstore::meta::WHOLE_TREE_LEVEL;
 
 use super::LocalDaemon;
 use super::target::explain_outside;

@@ -4,12 +4,10 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
 
 use bramble_backup::client::{self, BackupDaemon as _, BackupError, FoundBackups, RepositoryOrigin};
-use bramble_backup::{
-    BackupCall, BackupOverview, BackupRetention, BackupSettings, WHOLE_TREE_LEVEL, parse_time_of_day,
-};
+use bramble_backup::{BackupCall, BackupOverview, BackupRetention, BackupSettings, parse_time_of_day};
 use bramble_base::human::{DAY_S, calendar, parse};
 use clap::Args;
-use raftstore::meta::VOLUMES_DIRECTORY;
+use raftstore::meta::{VOLUMES_DIRECTORY, WHOLE_TREE_LEVEL};
 
 use super::LocalDaemon;
 use super::access::AccessArgs;

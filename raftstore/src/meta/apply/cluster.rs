@@ -2,6 +2,7 @@
 
 use crate::meta::history::{NEEDLESS_ROWS_SWEEP, RESERVATIONS_SWEEP, SweepKind};
 use crate::meta::keys::{self, Counter};
+use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::{Event, MetaError, NO_PROJECT, Refusal, Reply, tables, value};
 
@@ -125,7 +126,7 @@ pub(super) fn expire_token(step: &mut Step<'_, '_>, hash: &[u8; 32]) -> Result<R
 
 pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<Reply, Fail> {
     let old = tables::feature_level(step.txn)?;
-    if old < 1 && level >= 1 {
+    if old < ENTRY_LIMITS_LEVEL && level >= ENTRY_LIMITS_LEVEL {
         // From now on, the attributes and link targets of new inodes count for their projects.
         let next = tables::counter(step.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
         let key = keys::counter(Counter::FirstCharged);

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::meta::keys::{self, Counter};
+use crate::meta::levels::*;
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::types::*;
 use crate::meta::{Event, NewInode, RESERVED_INODES_MAX, Refusal, Reply, value};

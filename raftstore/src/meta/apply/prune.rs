@@ -1,6 +1,7 @@
 //! Removes directory trees whose top directory has lost its name. Each log entry removes a limited number of
 //! names.
 
+use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::{
     NO_PROJECT, PRUNE_ENTRIES_MAX, Project, ProjectKind, ProjectLimits, Reply, keys, tables, value,

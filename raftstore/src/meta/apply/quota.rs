@@ -1,6 +1,7 @@
 //! Quotas of directories, and the creation of projects.
 
 use crate::meta::keys::Counter;
+use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::{NO_PROJECT, Project, ProjectId, ProjectKind, ProjectLimits, Refusal, Reply, VolumeError};
 

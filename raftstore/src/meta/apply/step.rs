@@ -6,6 +6,7 @@ use crate::clock::Timestamp;
 use crate::kv::KvError;
 use crate::meta::history::{self, LIVE_INO_MAX};
 use crate::meta::keys::{self, Counter};
+use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::volume_tables::Recount;
 use crate::meta::{
@@ -106,12 +107,16 @@ impl Context {
 
     /// Whether log entries have limits. Nodes of earlier versions have none.
     pub(super) fn is_limited(&self) -> bool {
-        self.level >= 1
+        self.level >= ENTRY_LIMITS_LEVEL
     }
 
     /// Extents and locks that an operation may change if another log entry can continue it.
     pub(super) fn budget(&self) -> usize {
-        if self.level >= 2 { BUDGET } else { OLD_BUDGET }
+        if self.level >= SMALL_BUDGET_LEVEL {
+            BUDGET
+        } else {
+            OLD_BUDGET
+        }
     }
 }
 
@@ -442,7 +447,7 @@ const AHEAD_MAX_S: i64 = 24 * 60 * 60;
 /// The later one of a stored time and the time of a change. Ignores a stored time from a wrong clock.
 fn later_of(level: u32, stored: Timestamp, change: Timestamp) -> Timestamp {
     let is_wrong = stored.sec.saturating_sub(change.sec) > AHEAD_MAX_S;
-    if level >= 1 && is_wrong {
+    if level >= WRONG_TIMES_LEVEL && is_wrong {
         return change;
     }
     stored.max(change)

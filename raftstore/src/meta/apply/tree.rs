@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::kv::{Pair, Scan, prefix_range};
 use crate::meta::keys::{self, Counter};
+use crate::meta::levels::*;
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::types::*;
 use crate::meta::{

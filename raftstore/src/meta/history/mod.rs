@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::keys::{self, Table};
+use super::levels::SAVED_ROWS_LEVEL;
 use super::tables::{self, get, prefixed};
 use super::types::*;
 use super::volume::*;

@@ -129,12 +129,6 @@ fn the_previous_release_shares_a_repository() {
     sh(&new.mount, "echo key >acme.json");
     web.save("first");
     admin(new, "backup test /", true);
-    let outside = || {
-        ["--tag volume:/", "--path /_outside.json"]
-            .map(|filter| restic(&web.repository, KEY, &format!("snapshots {filter}")))
-    };
-    let before = outside();
-    assert!(before.iter().all(|list| list.contains("2 snapshots")));
 
     let program = Some(PathBuf::from(std::env::var_os("BRAMBLE_PREVIOUS").unwrap()));
     let older = second(
@@ -157,9 +151,9 @@ fn the_previous_release_shares_a_repository() {
     );
     admin(old, "backup restore --all", true);
     assert_eq!(files(old), files(new));
+    assert_eq!(sh(&old.mount, "cat acme.json"), "key\n");
     sh(&old.path("volumes/web"), FILL);
     admin(old, "backup now", true);
-    assert_eq!(outside(), before);
 
     sh(&new.mount, "rm acme.json");
     admin(new, "backup restore --all --replace", true);

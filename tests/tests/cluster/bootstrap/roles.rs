@@ -195,7 +195,7 @@ fn swarm_follows_the_votes() {
 
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
-fn older_nodes_admit_only_nodes_with_data() {
+fn older_nodes_admit_a_newer_witness() {
     let program = Some(std::env::var_os("BRAMBLE_PREVIOUS").unwrap().into());
     let cluster = Cluster::own(
         "old_join",
@@ -216,8 +216,7 @@ fn older_nodes_admit_only_nodes_with_data() {
     );
     assert_says(
         &node.cli(&words(&format!("{join} --data none"))),
-        false,
-        "upgrade the others first",
+        true,
+        "joined the cluster",
     );
-    assert_says(&node.cli(&words(&join)), true, "joined the cluster");
 }

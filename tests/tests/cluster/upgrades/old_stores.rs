@@ -173,12 +173,21 @@ fn stores_of_4cc762f_open_whole() {
     open_all_at_once("4cc762f");
 }
 
-#[test]
-fn stores_of_7ec512a_open_whole() {
-    let cluster = open_all_at_once("7ec512a");
+fn open_with_clone_and_quota(sample: &str) {
+    let cluster = open_all_at_once(sample);
     for name in ["saved", "logged"] {
         check_clone_and_quota(&cluster, name);
     }
+}
+
+#[test]
+fn stores_of_7ec512a_open_whole() {
+    open_with_clone_and_quota("7ec512a");
+}
+
+#[test]
+fn stores_of_f1d4d27_open_whole() {
+    open_with_clone_and_quota("f1d4d27");
 }
 
 #[test]

@@ -4,13 +4,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bramble_data_dir::token::hex;
-use raftstore::meta::CHANGED_IDS_LEVEL;
+use raftstore::meta::{CHANGED_IDS_LEVEL, WHOLE_TREE_LEVEL};
 use rand::TryRngCore as _;
 
 use super::catalog::BackupCatalog;
 use super::error::BackupError;
 use super::repository::ResticRepository;
-use crate::calls::{BackupOverview, WHOLE_TREE_LEVEL};
+use crate::calls::BackupOverview;
 use crate::retention::BackupRetention;
 use crate::settings::{BackupPolicy, BackupSettings};
 

@@ -11,11 +11,13 @@ use bramble_backend::BackendError;
 use bramble_base::task;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
-use raftstore::meta::{ChunkId, FileMerge, Merge, NodeId, Op, RELOCATIONS_LEVEL, Relocation};
+use raftstore::meta::{
+    ChunkId, FileMerge, Merge, NodeId, Op, RELOCATIONS_LEVEL, Relocation, SHARED_CHUNKS_LEVEL,
+};
 use tokio::time::Instant;
 
 use self::plan::{OP_EXTENTS_MAX, Survivor};
-use crate::merger::{CHUNK_COST_BYTES, Merger, SHARED_CHUNKS_LEVEL, blocking};
+use crate::merger::{CHUNK_COST_BYTES, Merger, blocking};
 use crate::rate_limit::Budget;
 use crate::store::{ChunkOrigin, Shortage};
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use raftstore::kv::KvError;
-use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation};
+use raftstore::meta::{
+    CHUNK_BYTES_MAX, ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation, SHARED_CHUNKS_LEVEL,
+};
 
 use super::CleaningNeed;
-use crate::merger::SHARED_CHUNKS_LEVEL;
 use crate::replicator::ChunkReplicator;
 
 /// A plan reads all extents of its files. So it moves one part in this many of the store, and a large file is read as

@@ -1,9 +1,9 @@
 //! Forecasts and checks the changes that move data: joins, removals, and the setting `--data`.
 
 use bramble_base::human::human_bytes;
-use bramble_chunk::roles::{self, DATA_NODES_MIN, DATA_ROLES_LEVEL};
+use bramble_chunk::roles::{self, DATA_NODES_MIN};
 use bramble_proto::{ForecastRequest, ForecastResponse, NodeChange, SetNodeDataRequest, SetNodeDataResponse};
-use raftstore::meta::NodeInfo;
+use raftstore::meta::{DATA_ROLES_LEVEL, NodeInfo};
 
 use super::{ClusterService, find_node};
 use crate::client::wire::WireError;
