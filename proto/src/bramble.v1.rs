@@ -342,6 +342,9 @@ pub struct StatusDetails {
     pub space: bool,
     #[prost(bool, tag = "4")]
     pub events: bool,
+    /// Makes the node ask its Docker again, and not only at the next interval.
+    #[prost(bool, tag = "5")]
+    pub docker: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VitalsRequest {
@@ -438,6 +441,25 @@ pub struct VolumeContainersResponse {
     /// Names of the other containers.
     #[prost(string, repeated, tag = "2")]
     pub stopped: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PathUsersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PathUsersResponse {
+    /// A list of `PathUser`. It is empty on a machine without Docker.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
+    /// The callee's mount point.
+    #[prost(string, tag = "2")]
+    pub mount: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VirtualAddressRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VirtualAddressResponse {
+    /// The file vip.json of the callee's store; empty if there is none.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {
@@ -656,7 +678,7 @@ pub struct Member {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeRequest {
-    #[prost(oneof = "volume_request::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "volume_request::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub action: ::core::option::Option<volume_request::Action>,
 }
 /// Nested message and enum types in `VolumeRequest`.
@@ -679,6 +701,10 @@ pub mod volume_request {
         Quota(super::QuotaSet),
         #[prost(message, tag = "8")]
         CheckUnused(super::VolumeCheckUnused),
+        #[prost(message, tag = "9")]
+        Survey(super::DirectorySurvey),
+        #[prost(message, tag = "10")]
+        TopDirectories(super::TopDirectoryList),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -686,6 +712,20 @@ pub struct VolumeResponse {
     /// The output of the command line with --json; empty if there is none.
     #[prost(string, tag = "1")]
     pub json: ::prost::alloc::string::String,
+}
+/// Counts the files of a directory, and says whether it can become a volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DirectorySurvey {
+    /// Relative to the mount point.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+}
+/// Lists the top directories that have files outside of volumes. Needs no quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopDirectoryList {
+    /// Whether to count all their files, however long that takes.
+    #[prost(bool, tag = "1")]
+    pub complete: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeCreate {
@@ -3539,6 +3579,57 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Cluster", "Vitals"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the containers, services and local volumes on the callee's machine with their paths. Programs below feature
+        /// level 11 support neither this call nor the next.
+        pub async fn path_users(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PathUsersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PathUsersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/PathUsers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "PathUsers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the callee's settings of the virtual address, for a node that inherits them.
+        pub async fn virtual_address(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VirtualAddressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VirtualAddressResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Cluster/VirtualAddress",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Cluster", "VirtualAddress"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3677,6 +3768,23 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::VitalsRequest>,
         ) -> std::result::Result<tonic::Response<super::VitalsResponse>, tonic::Status>;
+        /// Lists the containers, services and local volumes on the callee's machine with their paths. Programs below feature
+        /// level 11 support neither this call nor the next.
+        async fn path_users(
+            &self,
+            request: tonic::Request<super::PathUsersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PathUsersResponse>,
+            tonic::Status,
+        >;
+        /// Returns the callee's settings of the virtual address, for a node that inherits them.
+        async fn virtual_address(
+            &self,
+            request: tonic::Request<super::VirtualAddressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VirtualAddressResponse>,
+            tonic::Status,
+        >;
     }
     /// Joining and leaving.
     #[derive(Debug)]
@@ -4448,6 +4556,94 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VitalsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Cluster/PathUsers" => {
+                    #[allow(non_camel_case_types)]
+                    struct PathUsersSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::PathUsersRequest>
+                    for PathUsersSvc<T> {
+                        type Response = super::PathUsersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PathUsersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::path_users(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PathUsersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Cluster/VirtualAddress" => {
+                    #[allow(non_camel_case_types)]
+                    struct VirtualAddressSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::VirtualAddressRequest>
+                    for VirtualAddressSvc<T> {
+                        type Response = super::VirtualAddressResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VirtualAddressRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::virtual_address(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VirtualAddressSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -193,6 +193,54 @@ groups:
         annotations:
           summary: "ext4 has recorded errors on the device of {{ $labels.subject }}"
           description: "Run `bramble status`. The device may be failing."
+      - alert: BrambleDockerDown
+        expr: max by (job, subject) (bramble_finding{name="docker_down"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Docker does not work on {{ $labels.subject }}"
+          description: "Run `systemctl restart docker` there."
+      - alert: BrambleSwarmDown
+        expr: max by (job) (bramble_finding{name="swarm_down"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "No manager of Swarm works"
+          description: "Docker must run on most managers."
+      - alert: BrambleSwarmDegraded
+        expr: max by (job) (bramble_finding{name="swarm_degraded"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Swarm lacks a machine or a manager"
+          description: "`bramble status` says what to do."
+      - alert: BrambleServiceDown
+        expr: max by (job, subject) (bramble_finding{name="service_down"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A service with files on Bramble lacks replicas"
+          description: "`bramble status` names it."
+      - alert: BrambleAddressDown
+        expr: max by (job) (bramble_finding{name="address_down"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The virtual address does not work"
+          description: "`bramble status` says why."
+      - alert: BrambleKeepalivedDown
+        expr: max by (job, subject) (bramble_finding{name="keepalived_down"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} cannot take the virtual address"
+          description: "Run `bramble bootstrap --no-swarm` there."
+      - alert: BrambleBlackouts
+        expr: max by (job) (bramble_finding{name="blackouts"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes lose power together again and again"
+          description: "Check what they share: socket, power strip and power supply."
       # The last rules cover each finding that has no rule above, also one of a newer Bramble.
       - record: other:bramble_finding_urgency:max
         expr: |
@@ -202,6 +250,7 @@ groups:
             name!~"device_worn|files_damaged|files_not_saved|filesystem_errors|low_voltage|no_quorum|node_away",
             name!~"node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
             name!~"volume_shadowed",
+            name!~"address_down|blackouts|docker_down|keepalived_down|service_down|swarm_degraded|swarm_down",
           })
       - alert: BrambleOtherFinding
         expr: other:bramble_finding_urgency:max

@@ -146,6 +146,106 @@ zabbix_export:
               priority: HIGH
               description: '`bramble status` says how to keep one cluster.'
               manual_close: 'YES'
+        - uuid: '4c1a4b16207d470bad35327b24709dce'
+          name: 'Bramble: Finding swarm_down'
+          type: DEPENDENT
+          key: 'bramble.finding.swarm_down'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="swarm_down"}', function, count]
+          triggers:
+            - uuid: '9b5c7e638f7d4430bc80881e65b58fcd'
+              name: 'Bramble: No manager of Swarm works'
+              expression: 'min(/Bramble by HTTP/bramble.finding.swarm_down,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.swarm_down,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: HIGH
+              description: 'Docker must run on most managers.'
+              manual_close: 'YES'
+        - uuid: '36a684b9ee274f50b6e6fa83c9f289e1'
+          name: 'Bramble: Finding swarm_degraded'
+          type: DEPENDENT
+          key: 'bramble.finding.swarm_degraded'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="swarm_degraded"}', function, count]
+          triggers:
+            - uuid: '5dd9c8b80995405691f68f661ecffd28'
+              name: 'Bramble: Swarm lacks a machine or a manager'
+              expression: 'min(/Bramble by HTTP/bramble.finding.swarm_degraded,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.swarm_degraded,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: AVERAGE
+              description: '`bramble status` says what to do.'
+              manual_close: 'YES'
+        - uuid: 'fce585c070f04c3b9a89beba3e8b0d48'
+          name: 'Bramble: Finding service_down'
+          type: DEPENDENT
+          key: 'bramble.finding.service_down'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="service_down"}', function, count]
+          triggers:
+            - uuid: '92029ce0425b4421a85aa3aa4e038771'
+              name: 'Bramble: A service with files on Bramble lacks replicas'
+              expression: 'min(/Bramble by HTTP/bramble.finding.service_down,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.service_down,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: HIGH
+              description: '`bramble status` names it.'
+              manual_close: 'YES'
+        - uuid: 'f526b2db798941f59ab4fe24e41e31d4'
+          name: 'Bramble: Finding address_down'
+          type: DEPENDENT
+          key: 'bramble.finding.address_down'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="address_down"}', function, count]
+          triggers:
+            - uuid: '678935e81eec4e2d9cff122a9f9820e0'
+              name: 'Bramble: The virtual address does not work'
+              expression: 'min(/Bramble by HTTP/bramble.finding.address_down,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.address_down,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: HIGH
+              description: '`bramble status` says why.'
+              manual_close: 'YES'
+        - uuid: '04e05d49b4fe4a18a0f2051170f1bfe4'
+          name: 'Bramble: Finding blackouts'
+          type: DEPENDENT
+          key: 'bramble.finding.blackouts'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="blackouts"}', function, count]
+          triggers:
+            - uuid: '9d04283f0b70455baff349601bb94a6c'
+              name: 'Bramble: The nodes lose power together again and again'
+              expression: 'last(/Bramble by HTTP/bramble.finding.blackouts)>0'
+              tags: [{tag: scope, value: availability}]
+              priority: AVERAGE
+              description: 'Check what they share: socket, power strip and power supply.'
+              manual_close: 'YES'
         - uuid: '2b1932e8acdd454f8039778a08525487'
           name: 'Bramble: Finding snapshots_given_up'
           type: DEPENDENT
@@ -936,6 +1036,46 @@ zabbix_export:
                   parameters: ['bramble_device_used_bytes{node="{#NODE}",part="other_programs"}', value, '']
                   error_handler: DISCARD_VALUE
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+            - uuid: 'ef2c4196d67845a89f7c55f30e7ac1ca'
+              name: 'Node {#NODE}: Finding docker_down'
+              type: DEPENDENT
+              key: 'bramble.finding.docker_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="docker_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'baa4ad99836f40ef84ed68c48d497591'
+                  name: 'Bramble: Docker does not work on {#NODE}'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: 'Run `systemctl restart docker` there.'
+                  manual_close: 'YES'
+            - uuid: '9e07bc26a1964657a2efdb0501ca0c8d'
+              name: 'Node {#NODE}: Finding keepalived_down'
+              type: DEPENDENT
+              key: 'bramble.finding.keepalived_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="keepalived_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '91600353e064491aae67404a97ac3861'
+                  name: 'Bramble: {#NODE} cannot take the virtual address'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: 'Run `bramble bootstrap --no-swarm` there.'
+                  manual_close: 'YES'
             - uuid: '69b01cb7303e4adb9795210bba3f8f60'
               name: 'Node {#NODE}: Finding containers_cut_off'
               type: DEPENDENT
@@ -1275,7 +1415,9 @@ zabbix_export:
                     'clock_differs', 'containers_cut_off', 'damage_repeated', 'data_unreachable', 'device_failed',
                     'device_full', 'device_slow', 'device_worn', 'files_damaged', 'files_not_saved',
                     'filesystem_errors', 'low_voltage', 'no_quorum', 'node_away', 'node_unstable', 'not_mounted',
-                    'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed'
+                    'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed',
+                    'address_down', 'blackouts', 'docker_down', 'keepalived_down', 'service_down',
+                    'swarm_degraded', 'swarm_down'
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {
                     return covered.indexOf(sample.labels.name) < 0;

@@ -12,7 +12,7 @@ use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
 use crate::command::{CommandResult, admin};
 
-const UNIT: &str = "bramble.service";
+pub(super) const UNIT: &str = "bramble.service";
 /// Between two checks whether the node is healthy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough checks for a first start, which measures the device, and for an election.
@@ -135,7 +135,8 @@ pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> 
             _ => 0,
         };
         if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
-            return Err(format!("the daemon does not run: {log}"));
+            let why = MemoryDir::of(store).last_error().unwrap_or_else(|| log.into());
+            return Err(format!("the daemon does not run: {why}"));
         }
         // The message would tell the user to start a daemon that this command has just started.
         let is_starting = absent > 0 && how != StartMode::Other;

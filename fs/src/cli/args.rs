@@ -108,7 +108,7 @@ pub(super) enum Command {
     /// Show whether the cluster is healthy, and what to do if not.
     ///
     /// The answer begins with OK, LOOK or ACT. LOOK means that the files can be used, but a node needs
-    /// attention. ACT means that the files cannot be used, or soon cannot.
+    /// attention. ACT means that files or sites cannot be used, or soon cannot.
     ///
     /// The exit status is 0 for OK, 1 for LOOK, and 2 for ACT or if the daemon does not answer. With --json,
     /// it is 0 if the daemon answers, and 1 if not.

@@ -52,6 +52,7 @@ pub fn main() -> ExitCode {
     bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
     let matches = help::grouped(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    name_process(&cli.command);
     let (outcome, failure) = match cli.command {
         Command::Status {
             store,
@@ -71,6 +72,16 @@ pub fn main() -> ExitCode {
             failure
         }
     }
+}
+
+/// The daemon starts its helpers through /proc/self/exe, so `top` would call them `exe`.
+fn name_process(command: &Command) {
+    let name = match command {
+        Command::ProbeMount { .. } | Command::ProbeWrite { .. } => c"bramble-check",
+        Command::BackupWorker { .. } => c"bramble-backup",
+        _ => return,
+    };
+    let _ = rustix::thread::set_name(name);
 }
 
 fn dispatch(command: Command) -> CommandResult {

@@ -8,7 +8,8 @@ use bramble_daemon::offline::set_address::{self, ChangedAddress};
 use bramble_daemon::process::variables;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::layout::{Identity, Layout, StoreError};
-use bramble_data_dir::memory_dir::served_layout;
+use bramble_data_dir::memory_dir::{MemoryDir, served_layout};
+use bramble_data_dir::move_gate::MoveGate;
 use bramble_proto::{
     ForecastRequest, KeepNodeRequest, NodeChange, ReloadAddressesRequest, RemoveNodeRequest, ScrubRequest,
     SetNodeDataRequest,
@@ -18,7 +19,8 @@ use raftstore::disk::RealDisk;
 use tokio::time::Instant;
 
 use crate::command::admin::{
-    TIMEOUT, ask, ask_within, explained_health, fetch_status, is_healthy, new_token, parsed_status,
+    TIMEOUT, ask, ask_within, detailed_status, explained_health, fetch_status, fresh_docker, is_healthy,
+    new_token, parsed_status,
 };
 use crate::command::daemon_error::DaemonError;
 use crate::command::new_node::DataRole;
@@ -29,13 +31,13 @@ use crate::command::{CommandResult, text};
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
-    println!("{}", fetch_status(store)?);
+    println!("{}", fetch_status(store, fresh_docker())?);
     Ok(())
 }
 
 /// Prints the state of the cluster, and returns how urgently it needs attention.
 pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency, String> {
-    let status = parsed_status(store)?;
+    let status = detailed_status(store, fresh_docker())?;
     if verbose {
         print!("{}\n{}", status.headline(), status.to_text());
     } else {
@@ -186,7 +188,9 @@ pub(super) fn wait_limit(given: Option<Duration>) -> Duration {
 pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
     let identity = served_layout(store).identity();
     let exists = identity.try_exists();
-    if !exists.map_err(|error| StoreError::io(&identity, error).to_string())? {
+    if !exists.map_err(|error| StoreError::io(&identity, error).to_string())?
+        && MoveGate::check(&MemoryDir::of(store)).is_ok()
+    {
         println!("there is no store at {}: nothing to wait for", store.display());
         return Ok(());
     }

@@ -16,7 +16,7 @@ use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 
 use crate::command::runtime::Runtime;
-use crate::command::store_arg::store_option;
+use crate::command::store_arg::{DEFAULT_STORE, store_option};
 use crate::command::{CommandResult, text};
 
 /// The word that the administrator types to confirm.
@@ -88,7 +88,28 @@ fn confirmed() -> Result<bool, String> {
     Ok(line.trim() == CONFIRMATION)
 }
 
+/// Takes the path of a store, or that of the card or the disk that has it.
+fn find_store(given: &Path) -> Result<PathBuf, String> {
+    let mut usual = Path::new(DEFAULT_STORE).components();
+    let mut places = vec![given.to_owned()];
+    while usual.next().is_some() {
+        places.push(given.join(&usual));
+    }
+    // Any other error is reported when the store is opened.
+    let found = places
+        .into_iter()
+        .find(|place| !matches!(place.join("identity").try_exists(), Ok(false)));
+    found.ok_or_else(|| {
+        format!(
+            "there is no store at {0}. A store is the directory with the file `identity`: \
+             `find {0} -name identity` looks for it. On a Pi's card, it is in the second partition",
+            given.display()
+        )
+    })
+}
+
 pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapshots: bool) -> CommandResult {
+    let path = &find_store(path)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let store = Store::open_read_only(Arc::clone(&disk), path).map_err(text)?;
     let at_target = |error| format!("{}: {error}", target.display());
@@ -112,6 +133,7 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
         .block_on(ClosedStore::open_read_only(store, &scratch.0))
         .map_err(text)?;
     for other in chunks_from {
+        let other = &find_store(other)?;
         if other.canonicalize().ok() == path.canonicalize().ok() {
             return Err("--chunks-from needs the store of another node than --store".into());
         }

@@ -7,14 +7,17 @@ use std::time::Duration;
 use bramble_base::human::DAY_S;
 use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
-use bramble_data_dir::memory_dir::served_layout;
+use bramble_data_dir::memory_dir::{MemoryDir, served_layout};
+use bramble_data_dir::move_gate::MoveGate;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{
     CommitChangesRequest, CreateTokenRequest, DrainRequest, HealthRequest, StatusDetails, StatusRequest,
+    VolumeRequest,
 };
 use bramble_status::Status;
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
@@ -39,8 +42,12 @@ const SILENCE_MAX: Duration = Duration::from_millis(400);
 /// The limit for a request about volumes.
 pub(crate) fn volume_timeout(action: &Action) -> Duration {
     match action {
-        // These copy a tree, or adopt an existing directory.
-        Action::Create(_) | Action::Restore(_) | Action::Quota(_) => TREE_TIMEOUT,
+        // These copy, adopt or count a tree.
+        Action::Create(_)
+        | Action::Restore(_)
+        | Action::Quota(_)
+        | Action::Survey(_)
+        | Action::TopDirectories(_) => TREE_TIMEOUT,
         Action::Remove(_)
         | Action::List(_)
         | Action::Set(_)
@@ -89,7 +96,7 @@ async fn announce_outage(store: &Path) -> Infallible {
 
 /// The first sentence of `bramble status`, if the majority is missing.
 async fn outage(store: &Path) -> Option<String> {
-    let status = parse_status(&ask_within(store, HEALTH_TIMEOUT, status_json).await.ok()?).ok()?;
+    let status: Status = parse_answer(&ask_within(store, HEALTH_TIMEOUT, status_json).await.ok()?).ok()?;
     // The error of a failed journal says more.
     if status.cluster.quorum || status.journal.poisoned.is_some() {
         return None;
@@ -100,6 +107,7 @@ async fn outage(store: &Path) -> Option<String> {
 /// Connects to the daemon of `store`. Separate from the generic functions that use it, because the compiler
 /// would otherwise copy the whole HTTP/2 client for each of them.
 async fn connect(store: &Path) -> Result<AdminClient<Channel>, DaemonError> {
+    MoveGate::check(&MemoryDir::of(store))?;
     let layout = served_layout(store);
     Identity::load(&layout)?;
     let socket = layout.control_socket();
@@ -117,9 +125,15 @@ async fn connect(store: &Path) -> Result<AdminClient<Channel>, DaemonError> {
             store if store == Path::new(DEFAULT_STORE) => "systemctl start bramble".to_owned(),
             store => format!("bramble run{}", store_option(store)),
         };
+        let advice = match MemoryDir::of(store).last_error() {
+            Some(error) => {
+                format!("the last one has failed: {error}\nCorrect that, and start it with `{start_command}`")
+            }
+            None => format!("start it with `{start_command}`"),
+        };
         DaemonError::NotRunning {
             store: store.to_owned(),
-            start_command,
+            advice,
         }
     })?;
     Ok(AdminClient::new(channel))
@@ -147,31 +161,54 @@ async fn status_json(mut client: AdminClient<Channel>) -> Result<String, tonic::
     Ok(client.status(StatusRequest::default()).await?.into_inner().json)
 }
 
-pub(crate) fn fetch_status(store: &Path) -> Result<String, String> {
-    Ok(Runtime::new()?.block_on(ask_within(store, TIMEOUT, status_json))?)
+pub(crate) fn fetch_status(store: &Path, details: StatusDetails) -> Result<String, String> {
+    let request = StatusRequest {
+        details: Some(details),
+    };
+    let answer = ask_within(store, TIMEOUT, async |mut client| client.status(request).await);
+    Ok(Runtime::new()?.block_on(answer)?.into_inner().json)
 }
 
-fn parse_status(json: &str) -> Result<Status, String> {
+/// For a status that shows what the administrator has just done to Docker or to the virtual address.
+pub(crate) fn fresh_docker() -> StatusDetails {
+    StatusDetails {
+        docker: true,
+        ..StatusDetails::default()
+    }
+}
+
+pub(crate) async fn send_volume_action(
+    mut client: AdminClient<Channel>,
+    action: Action,
+) -> Result<String, tonic::Status> {
+    let request = VolumeRequest { action: Some(action) };
+    Ok(client.volume(request).await?.into_inner().json)
+}
+
+pub(crate) fn parse_answer<T: DeserializeOwned>(json: &str) -> Result<T, String> {
     serde_json::from_str(json).map_err(|error| {
         format!("the daemon has another version than this command: {error}. Restart the daemon")
     })
 }
 
 pub(crate) fn parsed_status(store: &Path) -> Result<Status, String> {
-    parse_status(&fetch_status(store)?)
+    detailed_status(store, StatusDetails::default())
+}
+
+/// For a command that an older daemon cannot serve.
+pub(crate) fn status_of_this_version(store: &Path) -> Result<Status, String> {
+    let status = Some(parsed_status(store)?).filter(|status| status.version == env!("CARGO_PKG_VERSION"));
+    status
+        .ok_or_else(|| "the daemon has another version than this command: run `bramble upgrade` first".into())
 }
 
 pub(crate) fn detailed_status(store: &Path, details: StatusDetails) -> Result<Status, String> {
-    let request = StatusRequest {
-        details: Some(details),
-    };
-    let answer = ask_within(store, TIMEOUT, async |mut client| client.status(request).await);
-    parse_status(&Runtime::new()?.block_on(answer)?.into_inner().json)
+    parse_answer(&fetch_status(store, details)?)
 }
 
 /// Like [`parsed_status`], for asynchronous code.
 pub(crate) async fn status_within(store: &Path) -> Result<Status, String> {
-    parse_status(&ask_within(store, TIMEOUT, status_json).await?)
+    parse_answer(&ask_within(store, TIMEOUT, status_json).await?)
 }
 
 /// Like [`create_token`], for synchronous code.

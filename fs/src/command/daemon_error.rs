@@ -11,8 +11,8 @@ use bramble_proto::HealthResponse;
 pub(crate) enum DaemonError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("no daemon is running for the store {store}: start it with `{start_command}`")]
-    NotRunning { store: PathBuf, start_command: String },
+    #[error("no daemon is running for the store {store}: {advice}")]
+    NotRunning { store: PathBuf, advice: String },
     #[error("the daemon for the store {store} did not answer within {limit_s} s")]
     TimedOut { store: PathBuf, limit_s: u64 },
     #[error(transparent)]

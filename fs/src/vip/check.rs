@@ -11,7 +11,8 @@ use std::time::Duration;
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::memory_dir::{RUN_DIR, create_run_dir};
-use bramble_swarm::{is_service_stopped, pid_file};
+use bramble_status::host::runs_keepalived;
+use bramble_swarm::{DEFAULT_SOCKET, DockerError, DockerSocket, is_service_stopped};
 use clap::Args;
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::disk::RealDisk;
@@ -19,7 +20,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 
 use super::paths::keepalived_path;
@@ -36,7 +37,6 @@ const LOCK_LIMIT: Duration = Duration::from_millis(500);
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 /// Between two writes. Not every check writes, because each synced write wears the SD cards of all nodes.
 const WRITE_EVERY: Duration = Duration::from_secs(20);
-const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// Docker is installed if one of these files exists.
 const DOCKER_DAEMONS: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
 
@@ -75,7 +75,7 @@ impl DockerArgs {
         match &self.docker_socket {
             _ if self.no_docker => None,
             Some(socket) => Some(socket.clone()),
-            None if installed() || Path::new(DOCKER_SOCKET).exists() => Some(DOCKER_SOCKET.into()),
+            None if installed() || Path::new(DEFAULT_SOCKET).exists() => Some(DEFAULT_SOCKET.into()),
             None => None,
         }
     }
@@ -95,6 +95,13 @@ pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
         within("a write to the filesystem", begun + LIMIT, write(store)).await
     })?;
     println!("healthy");
+    // Scripts also run the check before they start keepalived, so this is no failure.
+    if !runs_keepalived() {
+        eprintln!(
+            "WARNING: keepalived does not run on this machine, so it cannot take the virtual address. `bramble status` says \
+             what to do"
+        );
+    }
     Ok(())
 }
 
@@ -109,27 +116,15 @@ async fn within(what: &str, end: Instant, check: impl Future<Output = CommandRes
 /// Sends Docker's own health request.
 async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
     let Some(socket) = socket else { return Ok(()) };
-    if !pid_file(&socket).exists() && is_service_stopped().await {
+    let docker = DockerSocket::new(&socket, true);
+    if !docker.is_running() && is_service_stopped().await {
         // A connection to systemd's socket would start Docker again.
         return Err("Docker is stopped".into());
     }
-    let ask = async {
-        let mut stream = tokio::net::UnixStream::connect(&socket).await?;
-        stream
-            .write_all(b"GET /_ping HTTP/1.0\r\nHost: docker\r\n\r\n")
-            .await?;
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await?;
-        std::io::Result::Ok(answer)
-    };
-    match ask.await {
-        Ok(answer) if answer.starts_with(b"HTTP/1.") && answer.ends_with(b" 200") => Ok(()),
-        Ok(answer) => Err(format!(
-            "Docker is not healthy: it answers {:?}",
-            String::from_utf8_lossy(&answer)
-        )),
-        Err(error) => Err(format!("Docker does not answer on {}: {error}", socket.display())),
-    }
+    docker.ping().await.map_err(|error| match error {
+        DockerError::Refused(answer) => format!("Docker is not healthy: it answers {answer:?}"),
+        error => error.to_string(),
+    })
 }
 
 /// Writes and syncs through the mount, unless a recent check did. Another process does it, so that this one
@@ -254,6 +249,7 @@ fn write_time(root: &OwnedFd, name: &str) -> rustix::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::AsyncWriteExt as _;
 
     #[test]
     fn a_directory_that_is_not_the_tree_is_never_written_to() {
@@ -288,8 +284,7 @@ mod tests {
             let listener = tokio::net::UnixListener::bind(&path).unwrap();
             let serve = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request = [0; 4];
-                stream.read_exact(&mut request).await.unwrap();
+                assert!(stream.read(&mut [0; 512]).await.unwrap() > 0);
                 stream.write_all(answer.as_bytes()).await.unwrap();
             };
             let (outcome, ()) = tokio::join!(ask_docker(Some(path)), serve);

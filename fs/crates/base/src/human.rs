@@ -60,6 +60,16 @@ pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) 
     text
 }
 
+/// Joins names for a sentence: `a, b and c`.
+#[must_use]
+pub fn human_list(names: impl IntoIterator<Item = impl ToString>) -> String {
+    let names: Vec<_> = names.into_iter().map(|name| name.to_string()).collect();
+    match names.as_slice() {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,10 +15,12 @@ mod remount;
 pub mod run;
 mod run_error;
 mod shutdown;
+mod store_move;
 mod temporary;
 mod upkeep;
 
 pub use self::node::swarm_host::parse_swarm_report;
+pub use self::upkeep::leftovers::is_set_aside;
 
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,6 @@ use bramble_data_dir::layout::Store;
 use bramble_docker::PluginSocket;
 use bramble_fuse as fuse;
 use bramble_status::web;
-use bramble_swarm::Docker;
 use raftstore::clock::SystemClock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -77,7 +76,7 @@ pub(super) async fn run(
         chunk_runtime: chunk_runtime.clone(),
         housekeeping_interval: housekeeping::INTERVAL,
         feature_level: process.feature_level,
-        docker: plugin.docker().map(|docker| Arc::new(docker) as Arc<dyn Docker>),
+        docker: plugin.docker().map(Arc::new),
         mount_log: Arc::clone(&log),
         program: Arc::clone(&program),
         earlier: predecessor.as_ref().map(|predecessor| EarlierMount {
@@ -100,6 +99,7 @@ pub(super) async fn run(
         request = signals.next() => return Ok(DaemonEnd::decide(signalled(request), stage)),
     };
     drop(keep_alives);
+    device.memory().clear_last_error();
     if let Err(error) = PidFile::write(&layout) {
         tracing::warn!(%error, "cannot write the pid file");
     }

@@ -168,7 +168,7 @@ impl MountedFilesystem {
             task::spawn(local_volumes::watch(docker, is_known, found));
         }
         if let Some(docker) = docker.filter(|_| !containers.is_empty()) {
-            task::spawn(cut_off::restart(docker, containers, shown));
+            task::spawn(cut_off::restart(docker, mount.to_owned(), containers, shown));
         }
         Ok(Self {
             plugin,

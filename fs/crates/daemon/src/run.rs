@@ -5,7 +5,6 @@ use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::mount::mount_point;
@@ -17,7 +16,6 @@ use bramble_data_dir::listen::listen_error;
 use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_data_dir::web_port::listen_with_priority;
 use bramble_docker::PluginSocket;
-use raftstore::disk::RealDisk;
 use raftstore::meta::FEATURE_LEVEL;
 
 use super::end::{DaemonEnd, DeviceEnd, EndCause, MountEnd, MountStage, ProcessEnd};
@@ -28,6 +26,7 @@ use super::process::pid_file::PidFile;
 use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, memory_lock, panics};
 use super::remount;
 use super::run_error::RunError;
+use super::store_move;
 use super::temporary::OwnDevice;
 
 /// Runs the daemon, and ends the process with it. Returns only if the process cannot become the daemon of `store`.
@@ -66,6 +65,12 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
                 predecessor::forget_mount();
             }
             logging::print_error(&format!("bramble: {error}"));
+            // Only commands on an existing store show the error.
+            if store.is_dir()
+                && let Err(error) = memory.note_last_error(&error.to_string())
+            {
+                tracing::debug!(%error, "cannot note the error for `bramble status`");
+            }
             remount::before_exit(store);
         }
     }
@@ -81,10 +86,13 @@ fn run_node(
     kept: BTreeMap<String, OwnedFd>,
     locks: Option<&OwnedFd>,
 ) -> Result<DaemonEnd, RunError> {
-    let (store, config) = match device.kept_config()? {
+    let (store, config) = match device
+        .kept_config()?
+        .or_else(|| store_move::kept_config(device.memory()))
+    {
         Some(config) => (None, config),
         None => {
-            let store = Store::open(Arc::new(RealDisk), path)?;
+            let store = store_move::open_store(device.memory(), path)?;
             let config = store.config.clone();
             (Some(store), config)
         }
@@ -105,7 +113,7 @@ fn run_node(
     run_store(store, &config, device, process, kept)
 }
 
-/// Runs the node until it ends. Without `store`, it is a temporary node.
+/// Runs the node until it ends. Without `store`, it is a temporary node, or its store is moving.
 pub(super) fn run_store(
     store: Option<Store>,
     config: &Config,
@@ -130,7 +138,11 @@ pub(super) fn run_store(
         Some(store) => store,
         None => {
             let session = predecessor.as_ref().and_then(Predecessor::session);
-            runtime.block_on(device.open_temporary(session))?
+            if device.is_given_up() {
+                runtime.block_on(device.open_temporary(session))?
+            } else {
+                runtime.block_on(store_move::open_store_in_session(device.memory(), session))?
+            }
         }
     };
     let pid_file = PidFile(store.layout.clone());

@@ -93,6 +93,10 @@ impl OwnDevice {
         Ok(config.transpose()?)
     }
 
+    pub(super) fn is_given_up(&self) -> bool {
+        self.failure.is_some()
+    }
+
     pub(super) fn memory(&self) -> &MemoryDir {
         &self.memory
     }

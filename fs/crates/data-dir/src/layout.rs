@@ -22,6 +22,7 @@
 //!   repairs       repairs of data that the device has lost (JSON)
 //!   probe         exists while the device is being checked after a failure
 //!   vip.json      the last settings of `bramble vip`
+//!   docker-used   exists while this machine's Docker is in a Swarm, or has containers that use the filesystem
 //!   damaged-*/    damaged data that a repair has moved aside
 //!   leftovers     for how long such data was kept so far (JSON)
 //! ```
@@ -188,6 +189,10 @@ impl Layout {
         self.root.join("vip.json")
     }
     #[must_use]
+    pub fn docker_used(&self) -> PathBuf {
+        self.root.join("docker-used")
+    }
+    #[must_use]
     pub fn pid(&self) -> PathBuf {
         self.root.join("run.pid")
     }
@@ -263,6 +268,12 @@ pub enum StoreError {
     Config(#[from] ConfigError),
     #[error("the device that holds {0} is full: make room and try again")]
     Full(PathBuf),
+    #[error("`bramble move` is changing the device of the store: wait for its end")]
+    Moving,
+    #[error(
+        "`bramble move` was interrupted while it changed the device: reboot this machine. No data is lost"
+    )]
+    MoveInterrupted,
     /// Only root may use a store that `init`, `join` or `bootstrap` made.
     #[error("only root can read {0}: run the command with sudo")]
     NotRoot(PathBuf),

@@ -13,6 +13,7 @@ mod fuzz;
 pub mod layout;
 pub mod listen;
 pub mod memory_dir;
+pub mod move_gate;
 pub mod tls;
 pub mod token;
 pub mod web_port;

@@ -5,6 +5,7 @@
 //!   path          the path of the store
 //!   identity ...  copies of the store's small files
 //!   failure       why the device cannot be used (JSON), while it has failed
+//!   last-error    why the last daemon has failed, until a daemon starts
 //!   memory/       a tmpfs with the store of a temporary node
 //!   parent.sock   socket of the daemon's parent process, if systemd has not started it
 //! ```
@@ -51,7 +52,7 @@ impl MemoryDir {
         Self::below(Path::new(RUN_DIR), store)
     }
 
-    fn below(place: &Path, store: &Path) -> Self {
+    pub(crate) fn below(place: &Path, store: &Path) -> Self {
         let store = std::path::absolute(store).unwrap_or_else(|_| store.to_owned());
         let copies = Layout::new(Arc::new(RealDisk), &place.join(key(&store)));
         Self { store, copies }
@@ -151,6 +152,25 @@ impl MemoryDir {
     /// The next daemon uses the device again.
     pub fn clear_failure(&self) {
         let _ = RealDisk.remove(&self.failure_path());
+    }
+
+    fn last_error_path(&self) -> PathBuf {
+        self.copies.root().join("last-error")
+    }
+
+    /// Leaves the file `path` alone, because a new one would say that a daemon works.
+    pub fn note_last_error(&self, text: &str) -> io::Result<()> {
+        create_run_dir(self.copies.root())?;
+        files::replace_file(&RealDisk, &self.last_error_path(), text.as_bytes(), 0o600)
+    }
+
+    #[must_use]
+    pub fn last_error(&self) -> Option<String> {
+        files::read_text(&RealDisk, &self.last_error_path()).ok()
+    }
+
+    pub fn clear_last_error(&self) {
+        let _ = RealDisk.remove(&self.last_error_path());
     }
 
     /// Removes everything but a parent process's socket and the store in memory, which disappears with its tmpfs.

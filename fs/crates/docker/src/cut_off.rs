@@ -3,7 +3,7 @@
 //! The kernel keeps a dead mount in each container that used it. All calls there fail until the container is
 //! restarted, and Docker does not notice.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// The daemon mounts the filesystem after this time, even if Docker has not answered.
-const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two containers, so that a small machine can start each one.
 const RESTART_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -73,19 +73,22 @@ pub async fn find(docker: &DockerSocket, mount: &Path) -> Vec<Container> {
 }
 
 /// Restarts the containers, one after the other. Returns once `status` names none of them.
-pub async fn restart(docker: DockerSocket, containers: Vec<Container>, shown: Arc<CutOffContainers>) {
+pub async fn restart(
+    docker: DockerSocket,
+    mount: PathBuf,
+    containers: Vec<Container>,
+    shown: Arc<CutOffContainers>,
+) {
     *shown.running.lock() = containers.iter().map(Container::name).collect();
     let mut watches = JoinSet::new();
-    for container in containers {
-        let name = container.name();
-        tracing::warn!(
-            container = name,
-            "restarting a container that has lost the filesystem"
-        );
-        match restart_one(&docker, &container).await {
-            Ok(()) => shown.remove(&container),
-            Err(error) => {
-                watches.spawn(watch_failed(docker.clone(), container, error, Arc::clone(&shown)));
+    for group in sharing_groups(containers, &mount) {
+        let results = restart_group(&docker, &group).await;
+        for (container, result) in group.into_iter().zip(results) {
+            match result {
+                Ok(()) => shown.remove(&container),
+                Err(error) => {
+                    watches.spawn(watch_failed(docker.clone(), container, error, Arc::clone(&shown)));
+                }
             }
         }
         tokio::time::sleep(RESTART_INTERVAL).await;
@@ -131,15 +134,59 @@ async fn is_replaced(docker: &DockerSocket, container: &Container, started_at: &
     details.is_ok_and(|now| *started_at.get_or_insert_with(|| now.started_at()) != now.started_at())
 }
 
-async fn restart_one(docker: &DockerSocket, container: &Container) -> Result<(), DockerError> {
-    let listed = docker.containers().await?;
-    if !listed.iter().any(|now| now.id == container.id && now.is_active()) {
-        // A person or Swarm has stopped it in the meantime.
-        Ok(())
-    } else if container.is_task() {
-        // Swarm replaces a task whose container ends. A restarted container would run beside its replacement.
-        docker.kill_container(&container.id).await
-    } else {
-        docker.restart_container(&container.id).await
+/// Docker mounts a `local` volume once for all its containers. The dead mount stays until none of them runs.
+fn sharing_groups(containers: Vec<Container>, mount: &Path) -> Vec<Vec<Container>> {
+    let mut groups: Vec<Vec<Container>> = Vec::new();
+    for container in containers {
+        let shares = |other: &Container| {
+            let mut volumes = other
+                .usable_mounts()
+                .filter(|used| used.is_local_volume() && used.uses_filesystem(mount));
+            volumes.any(|volume| container.usable_mounts().any(|own| own == volume))
+        };
+        let mut group: Vec<_> = groups
+            .extract_if(.., |group| group.iter().any(shares))
+            .flatten()
+            .collect();
+        group.push(container);
+        // Tasks end last, because Swarm soon starts their replacements.
+        group.sort_by_key(Container::is_task);
+        groups.push(group);
     }
+    groups
+}
+
+/// Ends all containers before it starts the first. Returns a result for each.
+async fn restart_group(docker: &DockerSocket, group: &[Container]) -> Vec<Result<(), DockerError>> {
+    let listed = match docker.containers().await {
+        Ok(listed) => listed,
+        Err(error) => return vec![Err(error); group.len()],
+    };
+    let (mut results, mut stopped) = (vec![Ok(()); group.len()], Vec::new());
+    for (index, container) in group.iter().enumerate() {
+        if !listed.iter().any(|now| now.id == container.id && now.is_active()) {
+            // A person or Swarm has stopped it in the meantime.
+            continue;
+        }
+        tracing::warn!(
+            container = container.name(),
+            "restarting a container that has lost the filesystem"
+        );
+        results[index] = if container.is_task() {
+            // Swarm replaces a task whose container ends. A restarted container would run beside its replacement.
+            docker.kill_container(&container.id).await
+        } else if index + 1 == group.len() {
+            // Unlike a stop, a restart keeps a container of `docker run --rm`.
+            docker.restart_container(&container.id).await
+        } else {
+            docker
+                .stop_container(&container.id)
+                .await
+                .inspect(|()| stopped.push(index))
+        };
+    }
+    for index in stopped {
+        results[index] = docker.start_container(&group[index].id).await;
+    }
+    results
 }

@@ -43,9 +43,9 @@ pub async fn watch(
             continue;
         }
         match docker.local_volumes().await {
-            Ok(mut names) => {
-                names.retain(|name| is_known(name));
-                *found.0.lock() = names;
+            Ok(volumes) => {
+                let names = volumes.into_iter().map(|volume| volume.name);
+                *found.0.lock() = names.filter(|name| is_known(name)).collect();
             }
             Err(error) => tracing::debug!(%error, "Docker does not list its volumes"),
         }

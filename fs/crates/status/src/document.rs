@@ -84,7 +84,7 @@ pub enum Urgency {
     Ok,
     /// The filesystem works, but a node needs attention.
     Look,
-    /// Files cannot be used, or soon cannot.
+    /// Files or sites cannot be used, or soon cannot.
     Act,
 }
 
@@ -284,6 +284,10 @@ pub struct NodeVitals {
     /// The commit of its program.
     pub commit: String,
     pub mounted: bool,
+    /// The mount point of another filesystem that hides the cluster's. `mounted` is false then.
+    pub covering_mount: Option<String>,
+    /// `null` from an older program, and in the first seconds of a daemon.
+    pub host: Option<crate::host::HostReport>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
     /// These texts can contain paths.

@@ -8,6 +8,7 @@ use bramble_backend::lease::HolderStatus;
 use bramble_backup::BackupService;
 use bramble_base::device::{DeviceSpeed, volatile};
 use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
+use bramble_base::mount::{mount_point, mount_table};
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::directory::Directory;
@@ -43,6 +44,7 @@ use super::document::{
     PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
 };
 use super::events::EventRecorder;
+use super::host::HostWatch;
 use super::last_seen::SampleMemory;
 use super::load::LoadRecorder;
 use super::machine::MachineReader;
@@ -62,6 +64,7 @@ const DAMAGED_FILES_SHOWN: usize = 8;
 pub trait DaemonState: Send + Sync + 'static {
     fn is_mounted(&self) -> bool;
     fn is_draining(&self) -> bool;
+    fn host(&self) -> &HostWatch;
     fn leases(&self) -> HolderStatus;
     /// Damaged data that was moved aside.
     fn leftovers(&self) -> Vec<Leftover>;
@@ -146,11 +149,22 @@ impl Inspector {
 
     pub async fn status_with(&self, details: StatusDetails) -> Status {
         let parts = &self.parts;
+        let own_vitals = async {
+            if details.docker {
+                parts.daemon.host().refresh().await;
+            }
+            self.vitals_with(StatusDetails {
+                docker: false,
+                ..details
+            })
+            .await
+        };
         let (quorum, vitals, (mut probed, other_authority)) = tokio::join!(
             self.quorum(),
-            self.vitals_with(details),
+            own_vitals,
             probe_others(parts.id, &parts.directory, &parts.peers, details)
         );
+        let node = self.node(vitals.mounted);
         let events = parts
             .events
             .collect(details.events, probed.values_mut().flatten());
@@ -170,7 +184,7 @@ impl Inspector {
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: commit(),
-            node: self.node(),
+            node,
             cluster: self.cluster(
                 quorum.err().map(|error| error.to_string()),
                 probed,
@@ -231,6 +245,9 @@ impl Inspector {
 
     /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
     pub async fn vitals_with(&self, details: StatusDetails) -> NodeVitals {
+        if details.docker {
+            self.parts.daemon.host().request_reading();
+        }
         if details.space {
             self.parts.space.refresh().await;
         }
@@ -262,9 +279,13 @@ impl Inspector {
         let now_s = parts.clock.monotonic().as_secs();
         let chunks_full_in_s = self.growth.lock().forecast(now_s, stored.live_bytes, spare_bytes);
         let sync_time = parts.journal.stats().sync_latency.max(parts.journal.waited());
+        let covering_mount =
+            mount_point::find_cover(&mount_table::read_own().unwrap_or_default(), &parts.config.mount);
         NodeVitals {
             commit: commit(),
-            mounted: parts.daemon.is_mounted(),
+            mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
+            covering_mount,
+            host: parts.daemon.host().report(),
             store_in_memory: self.store_in_memory,
             warnings: self
                 .warnings()
@@ -291,7 +312,7 @@ impl Inspector {
         }
     }
 
-    fn node(&self) -> NodeStatus {
+    fn node(&self, mounted: bool) -> NodeStatus {
         let session = match *self.parts.session.state().borrow() {
             SessionState::Open(session) => session.0,
             _ => 0,
@@ -301,7 +322,7 @@ impl Inspector {
             name: self.parts.config.name.clone(),
             store: self.parts.layout.root().display().to_string(),
             session,
-            mounted: self.parts.daemon.is_mounted(),
+            mounted,
             draining: self.parts.daemon.is_draining(),
             pid: std::process::id(),
         }

@@ -11,6 +11,7 @@ struct JudgedStatus<'a> {
     findings: Vec<Finding>,
     acknowledged_findings: Vec<Finding>,
     nodes_may_fail: usize,
+    unprotected_parts: Vec<String>,
     #[serde(flatten)]
     status: &'a Status,
 }
@@ -23,6 +24,7 @@ impl Status {
             findings,
             acknowledged_findings: self.acknowledged_findings(),
             nodes_may_fail: self.cluster.nodes_may_fail(),
+            unprotected_parts: self.cluster.unprotected_parts(),
             status: self,
         })
     }

@@ -11,6 +11,7 @@ mod device_space;
 mod document;
 pub mod events;
 mod findings;
+pub mod host;
 mod inspect;
 mod json;
 mod last_seen;

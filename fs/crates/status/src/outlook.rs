@@ -1,5 +1,7 @@
 //! Derives from the status how many nodes may fail, and what is wrong.
 
+use bramble_base::human::human_list;
+
 use super::document::{ClusterStatus, MemberStatus, Status, VolumeUse};
 
 impl MemberStatus {
@@ -82,6 +84,11 @@ impl VolumeUse {
 }
 
 impl Status {
+    #[must_use]
+    pub fn own_member(&self) -> Option<&MemberStatus> {
+        self.cluster.nodes.iter().find(|node| node.id == self.node.id)
+    }
+
     /// What works, and how many nodes may fail. `None` without a quorum or a mount, because the first finding
     /// then says enough.
     #[must_use]
@@ -107,7 +114,16 @@ impl Status {
             "available, but there is no space for new data"
         };
         let away = cluster.nodes.iter().any(|node| !node.reachable);
+        let unprotected = human_list(cluster.unprotected_parts());
         let tolerance = match cluster.fault_tolerance() {
+            FaultTolerance::MayFail(nodes) if !unprotected.is_empty() => {
+                let nodes = if nodes == 1 {
+                    "one node".into()
+                } else {
+                    format!("{nodes} nodes")
+                };
+                format!("For the files, {nodes} may fail, but NOT for {unprotected}.")
+            }
             FaultTolerance::MayFail(1) if away => "One more node may fail.".to_owned(),
             FaultTolerance::MayFail(1) => "Any one node may fail.".to_owned(),
             FaultTolerance::MayFail(nodes) => format!("Any {nodes} nodes may fail."),

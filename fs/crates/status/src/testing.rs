@@ -1,6 +1,9 @@
 //! A status for tests.
 
+use bramble_swarm::SwarmNode;
+
 use super::document::{ClusterStatus, MemberStatus, NodeStatus, NodeVitals, Status};
+use super::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
 
 /// Three nodes without failure, seen from the first.
 pub fn three() -> Status {
@@ -46,4 +49,42 @@ pub fn vitals_of(status: &mut Status, index: usize) -> &mut NodeVitals {
 pub fn switch_off(status: &mut Status, index: usize) {
     let node = &mut status.cluster.nodes[index];
     (node.reachable, node.vitals) = (false, None);
+}
+
+/// Makes all nodes managers of a Swarm with the service `db`. The first has the virtual address and the newest view.
+pub fn add_sites(status: &mut Status) {
+    let machine = |node: &MemberStatus| SwarmNode {
+        id: format!("id{}", node.id),
+        hostname: node.name.clone(),
+        is_manager: true,
+        is_reachable: true,
+        availability: "active".into(),
+        ..SwarmNode::default()
+    };
+    let swarm = SwarmView {
+        machines: status.cluster.nodes.iter().map(machine).collect(),
+        services: vec![ServiceReport {
+            name: "db".into(),
+            wanted: 1,
+            running: 1,
+            steady: 1,
+            machines: 3,
+            ..ServiceReport::default()
+        }],
+    };
+    for node in &mut status.cluster.nodes {
+        node.vitals.get_or_insert_default().host = Some(HostReport {
+            age_ms: node.id,
+            docker: Some(DockerReport {
+                swarm_node_id: Some(machine(node).id),
+                swarm: Some(swarm.clone()),
+                ..DockerReport::default()
+            }),
+            address: Some(AddressReport {
+                ip: [192, 0, 2, 100].into(),
+                is_held: node.id == 1,
+                runs_keepalived: true,
+            }),
+        });
+    }
 }

@@ -6,8 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Name of Bramble's volume driver in Docker.
-const DRIVER: &str = "bramble";
+use super::path_users::{DRIVER, DockerMount};
 
 /// An item of Docker's list of containers.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -18,18 +17,7 @@ pub struct Container {
     names: Option<Vec<String>>,
     state: String,
     labels: Option<BTreeMap<String, String>>,
-    mounts: Option<Vec<ContainerMount>>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ContainerMount {
-    /// Path on the machine.
-    source: String,
-    /// The volume's name. Empty for a bind mount.
-    name: String,
-    /// The volume's driver. Empty for a bind mount.
-    driver: String,
+    pub(crate) mounts: Option<Vec<DockerMount>>,
 }
 
 impl Container {
@@ -60,17 +48,17 @@ impl Container {
     pub fn has_volume(&self, volume: &str) -> bool {
         // The driver has the name of the plugin's socket, which an administrator can choose.
         self.usable_mounts()
-            .any(|used| used.name == volume && used.driver != "local")
+            .any(|used| used.name == volume && !used.is_local_volume())
     }
 
     /// Whether the container has a mount of `directory` or of a path below it, and can still use it.
     #[must_use]
     pub fn has_directory(&self, directory: &Path) -> bool {
         self.usable_mounts()
-            .any(|used| Path::new(&used.source).starts_with(directory))
+            .any(|used| used.source.starts_with(directory))
     }
 
-    fn usable_mounts(&self) -> impl Iterator<Item = &ContainerMount> {
+    pub fn usable_mounts(&self) -> impl Iterator<Item = &DockerMount> {
         let is_gone = matches!(self.state.as_str(), "removing" | "dead");
         self.mounts.iter().flatten().filter(move |_| !is_gone)
     }
@@ -78,8 +66,7 @@ impl Container {
     /// Whether the container has a volume or a directory of the filesystem at `mount`.
     #[must_use]
     pub fn uses_filesystem(&self, mount: &Path) -> bool {
-        let mut mounts = self.mounts.iter().flatten();
-        mounts.any(|used| used.driver == DRIVER || Path::new(&used.source).starts_with(mount))
+        self.usable_mounts().any(|used| used.uses_filesystem(mount))
     }
 
     /// Whether Swarm runs the container for a service.

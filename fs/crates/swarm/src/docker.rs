@@ -1,10 +1,16 @@
 //! The interface to Docker on one machine.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 
 use super::containers::Container;
+use super::path_users::PathUser;
+
+/// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
+pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";
 
 /// A machine's state in Swarm, as Docker names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -66,7 +72,8 @@ pub struct OwnSwarm {
 }
 
 /// A node of a Swarm, as a manager sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SwarmNode {
     pub id: String,
     /// Its machine's host name.
@@ -78,6 +85,30 @@ pub struct SwarmNode {
     pub is_reachable: bool,
     /// Whether Swarm considers it dead.
     pub is_down: bool,
+    /// `active`, `pause` or `drain`.
+    pub availability: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl SwarmNode {
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.availability == "active"
+    }
+
+    #[must_use]
+    pub fn takes_tasks(&self) -> bool {
+        self.is_active() && !self.is_down
+    }
+
+    /// `None` unless `bramble drain --swarm` has drained the node.
+    #[must_use]
+    pub fn availability_before_drain(&self) -> Option<&str> {
+        self.labels
+            .get(DRAIN_LABEL)
+            .filter(|_| self.availability == "drain")
+            .map(String::as_str)
+    }
 }
 
 /// The secrets that let a machine join.
@@ -121,6 +152,8 @@ pub trait Docker: Send + Sync {
     async fn own(&self) -> Result<OwnSwarm, DockerError>;
     /// Returns the containers on this machine, including the stopped ones. Never starts a stopped Docker.
     async fn containers(&self) -> Result<Vec<Container>, DockerError>;
+    /// Returns each mount of the containers and the local volumes. A manager adds those of all services.
+    async fn path_users(&self) -> Result<Vec<PathUser>, DockerError>;
     /// Returns all nodes. Only for managers.
     async fn nodes(&self) -> Result<Vec<SwarmNode>, DockerError>;
     /// Returns the join tokens. Only for managers.

@@ -1,8 +1,12 @@
 //! Talks to Docker over its socket.
 
+mod mounts;
+
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,13 +16,17 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
-use serde::Deserialize;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use super::containers::{Container, ContainerDetails};
-use super::docker::{Docker, DockerError, JoinTokens, OwnSwarm, SwarmNode, SwarmState};
+use super::docker::{DRAIN_LABEL, Docker, DockerError, JoinTokens, OwnSwarm, SwarmNode, SwarmState};
+use super::path_users::{DockerMount, PathUser};
+use super::services::SwarmTask;
 
+pub const DEFAULT_SOCKET: &str = "/run/docker.sock";
 /// Docker itself gives up joining a Swarm after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longest accepted answer, bytes.
@@ -38,6 +46,8 @@ pub struct DockerSocket {
     /// Whether Docker should be installed. If its socket is missing, it then counts as silent rather than
     /// absent.
     installed: bool,
+    /// By the container's id. Docker keeps a volume as it is while a container has it.
+    container_mounts: Arc<Mutex<BTreeMap<String, Vec<DockerMount>>>>,
 }
 
 /// The file with the process id of the Docker daemon at `socket`. It exists only while that daemon runs.
@@ -65,6 +75,7 @@ impl DockerSocket {
         Self {
             socket: socket.to_owned(),
             installed,
+            container_mounts: Arc::default(),
         }
     }
 
@@ -84,14 +95,60 @@ impl DockerSocket {
         self.call(Method::GET, "/volumes", None).await.map(drop)
     }
 
-    /// Returns the names of the volumes on this machine's own disk.
-    pub async fn local_volumes(&self) -> Result<Vec<String>, DockerError> {
-        // {"driver":["local"]}
-        let listed: VolumeAnswer = self
-            .get("/volumes?filters=%7B%22driver%22%3A%5B%22local%22%5D%7D")
-            .await?;
-        let volumes = listed.volumes.unwrap_or_default().into_iter();
-        Ok(volumes.map(|volume| volume.name).collect())
+    /// Fails unless Docker runs. Sends no request, because a connection to systemd's socket would start a stopped Docker.
+    pub fn check_running(&self) -> Result<(), DockerError> {
+        match (self.is_running(), self.installed) {
+            (true, _) => Ok(()),
+            (false, true) => Err(self.silent("it is stopped")),
+            (false, false) => Err(DockerError::Absent),
+        }
+    }
+
+    /// Sends Docker's own health request. The caller sets the time limit.
+    pub async fn ping(&self) -> Result<(), DockerError> {
+        answer_body(self.send_request(Method::GET, "/_ping", None).await?).map(drop)
+    }
+
+    /// Returns the tasks of all services, also the ended ones. Only for managers.
+    pub async fn tasks(&self) -> Result<Vec<SwarmTask>, DockerError> {
+        self.get("/tasks").await
+    }
+
+    /// `before` becomes [`SwarmNode::availability_before_drain`]. Only for managers.
+    pub async fn set_availability(
+        &self,
+        node_id: &str,
+        availability: &str,
+        before: Option<&str>,
+    ) -> Result<(), DockerError> {
+        self.update_node(node_id, |spec| {
+            spec.availability = availability.into();
+            let labels = spec.labels.get_or_insert_default();
+            labels.remove(DRAIN_LABEL);
+            labels.extend(before.map(|before| (DRAIN_LABEL.into(), before.into())));
+        })
+        .await
+    }
+
+    async fn update_node(
+        &self,
+        node_id: &str,
+        change: impl FnOnce(&mut DockerNodeSpec),
+    ) -> Result<(), DockerError> {
+        let path = node_path(node_id)?;
+        let mut node: DockerNode = self.get(&path).await?;
+        change(&mut node.spec);
+        let update = format!("{path}/update?version={}", node.version.index);
+        self.call(Method::POST, &update, Some(json!(node.spec)))
+            .await
+            .map(drop)
+    }
+
+    /// Docker gives the container ten seconds.
+    pub async fn stop_container(&self, id: &str) -> Result<(), DockerError> {
+        self.call(Method::POST, &format!("/containers/{id}/stop?t=10"), None)
+            .await
+            .map(drop)
     }
 
     /// Restarts a container. Docker gives it ten seconds to stop.
@@ -120,13 +177,13 @@ impl DockerSocket {
         DockerError::Silent(self.socket.display().to_string(), why.to_string())
     }
 
-    async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Value, DockerError> {
+    async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Bytes, DockerError> {
         if !self.installed && !self.socket.exists() {
             return Err(DockerError::Absent);
         }
         let exchange = async {
             let path = format!("{}{path}", self.version_prefix().await?);
-            parse_answer(&self.send_request(method, &path, body).await?)
+            answer_body(self.send_request(method, &path, body).await?)
         };
         match tokio::time::timeout(TIMEOUT, exchange).await {
             Ok(answer) => answer,
@@ -182,31 +239,19 @@ impl DockerSocket {
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, DockerError> {
         let answer = self.call(Method::GET, path, None).await?;
-        serde_json::from_value(answer).map_err(|error| DockerError::Refused(format!("{path}: {error}")))
+        serde_json::from_slice(&answer).map_err(|error| DockerError::Refused(format!("{path}: {error}")))
     }
 }
 
-fn parse_answer(response: &Response<Bytes>) -> Result<Value, DockerError> {
-    let answer = serde_json::from_slice(response.body()).unwrap_or(Value::Null);
+fn answer_body(response: Response<Bytes>) -> Result<Bytes, DockerError> {
     if response.status().is_success() {
-        return Ok(answer);
+        return Ok(response.into_body());
     }
+    let answer = serde_json::from_slice(response.body()).unwrap_or(Value::Null);
     let message = answer.get("message").and_then(Value::as_str);
     Err(DockerError::Refused(
         message.map_or_else(|| response.status().to_string(), str::to_owned),
     ))
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeAnswer {
-    volumes: Option<Vec<VolumeName>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeName {
-    name: String,
 }
 
 #[derive(Deserialize)]
@@ -266,10 +311,21 @@ struct DockerNode {
     #[serde(rename = "ID")]
     id: String,
     version: DockerNodeVersion,
-    spec: Value,
+    spec: DockerNodeSpec,
     description: DockerNodeDescription,
     status: DockerNodeStatus,
     manager_status: Option<ManagerStatus>,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct DockerNodeSpec {
+    role: String,
+    availability: String,
+    labels: Option<BTreeMap<String, String>>,
+    /// An update replaces all fields.
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
 }
 
 #[derive(Deserialize, Default)]
@@ -299,17 +355,18 @@ struct ManagerStatus {
 
 impl From<DockerNode> for SwarmNode {
     fn from(node: DockerNode) -> Self {
-        let role = node.spec.get("Role").and_then(Value::as_str);
         Self {
             id: node.id,
             hostname: node.description.hostname,
             address: node.status.addr,
             // A manager that is being demoted still counts as one.
-            is_manager: node.manager_status.is_some() || role == Some("manager"),
+            is_manager: node.manager_status.is_some() || node.spec.role == "manager",
             is_reachable: node
                 .manager_status
                 .is_some_and(|status| status.reachability == "reachable"),
             is_down: node.status.state == "down",
+            availability: node.spec.availability,
+            labels: node.spec.labels.unwrap_or_default(),
         }
     }
 }
@@ -325,11 +382,12 @@ impl Docker for DockerSocket {
     }
 
     async fn containers(&self) -> Result<Vec<Container>, DockerError> {
-        // A connection to systemd's socket would start a stopped Docker.
-        if !self.is_running() {
-            return Err(self.silent("it is stopped"));
-        }
-        self.get("/containers/json?all=true").await
+        self.check_running()?;
+        self.list_containers().await
+    }
+
+    async fn path_users(&self) -> Result<Vec<PathUser>, DockerError> {
+        self.list_path_users().await
     }
 
     async fn nodes(&self) -> Result<Vec<SwarmNode>, DockerError> {
@@ -380,15 +438,8 @@ impl Docker for DockerSocket {
     }
 
     async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError> {
-        let path = node_path(node_id)?;
-        let node: DockerNode = self.get(&path).await?;
-        let mut spec = node.spec;
-        if let Some(spec) = spec.as_object_mut() {
-            let role = if is_manager { "manager" } else { "worker" };
-            spec.insert("Role".into(), role.into());
-        }
-        let update = format!("{path}/update?version={}", node.version.index);
-        self.call(Method::POST, &update, Some(spec)).await.map(drop)
+        let role = if is_manager { "manager" } else { "worker" };
+        self.update_node(node_id, |spec| spec.role = role.into()).await
     }
 
     async fn remove(&self, node_id: &str) -> Result<(), DockerError> {
@@ -412,109 +463,4 @@ fn node_path(node_id: &str) -> Result<String, DockerError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-    /// Answers one call like Docker 20.10, and returns its request.
-    async fn serve(listener: &tokio::net::UnixListener, status: &str, body: &str) -> String {
-        answer(listener, "200 OK\r\nApi-Version: 1.41", "OK").await;
-        answer(listener, status, body).await
-    }
-
-    #[tokio::test]
-    async fn paths_have_a_version_that_docker_accepts() {
-        let dir = tempfile::tempdir().unwrap();
-        let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
-        let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
-        for (offered, prefix) in [
-            ("1.41", "/v1.41"),
-            ("1.52", "/v1.52"),
-            ("1.100", "/v1.52"),
-            ("x", ""),
-        ] {
-            let (done, asked) = tokio::join!(docker.ask_plugins(), async {
-                let ping = answer(&listener, &format!("200 OK\r\nApi-Version: {offered}"), "OK").await;
-                assert!(ping.starts_with("GET /_ping "), "{ping}");
-                answer(&listener, "200 OK", "{}").await
-            });
-            done.unwrap();
-            assert!(asked.starts_with(&format!("GET {prefix}/volumes ")), "{asked}");
-        }
-    }
-
-    /// Answers one request with `status` and `body`, and returns the request.
-    async fn answer(listener: &tokio::net::UnixListener, status: &str, body: &str) -> String {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let mut request = vec![0; 4096];
-        let len = stream.read(&mut request).await.unwrap();
-        let answer = format!(
-            "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(answer.as_bytes()).await.unwrap();
-        String::from_utf8_lossy(&request[..len]).into_owned()
-    }
-
-    #[tokio::test]
-    async fn what_docker_says_is_understood() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("docker.sock");
-        assert_eq!(
-            DockerSocket::new(&path, false).own().await,
-            Err(DockerError::Absent)
-        );
-        assert!(matches!(
-            DockerSocket::new(&path, true).own().await,
-            Err(DockerError::Silent(..))
-        ));
-        let listener = tokio::net::UnixListener::bind(&path).unwrap();
-        let docker = DockerSocket::new(&path, true);
-
-        let manager = r#"{"Name":"pi-1","Swarm":{"NodeID":"n1","NodeAddr":"192.0.2.1","LocalNodeState":"active",
-            "ControlAvailable":true,"Error":"","Cluster":{"ID":"s1"},"RemoteManagers":[
-            {"NodeID":"n2","Addr":"192.0.2.2:2377"},{"NodeID":"n1","Addr":"192.0.2.1:2377"}]}}"#;
-        let (own, _) = tokio::join!(docker.own(), serve(&listener, "200 OK", manager));
-        let own = own.unwrap();
-        assert_eq!(own.swarm_id.as_deref(), Some("s1"));
-        assert_eq!(own.managers, ["192.0.2.1:2377", "192.0.2.2:2377"]);
-        assert_eq!((own.hostname.as_str(), own.state), ("pi-1", SwarmState::Active));
-
-        let alone =
-            r#"{"Name":"pi-3","Swarm":{"NodeID":"","LocalNodeState":"inactive","RemoteManagers":null}}"#;
-        let (own, _) = tokio::join!(docker.own(), serve(&listener, "200 OK", alone));
-        assert_eq!(own.unwrap().state, SwarmState::Inactive);
-
-        let nodes = r#"[{"ID":"n1","Version":{"Index":9},"Spec":{"Role":"manager"},"Description":{"Hostname":"pi-1"},
-            "Status":{"State":"ready","Addr":"192.0.2.1"},"ManagerStatus":{"Reachability":"reachable"}},
-            {"ID":"n2","Spec":{"Role":"worker"},"Status":{"State":"down"}}]"#;
-        let (nodes, _) = tokio::join!(docker.nodes(), serve(&listener, "200 OK", nodes));
-        let nodes = nodes.unwrap();
-        assert!(nodes[0].is_manager && nodes[0].is_reachable && !nodes[0].is_down);
-        assert!(!nodes[1].is_manager && nodes[1].is_down);
-
-        let why = r#"{"message":"The swarm does not have a leader."}"#;
-        let (failed, _) = tokio::join!(docker.nodes(), serve(&listener, "503 Unavailable", why));
-        assert_eq!(
-            failed,
-            Err(DockerError::Refused("The swarm does not have a leader.".into()))
-        );
-        let (garbage, _) = tokio::join!(docker.own(), serve(&listener, "200 OK", "\u{1}{"));
-        assert!(garbage.is_err());
-
-        let address = "192.0.2.3".parse().unwrap();
-        let managers = ["192.0.2.1:2377".to_owned()];
-        let (joined, asked) = tokio::join!(
-            docker.join(address, &managers, "T"),
-            serve(&listener, "200 OK", "")
-        );
-        joined.unwrap();
-        assert!(
-            asked.starts_with("POST /v1.41/swarm/join ")
-                && asked.contains(r#""RemoteAddrs":["192.0.2.1:2377"]"#),
-            "{asked}"
-        );
-        // An invalid id never gets into a path.
-        assert!(docker.remove("../swarm").await.is_err() && docker.set_manager("", false).await.is_err());
-    }
-}
+mod tests;

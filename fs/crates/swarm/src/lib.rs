@@ -12,13 +12,17 @@ pub mod docker;
 mod docker_client;
 mod enroll;
 pub mod managers;
+mod path_users;
 pub mod rules;
+mod services;
 #[cfg(test)]
 mod tests;
 
 pub use bind_mounts::find_bind_mount;
 pub use containers::Container;
 pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
-pub use docker_client::{DockerSocket, is_service_stopped, pid_file};
+pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
+pub use path_users::{DockerMount, PathUser, PathUserKind};
 pub use rules::{NodeSwarmReport, SwarmReport};
+pub use services::{ServiceReplicas, SwarmService, SwarmTask};

@@ -158,6 +158,10 @@ impl EnrollLock for Turn {}
 
 #[async_trait]
 impl Docker for SimulatedMachine {
+    async fn path_users(&self) -> Result<Vec<crate::PathUser>, DockerError> {
+        unreachable!("not asked")
+    }
+
     async fn containers(&self) -> Result<Vec<Container>, DockerError> {
         Ok(Vec::new())
     }

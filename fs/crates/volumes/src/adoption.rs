@@ -1,9 +1,24 @@
 //! Makes a large directory a volume, or gives it a quota, in steps.
 
-use raftstore::meta::{ADOPTIONS_LEVEL, Ino, ProjectId, Reply, VolumeError, VolumeOp};
+use std::collections::BTreeMap;
+
+use raftstore::kv::KvError;
+use raftstore::meta::{ADOPTIONS_LEVEL, Ino, ProjectId, Reader, Reply, VolumeError, VolumeOp};
 use tokio::time::Instant;
 
 use super::service::{Volumes, VolumesError, unexpected};
+
+pub(super) fn progress(reader: &Reader) -> Result<BTreeMap<Ino, u64>, KvError> {
+    let mut reached = BTreeMap::new();
+    for id in reader.adoptions()? {
+        reached.extend(
+            reader
+                .project(id)?
+                .map(|project| (project.root, project.usage.inodes)),
+        );
+    }
+    Ok(reached)
+}
 
 impl Volumes {
     /// Submits an operation. If its directory is too large for one log entry, adopts that and submits it again. So a

@@ -10,6 +10,7 @@ mod request;
 mod schedule;
 mod service;
 pub mod status;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -20,4 +21,5 @@ pub use schedule::is_scheduled_name;
 pub use schedule::{ScheduleChoice, SnapshotScheduler, SnapshotShortage};
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};
+pub use survey::{DirectoryUse, PathSurvey};
 pub use users::VolumeContainers;

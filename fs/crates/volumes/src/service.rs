@@ -317,6 +317,7 @@ impl Volumes {
             left_over,
             default_snapshot_schedule: schedules.default,
             running_copies: self.copies.progress(&reader)?,
+            running_adoptions: super::adoption::progress(&reader)?,
         })
     }
 

@@ -109,6 +109,9 @@ pub struct VolumeList {
     /// Only those of this node, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub running_copies: Vec<CopyProgress>,
+    /// The inodes that each unfinished adoption has reached, by the inode of its directory.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub running_adoptions: BTreeMap<Ino, u64>,
 }
 
 const COLUMNS: [&str; 9] = [

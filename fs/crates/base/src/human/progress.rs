@@ -42,10 +42,15 @@ impl ProgressMeter {
 
     /// Cheap enough for each block. `total_bytes` is 0 if it is unknown.
     pub fn update(&mut self, done_bytes: u64, total_bytes: u64) {
+        self.show(|elapsed| progress_text(done_bytes, total_bytes, elapsed));
+    }
+
+    /// For work that has no bytes. `text` gets the time since the start.
+    pub fn show(&mut self, text: impl FnOnce(Duration) -> String) {
         let now = self.clock.monotonic();
         if self.on_terminal && now >= self.drawn_at + DRAW_INTERVAL {
             (self.drawn_at, self.is_visible) = (now, true);
-            let text = progress_text(done_bytes, total_bytes, now - self.started_at);
+            let text = text(now - self.started_at);
             draw(&format!("{ERASE_LINE}{WRAP_OFF}{}: {text}{WRAP_ON}", self.label));
         }
     }

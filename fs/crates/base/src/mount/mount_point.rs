@@ -279,6 +279,18 @@ pub fn is_mounted(path: &Path) -> Result<bool, MountPointError> {
     Ok(has_mount(&read_mounts(path)?, path))
 }
 
+/// The mount point of a later mount that hides the Bramble mount on `path`. `table` is the text of a mountinfo file.
+#[must_use]
+pub fn find_cover(table: &str, path: &Path) -> Option<String> {
+    let own = mounted_on(table, path).find(|mount| mount.kind == MOUNT_TYPE)?;
+    let last = mount_table::entries(table)
+        .filter(|mount| path.starts_with(mount.point()))
+        .last()?;
+    // A bind mount of the filesystem on itself hides nothing.
+    let is_same = (last.device, last.root(), last.point()) == (own.device, own.root(), own.point());
+    (!is_same).then(|| last.point())
+}
+
 fn has_mount(table: &str, path: &Path) -> bool {
     mounted_on(table, path).any(|mount| mount.kind == MOUNT_TYPE)
 }
@@ -309,6 +321,25 @@ fn find_device_numbers<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_later_mount_with_other_files_is_a_cover() {
+        let own = "1 0 8:1 / / rw - ext4 sda rw\n2 1 0:42 / /mnt/cluster rw - fuse.bramble bramble rw";
+        for (later, cover) in [
+            ("8:1 /old /mnt/cluster", Some("/mnt/cluster")),
+            ("0:9 / /mnt", Some("/mnt")),
+            ("0:42 /html /mnt/cluster", Some("/mnt/cluster")),
+            ("0:42 / /mnt/cluster", None),
+            ("0:9 / /mnt/cluster/cache", None),
+        ] {
+            let table = format!("{own}\n3 2 {later} rw - any any rw");
+            assert_eq!(
+                find_cover(&table, Path::new("/mnt/cluster")).as_deref(),
+                cover,
+                "{later}"
+            );
+        }
+    }
 
     #[test]
     fn the_mount_table_is_understood() {

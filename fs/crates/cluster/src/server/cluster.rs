@@ -14,11 +14,12 @@ use bramble_proto::cluster_server::Cluster;
 use bramble_proto::{
     AddTemporaryNodeRequest, AddTemporaryNodeResponse, CompareJournalRequest, CompareJournalResponse,
     FinishJoinRequest, FinishJoinResponse, ForecastRequest, ForecastResponse, JoinRequest, JoinResponse,
-    Member, MembersRequest, MembersResponse, NodeChange, RejoinRequest, RejoinResponse, RemoveNodeRequest,
-    RemoveNodeResponse, RemoveTemporaryNodeRequest, RemoveTemporaryNodeResponse, SetNodeDataRequest,
-    SetNodeDataResponse, SilentNodesRequest, SilentNodesResponse, StartNewProgramRequest,
-    StartNewProgramResponse, StatusDetails, SwarmLookRequest, SwarmLookResponse, SwarmRemoveRequest,
-    SwarmRemoveResponse, VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
+    Member, MembersRequest, MembersResponse, NodeChange, PathUsersRequest, PathUsersResponse, RejoinRequest,
+    RejoinResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest,
+    RemoveTemporaryNodeResponse, SetNodeDataRequest, SetNodeDataResponse, SilentNodesRequest,
+    SilentNodesResponse, StartNewProgramRequest, StartNewProgramResponse, StatusDetails, SwarmLookRequest,
+    SwarmLookResponse, SwarmRemoveRequest, SwarmRemoveResponse, VirtualAddressRequest,
+    VirtualAddressResponse, VitalsRequest, VitalsResponse, VolumeContainersRequest, VolumeContainersResponse,
 };
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -432,6 +433,22 @@ impl Cluster for ClusterService {
         Ok(Response::new(
             self.docker.volume_containers(request.get_ref()).await?,
         ))
+    }
+
+    async fn path_users(
+        &self,
+        request: Request<PathUsersRequest>,
+    ) -> Result<Response<PathUsersResponse>, Status> {
+        self.auth.caller(&request)?;
+        Ok(Response::new(self.docker.path_users().await?))
+    }
+
+    async fn virtual_address(
+        &self,
+        request: Request<VirtualAddressRequest>,
+    ) -> Result<Response<VirtualAddressResponse>, Status> {
+        self.auth.caller(&request)?;
+        Ok(Response::new(self.docker.virtual_address().await?))
     }
 
     async fn swarm_remove(

@@ -1,6 +1,9 @@
-//! What other nodes can ask of Docker on this machine.
+//! What other nodes can ask about Docker and the virtual address on this machine.
 
-use bramble_proto::{SwarmLookResponse, VolumeContainersRequest, VolumeContainersResponse};
+use bramble_proto::{
+    PathUsersResponse, SwarmLookResponse, VirtualAddressResponse, VolumeContainersRequest,
+    VolumeContainersResponse,
+};
 
 use crate::client::wire::WireError;
 
@@ -18,6 +21,11 @@ pub trait LocalDocker: Send + Sync + 'static {
         &self,
         request: &VolumeContainersRequest,
     ) -> Result<VolumeContainersResponse, WireError>;
+
+    /// Lists the containers, services and local volumes with their paths.
+    async fn path_users(&self) -> Result<PathUsersResponse, WireError>;
+
+    async fn virtual_address(&self) -> Result<VirtualAddressResponse, WireError>;
 
     /// Removes a machine from the Swarm that this machine manages, if it is down and the Swarm can do without
     /// it.

@@ -38,7 +38,12 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
             "set {} for a directory",
             options(&request.options).unwrap_or_else(|| "no limit".into())
         ),
-        Action::Create(_) | Action::Remove(_) | Action::List(_) | Action::CheckUnused(_) => return None,
+        Action::Create(_)
+        | Action::Remove(_)
+        | Action::List(_)
+        | Action::CheckUnused(_)
+        | Action::Survey(_)
+        | Action::TopDirectories(_) => return None,
     };
     Some((EventKind::Command, text))
 }

@@ -41,7 +41,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::CheckUnused(_) => {
+            Action::List(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -86,6 +86,10 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::Restore(request) => {
             let restored = volumes.restore(&request.volume, &request.snapshot, request.force);
             json(&restored.await.map_err(refused)?)
+        }
+        Action::Survey(request) => json(&volumes.survey(&request.path).await.map_err(refused)?),
+        Action::TopDirectories(request) => {
+            json(&volumes.top_directories(request.complete).await.map_err(refused)?)
         }
         Action::Quota(request) => quota(volumes, request).await,
         Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bramble_backend::mount_log::MountLog;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::EarlierSession;
-use bramble_swarm::Docker;
+use bramble_swarm::DockerSocket;
 use raftstore::clock::Clock;
 use tokio::runtime::Handle;
 
@@ -21,7 +21,7 @@ pub struct Environment {
     /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
     pub feature_level: u32,
     /// Docker on this machine. Other nodes ask this node about Swarm.
-    pub docker: Option<Arc<dyn Docker>>,
+    pub docker: Option<Arc<DockerSocket>>,
     /// The log of this daemon's mount.
     pub mount_log: Arc<MountLog>,
     pub(crate) program: Arc<ThisProgram>,

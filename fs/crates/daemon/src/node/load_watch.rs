@@ -1,5 +1,6 @@
 //! Feeds the [`LoadRecorder`] from the mount, the device and Docker.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use bramble_chunk::ChunkReplicator;
 use bramble_posix::Vfs;
 use bramble_status::load::{DeviceReading, LoadRecorder, READING_INTERVAL};
 use bramble_status::process::written_bytes;
-use bramble_swarm::Docker;
+use bramble_swarm::{Container, Docker as _, DockerSocket};
 use raftstore::clock::Clock;
 use raftstore::journal::Journal;
+use raftstore::meta::MetaStore;
 use tokio::sync::Notify;
 
 use super::mount_slots::MountSlots;
@@ -23,10 +25,12 @@ const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct LoadWatch {
     pub(super) recorder: Arc<LoadRecorder>,
     pub(super) mount: MountSlots,
+    pub(super) mount_point: PathBuf,
+    pub(super) meta: Arc<MetaStore>,
     pub(super) journal: Arc<Journal>,
     pub(super) chunks: Arc<ChunkReplicator>,
     pub(super) device: Option<BlockDevice>,
-    pub(super) docker: Option<Arc<dyn Docker>>,
+    pub(super) docker: Option<Arc<DockerSocket>>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -82,7 +86,8 @@ impl LoadWatch {
         let Some(docker) = &self.docker else { return };
         loop {
             watched.notified().await;
-            if self.recorder.has_unnamed_container()
+            let trees = self.recorder.unexplained_trees();
+            if (self.recorder.has_unnamed_container() || !trees.is_empty())
                 && !docker.is_stopped()
                 && let Ok(Ok(listed)) =
                     tokio::time::timeout(CONTAINER_LIST_TIMEOUT, docker.containers()).await
@@ -91,7 +96,27 @@ impl LoadWatch {
                     .iter()
                     .map(|container| (container.id.clone(), container.short_name()));
                 self.recorder.name_containers(names.collect());
+                for tree in trees {
+                    let user = self.only_user(&listed, &tree);
+                    self.recorder.set_only_user(tree, user);
+                }
             }
         }
+    }
+
+    /// `tree` is the name of a volume, or `/DIRECTORY`.
+    fn only_user(&self, containers: &[Container], tree: &str) -> Option<String> {
+        let directory = self.mount_point.join(match tree.strip_prefix('/') {
+            Some("") => return None,
+            Some(path) => path.to_owned(),
+            None => self.meta.reader().volume(tree).ok()??.options.path_for(tree),
+        });
+        let mut users = containers
+            .iter()
+            .filter(|found| found.is_active() && (found.has_volume(tree) || found.has_directory(&directory)));
+        users
+            .next()
+            .filter(|_| users.next().is_none())
+            .map(Container::short_name)
     }
 }

@@ -175,7 +175,11 @@ impl RunningNode {
                 backups: Arc::clone(&monitoring.backups),
                 commands: Arc::clone(&commands),
                 volumes: Arc::clone(&mount.volumes),
-                swarm: SwarmHost::new(environment.docker.clone(), store.config.mount.clone()),
+                swarm: SwarmHost::new(
+                    environment.docker.clone().map(|docker| docker as _),
+                    store.config.mount.clone(),
+                    store.layout.vip(),
+                ),
                 known_journals: Arc::clone(&known_journals),
                 waiters: Arc::clone(&handles.waiters),
                 program: Arc::clone(&environment.program) as Arc<dyn RunningProgram>,

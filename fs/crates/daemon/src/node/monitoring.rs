@@ -11,6 +11,7 @@ use bramble_data_dir::layout::Store;
 use bramble_data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
 use bramble_status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
 use bramble_status::events::EventRecorder;
+use bramble_status::host::HostWatch;
 use bramble_status::space::{SpaceMeter, SpaceSources};
 use bramble_status::wear::WearRecorder;
 use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover, MachineReader};
@@ -30,6 +31,7 @@ use crate::upkeep::storage::Storage;
 struct ThisDaemon {
     mount: MountSlots,
     drain: Arc<Drain>,
+    host: Arc<HostWatch>,
     leftovers: Arc<Leftovers>,
     /// Describes the repairs at the start.
     start_warnings: Vec<String>,
@@ -42,6 +44,10 @@ impl DaemonState for ThisDaemon {
 
     fn is_draining(&self) -> bool {
         self.drain.is_on()
+    }
+
+    fn host(&self) -> &HostWatch {
+        &self.host
     }
 
     fn leases(&self) -> HolderStatus {
@@ -80,6 +86,7 @@ pub(crate) struct Monitoring {
     pub(crate) backups: Arc<BackupService>,
     wear: Arc<WearRecorder>,
     load: Arc<LoadWatch>,
+    host: Arc<HostWatch>,
     space: Arc<SpaceMeter>,
 }
 
@@ -128,6 +135,8 @@ impl Monitoring {
         }));
         let load = Arc::new(LoadWatch {
             recorder: Arc::default(),
+            meta: Arc::clone(&shared.meta),
+            mount_point: store.config.mount.clone(),
             mount: mount.clone(),
             journal: Arc::clone(&shared.journal),
             chunks: Arc::clone(&shared.chunks),
@@ -135,6 +144,13 @@ impl Monitoring {
             docker: environment.docker.clone(),
             clock: Arc::clone(&shared.clock),
         });
+        let host = Arc::new(HostWatch::new(
+            environment.docker.clone(),
+            layout.clone(),
+            store.config.mount.clone(),
+            Arc::clone(&shared.meta),
+            Arc::clone(&shared.clock),
+        ));
         let start_warnings = environment.device_warning.iter().chain(&storage.warnings);
         let inspector = Arc::new(Inspector::new(InspectorParts {
             id: shared.id,
@@ -165,6 +181,7 @@ impl Monitoring {
             daemon: Box::new(ThisDaemon {
                 mount: mount.clone(),
                 drain: Arc::clone(&shared.drain),
+                host: Arc::clone(&host),
                 leftovers: Arc::clone(&shared.leftovers),
                 start_warnings: start_warnings.cloned().collect(),
             }),
@@ -182,6 +199,7 @@ impl Monitoring {
             alerts,
             backups,
             load,
+            host,
             wear,
             space,
         }
@@ -217,6 +235,7 @@ impl Monitoring {
             }
         });
         tasks.spawn_boxed(Arc::clone(&self.load).run());
+        tasks.spawn_boxed(Arc::clone(&self.host).run());
         tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());
         tasks.spawn_boxed(Arc::clone(&self.space).keep_measured());
     }

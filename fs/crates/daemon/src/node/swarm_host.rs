@@ -27,12 +27,18 @@ pub(crate) struct SwarmHost {
     docker: Option<Arc<dyn Docker>>,
     /// This node's mount point.
     mount: PathBuf,
+    /// The file with the settings of the virtual address.
+    vip_settings: PathBuf,
 }
 
 impl SwarmHost {
     /// Without `docker`, this machine is in no Swarm.
-    pub(crate) fn new(docker: Option<Arc<dyn Docker>>, mount: PathBuf) -> Self {
-        Self { docker, mount }
+    pub(crate) fn new(docker: Option<Arc<dyn Docker>>, mount: PathBuf, vip_settings: PathBuf) -> Self {
+        Self {
+            docker,
+            mount,
+            vip_settings,
+        }
     }
 
     async fn containers_where(
@@ -124,6 +130,29 @@ impl LocalDocker for SwarmHost {
         Ok(users)
     }
 
+    async fn path_users(&self) -> Result<proto::PathUsersResponse, WireError> {
+        let listed = match &self.docker {
+            Some(docker) => docker.path_users().await,
+            None => Err(DockerError::Absent),
+        };
+        let users = match listed {
+            Err(DockerError::Absent) => Vec::new(),
+            listed => listed.map_err(|error| WireError::NotNow(error.to_string()))?,
+        };
+        Ok(proto::PathUsersResponse {
+            json: serde_json::to_string(&users).map_err(|error| WireError::NotNow(error.to_string()))?,
+            mount: self.mount.display().to_string(),
+        })
+    }
+
+    async fn virtual_address(&self) -> Result<proto::VirtualAddressResponse, WireError> {
+        let json = match tokio::fs::read_to_string(&self.vip_settings).await {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.map_err(|error| WireError::NotNow(error.to_string()))?,
+        };
+        Ok(proto::VirtualAddressResponse { json })
+    }
+
     async fn remove(&self, node_id: &str) -> Result<(), WireError> {
         let refused = |error: DockerError| WireError::Refused(error.to_string());
         let docker = self.docker.as_ref();
@@ -181,6 +210,7 @@ pub fn parse_swarm_report(response: proto::SwarmLookResponse) -> Result<SwarmRep
         is_manager: node.manager,
         is_reachable: node.reachable,
         is_down: node.down,
+        ..SwarmNode::default()
     });
     Ok(SwarmReport {
         has_docker: !response.state.is_empty(),
@@ -219,6 +249,10 @@ mod tests {
 
     #[async_trait]
     impl Docker for Manager {
+        async fn path_users(&self) -> Result<Vec<bramble_swarm::PathUser>, DockerError> {
+            unreachable!("not asked")
+        }
+
         async fn containers(&self) -> Result<Vec<Container>, DockerError> {
             Ok(Vec::new())
         }
@@ -274,7 +308,7 @@ mod tests {
             refuses: Mutex::new(refuses),
             ..Manager::default()
         });
-        let host = SwarmHost::new(Some(docker.clone()), PathBuf::new());
+        let host = SwarmHost::new(Some(docker.clone()), PathBuf::new(), PathBuf::new());
         let outcome = host.remove(node_id).await.map_err(|error| error.to_string());
         let commands = docker.commands.lock().clone();
         (outcome, commands)
@@ -309,7 +343,9 @@ mod tests {
             assert!(commands.is_empty(), "{commands:?}");
         }
         assert_eq!(removed(&nodes, "w9", 0).await, (Ok(()), Vec::new()));
-        let none = SwarmHost::new(None, PathBuf::new()).remove("w1").await;
+        let none = SwarmHost::new(None, PathBuf::new(), PathBuf::new())
+            .remove("w1")
+            .await;
         assert!(none.unwrap_err().to_string().contains("manages no Swarm"));
     }
 

@@ -1,5 +1,6 @@
 //! Reads the variables of `/etc/bramble/environment`. systemd passes a comment on as a part of the value.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bramble_base::human::parse::{self, ValueError};
@@ -9,6 +10,30 @@ use tracing_subscriber::filter::Targets;
 /// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
 pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
 const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
+
+const FILE: &str = "/etc/bramble/environment";
+const NAMES: [&str; 7] = [
+    "BRAMBLE_LOG",
+    web::WEB_VARIABLE,
+    "BRAMBLE_DOCKER_WAIT",
+    "BRAMBLE_STORE",
+    "BRAMBLE_DISPOSABLE_STORE",
+    "BRAMBLE_MACHINE_ROOT",
+    "BRAMBLE_TOKEN",
+];
+/// A name with more typos belongs to another program.
+const TYPOS_MAX: usize = 2;
+const LINE_WARNINGS_MAX: usize = 8;
+
+/// systemd drops a wrong line, so only the file shows it. Like the variables, it counts as it was at the start.
+static LINE_WARNINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let text = std::fs::read(FILE).unwrap_or_default();
+    String::from_utf8_lossy(&text)
+        .lines()
+        .filter_map(line_warning)
+        .take(LINE_WARNINGS_MAX)
+        .collect()
+});
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -64,6 +89,29 @@ pub(crate) fn warnings() -> impl Iterator<Item = String> {
         .flatten()
         .map(|error| error.to_string())
         .chain(web::setting_warning(&value_of(web::WEB_VARIABLE)))
+        .chain(LINE_WARNINGS.clone())
+}
+
+/// Leaves the value out, because it can be a secret.
+fn line_warning(line: &str) -> Option<String> {
+    let typed = line.split_once('=')?.0.trim();
+    let name = typed.to_ascii_uppercase();
+    let (typos, nearest) = NAMES
+        .iter()
+        .map(|known| (strsim::osa_distance(&name, known), known))
+        .min()?;
+    let remedy = if name.starts_with(['#', ';']) || typos == 0 {
+        return None;
+    } else if name.split_whitespace().next() == Some("EXPORT") {
+        "remove the word `export`".to_owned()
+    } else if typos <= TYPOS_MAX || name.starts_with("BRAMBLE") {
+        format!("correct the name, for example to {nearest}")
+    } else {
+        return None;
+    };
+    Some(format!(
+        "the line {typed:?} is ignored. In {FILE}, {remedy}. Then restart the daemon"
+    ))
 }
 
 /// `Duration::MAX` means no limit. `never` is refused, because it can mean "never wait" or "never give up".
@@ -92,6 +140,31 @@ fn parse_log_filter(text: &str) -> Option<Targets> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ignored_lines_are_named() {
+        for (line, remedy) in [
+            ("export BRAMBLE_WEB=off", "`export`"),
+            ("export https_proxy=secret", "`export`"),
+            ("BRAMBEL_LOG=debug", "to BRAMBLE_LOG"),
+            ("BRAMBLE_DOCKER_WAIT_TIME = 1m", "to BRAMBLE_DOCKER_WAIT"),
+        ] {
+            let warning = line_warning(line).unwrap();
+            assert!(
+                warning.contains(remedy) && !warning.contains("secret"),
+                "{warning}"
+            );
+        }
+        for line in [
+            "#BRAMBLE_LOG=info",
+            " bramble_web = off",
+            "https_proxy=x",
+            "# export A=1",
+            "",
+        ] {
+            assert_eq!(line_warning(line), None);
+        }
+    }
 
     #[test]
     fn a_mistyped_level_is_no_module() {

@@ -29,6 +29,15 @@ const PLACES: [(&str, &str, bool); 3] = [
     ("journal", "unreadable-", true),
 ];
 
+/// Whether a path within the store is damaged data that a repair has moved aside.
+#[must_use]
+pub fn is_set_aside(path: &std::path::Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    PLACES
+        .iter()
+        .any(|(directory, prefix, _)| path.parent() == Some(directory.as_ref()) && is_leftover(&name, prefix))
+}
+
 pub struct Leftovers {
     layout: Layout,
     found: Mutex<Vec<Leftover>>,

@@ -50,7 +50,12 @@ async fn check_end(label: &str, field: &str, value: &str) {
 
     let shown = Arc::<CutOffContainers>::default();
     let containers = vec![serde_json::from_value(listed).unwrap()];
-    let restart = tokio::spawn(cut_off::restart(docker, containers, Arc::clone(&shown)));
+    let restart = tokio::spawn(cut_off::restart(
+        docker,
+        "/mnt".into(),
+        containers,
+        Arc::clone(&shown),
+    ));
     refused.recv().await.unwrap();
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(shown.warning().unwrap().ends_with(": db"));

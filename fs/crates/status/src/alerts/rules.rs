@@ -36,7 +36,7 @@ pub(super) const RULES: &[AlertRule] = &[
     rule(FindingKind::NodeAway,       600,   "{} is back."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
     rule(FindingKind::ContainersCutOff, 600, "No container on {} waits for a restart."),
-    rule(FindingKind::VolumeShadowed, 600,   "No local volume on {} has the name of a cluster volume."),
+    rule(FindingKind::VolumeShadowed, 600,   "No local volume on {} hides the cluster's files."),
     rule(FindingKind::DeviceFailed,   60,    "{} has a working device again."),
     rule(FindingKind::StoreInMemory,  60,    "The store of {} is on a device now."),
     rule(FindingKind::NodeUnstable,   0,     "{} was away fewer than three times in the last day."),
@@ -56,6 +56,13 @@ pub(super) const RULES: &[AlertRule] = &[
     rule(FindingKind::BackupOverdue,  7200,  "No backup is overdue now."),
     rule(FindingKind::BackupUnproven, 7200,  "No trial restore fails or is overdue now."),
     rule(FindingKind::FilesNotSaved,  DAY_S, "No files outside of volumes need a backup now."),
+    rule(FindingKind::DockerDown,     600,   "Docker works on {} again."),
+    rule(FindingKind::SwarmDown,      600,   "Swarm has a leader again."),
+    rule(FindingKind::SwarmDegraded,  600,   "Swarm has recovered a machine or a manager."),
+    rule(FindingKind::ServiceDown,    60,    "The service {} lacks no replicas now."),
+    rule(FindingKind::AddressDown,    600,   "The virtual address works again."),
+    rule(FindingKind::KeepalivedDown, 600,   "{} can take the virtual address again."),
+    rule(FindingKind::Blackouts,      0,     "There were fewer than three blackouts in the last day."),
 ];
 
 impl AlertRule {
@@ -72,12 +79,15 @@ impl AlertRule {
     }
 
     pub(super) fn is_about_node(&self, subject: &str) -> bool {
-        !subject.is_empty() && !matches!(self.kind, FindingKind::VolumeFull | FindingKind::AlertsFailing)
+        !subject.is_empty() && self.kind.is_about_node()
     }
 
     /// Whether the finding compares a measured value with a threshold, which the value can cross each day.
     pub(super) fn has_threshold(&self) -> bool {
-        use FindingKind::{DeviceFull, DeviceSlow, NodeUnstable, VolumeFull};
-        matches!(self.kind, DeviceFull | VolumeFull | DeviceSlow | NodeUnstable)
+        use FindingKind::{Blackouts, DeviceFull, DeviceSlow, NodeUnstable, VolumeFull};
+        matches!(
+            self.kind,
+            DeviceFull | VolumeFull | DeviceSlow | NodeUnstable | Blackouts
+        )
     }
 }

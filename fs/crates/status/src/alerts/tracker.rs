@@ -198,7 +198,12 @@ impl AlertTracker {
             let extended_s = |delay_s: u64| match rule.kind {
                 FindingKind::NoQuorum if status.node.draining => delay_s.max(PLANNED_WORK_S),
                 FindingKind::NoQuorum if !self.had_quorum => delay_s.saturating_mul(START_FACTOR),
-                FindingKind::NodeAway | FindingKind::NotMounted | FindingKind::DeviceFailed
+                FindingKind::NodeAway
+                | FindingKind::NotMounted
+                | FindingKind::DockerDown
+                | FindingKind::SwarmDegraded
+                | FindingKind::KeepalivedDown
+                | FindingKind::DeviceFailed
                     if self.drained.contains(&finding.subject) =>
                 {
                     delay_s.max(PLANNED_WORK_S)
@@ -267,7 +272,15 @@ fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
         .nodes
         .iter()
         .find(|node| is_about_node && node.name == *subject);
-    status.cluster.quorum
+    let is_reported = match FindingKind::named(name) {
+        // A Swarm without a leader says nothing about its services and machines.
+        Some(FindingKind::ServiceDown | FindingKind::SwarmDegraded | FindingKind::SwarmDown) => {
+            status.cluster.swarm().is_some() || status.cluster.has_no_swarm()
+        }
+        _ => true,
+    };
+    is_reported
+        && status.cluster.quorum
         && node.is_none_or(|node| {
             // A new leader reports no capacity until it has heard from the node.
             node.capacity_bytes > 0 && node.vitals.as_ref().is_some_and(|vitals| vitals.mounted)

@@ -22,6 +22,8 @@ pub struct NodePresence {
     pub up_s: u64,
     /// The unplanned absences of the last day, the newest first.
     pub absences: Vec<EventKind>,
+    /// The losses of power among them whose length no majority has seen.
+    pub unseen_power_losses: usize,
     /// Equal on nodes that know the same events.
     pub events_digest: u32,
 }

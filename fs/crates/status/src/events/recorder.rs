@@ -203,13 +203,15 @@ impl EventRecorder {
 
     pub(crate) fn presence(&self) -> NodePresence {
         let file = &self.state.lock().file;
+        let absences =
+            file.events
+                .absences_of_day(&self.node, file.first_number.unwrap_or(0), self.clock.wall().sec);
+        // Only a node that kept running can tell the length.
+        let is_unseen = |event: &&NodeEvent| event.kind == EventKind::PowerLoss && event.away_s.is_none();
         NodePresence {
             up_s: self.since_start_s(self.clock.monotonic()),
-            absences: file.events.absences_of_day(
-                &self.node,
-                file.first_number.unwrap_or(0),
-                self.clock.wall().sec,
-            ),
+            absences: absences.iter().map(|event| event.kind).collect(),
+            unseen_power_losses: absences.iter().filter(is_unseen).count(),
             events_digest: file.events.digest(),
         }
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 
 use bramble_base::human::calendar::format_time;
-use bramble_base::human::{DAY_S, human_time};
+use bramble_base::human::{DAY_S, human_list, human_time};
 use serde::Serialize;
 
 use super::event::{EventKind, NodeEvent};
@@ -84,8 +84,7 @@ impl Status {
             [_, _, ..] if self.cluster.nodes.iter().all(|node| names.contains(&node.name)) => {
                 "All nodes".into()
             }
-            [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-            _ => names.concat(),
+            _ => human_list(names),
         }
     }
 

@@ -7,7 +7,7 @@ use bramble_base::human::DAY_S;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::event::{EventKind, NodeEvent};
+use super::event::NodeEvent;
 
 /// Each kind has its own limit, so that a script which creates volumes cannot push out a loss of power.
 pub(super) const OF_KIND_MAX: usize = 40;
@@ -67,11 +67,11 @@ impl EventSet {
     }
 
     /// A machine that replaces another one takes its name, but not the absences before `first_number`.
-    pub(super) fn absences_of_day(&self, node: &str, first_number: u64, now_s: i64) -> Vec<EventKind> {
+    pub(super) fn absences_of_day(&self, node: &str, first_number: u64, now_s: i64) -> Vec<NodeEvent> {
         self.of_node(node)
             .filter(|event| event.number >= first_number && event.at_s.abs_diff(now_s) < DAY_S)
-            .map(|event| event.kind)
-            .filter(|kind| kind.counts_against_node())
+            .filter(|event| event.kind.counts_against_node())
+            .cloned()
             .collect()
     }
 }

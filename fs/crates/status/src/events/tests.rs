@@ -232,6 +232,16 @@ fn an_outage_counts_only_against_the_node_that_caused_it() {
 }
 
 #[test]
+fn three_blackouts_blame_no_node() {
+    let mut rack = Rack::new();
+    (0..3).for_each(|_| rack.restart(&[0, 1, 2], RunState::Running, true));
+    assert_eq!(
+        rack.findings(),
+        "All nodes lost power together 3 times within a day."
+    );
+}
+
+#[test]
 fn the_third_loss_of_power_is_a_finding_for_a_day_or_until_a_replacement() {
     for is_replaced in [false, true] {
         let mut rack = Rack::new();

@@ -3,13 +3,43 @@
 use bramble_base::human::{DAY_S, human_time};
 
 use super::finding::{Finding, FindingKind};
-use crate::document::MemberStatus;
+use crate::document::{MemberStatus, Status};
+use crate::events::EventKind;
 
 const ABSENCES_A_DAY_MIN: usize = 3;
 const FILESYSTEM_ERROR_REPORTED_S: u64 = 30 * DAY_S;
 
-pub(super) fn unstable(node: &MemberStatus) -> Option<Finding> {
-    let (name, absences) = (&node.name, &node.vitals.as_ref()?.presence.as_ref()?.absences);
+/// The losses of power that all nodes had, and that no running node has seen.
+fn blackout_count(status: &Status) -> usize {
+    let unseen = |node: &MemberStatus| Some(node.vitals.as_ref()?.presence.as_ref()?.unseen_power_losses);
+    let counts: Vec<_> = status.cluster.nodes.iter().filter_map(unseen).collect();
+    counts
+        .iter()
+        .copied()
+        .min()
+        .filter(|_| counts.len() > 1)
+        .unwrap_or(0)
+}
+
+pub(super) fn blackouts(status: &Status) -> Option<Finding> {
+    let count = blackout_count(status);
+    (count >= ABSENCES_A_DAY_MIN).then(|| {
+        let text = format!("All nodes lost power together {count} times within a day");
+        Finding::new(FindingKind::Blackouts, "", text)
+            .advise("Check what they share: socket, power strip and power supply")
+            .run("bramble events")
+            .extent(count as u64, 0)
+    })
+}
+
+pub(super) fn unstable(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    let (name, mut absences) = (
+        &node.name,
+        node.vitals.as_ref()?.presence.as_ref()?.absences.clone(),
+    );
+    // A blackout says nothing about this node.
+    let power_losses = absences.extract_if(.., |kind| *kind == EventKind::PowerLoss);
+    power_losses.take(blackout_count(status)).for_each(drop);
     let count = absences.len();
     let last = absences.first().filter(|_| count >= ABSENCES_A_DAY_MIN)?;
     let (cause, advice) = last.cause()?;

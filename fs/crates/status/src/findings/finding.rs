@@ -42,11 +42,23 @@ pub enum FindingKind {
     BackupOverdue,
     BackupUnproven,
     FilesNotSaved,
+    DockerDown,
+    SwarmDown,
+    SwarmDegraded,
+    ServiceDown,
+    AddressDown,
+    KeepalivedDown,
+    Blackouts,
 }
 
 impl FindingKind {
     pub(crate) fn named(name: &str) -> Option<Self> {
         serde_json::from_value(name.into()).ok()
+    }
+
+    /// Whether the subject is a node. A volume or a service can have the name of a node.
+    pub(crate) fn is_about_node(self) -> bool {
+        !matches!(self, Self::VolumeFull | Self::AlertsFailing | Self::ServiceDown)
     }
 
     /// Monitoring systems and the settings for alerts depend on these names, so they never change.
@@ -87,6 +99,13 @@ impl FindingKind {
             Self::BackupOverdue => "backup_overdue",
             Self::BackupUnproven => "backup_unproven",
             Self::FilesNotSaved => "files_not_saved",
+            Self::DockerDown => "docker_down",
+            Self::SwarmDown => "swarm_down",
+            Self::SwarmDegraded => "swarm_degraded",
+            Self::ServiceDown => "service_down",
+            Self::AddressDown => "address_down",
+            Self::KeepalivedDown => "keepalived_down",
+            Self::Blackouts => "blackouts",
         }
     }
 }
@@ -102,7 +121,7 @@ impl Serialize for FindingKind {
 pub struct Finding {
     #[serde(rename = "name")]
     pub kind: FindingKind,
-    /// The name of a node, a volume or an address for alerts. Empty for the cluster as a whole.
+    /// The name of a node, a volume, a service or an address for alerts. Empty for the cluster as a whole.
     pub subject: String,
     pub urgency: Urgency,
     /// Whole sentences. Only root may see them: all others get [`Finding::public_text`].

@@ -1,6 +1,7 @@
 //! Judges the status. Every view shows these findings, and judges nothing itself.
 
 mod acknowledgement;
+mod address;
 mod backups;
 mod cluster;
 mod devices;
@@ -8,6 +9,9 @@ mod failures;
 mod finding;
 mod machines;
 mod nodes;
+#[cfg(test)]
+mod sites_tests;
+mod swarm;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -35,7 +39,7 @@ impl Status {
                 findings.extend(nodes::away(self, node).or_else(|| nodes::changing(self, node)));
                 findings.extend(nodes::reported(self, node));
             }
-            findings.extend(failures::unstable(node));
+            findings.extend(failures::unstable(self, node));
             findings.extend(failures::filesystem_errors(node));
             findings.extend(devices::in_memory(node));
             findings.extend(devices::full(self, node));
@@ -44,6 +48,8 @@ impl Status {
         }
         findings.extend(self.machine_findings());
         if has_quorum {
+            findings.extend(swarm::all(&self.cluster));
+            findings.extend(address::all(&self.cluster));
             findings.extend(cluster::one_data_node(self).or_else(|| cluster::too_small(self)));
             findings.extend(
                 self.cluster
@@ -52,6 +58,7 @@ impl Status {
                     .filter_map(|node| nodes::standing_in(self, node)),
             );
         }
+        findings.extend(failures::blackouts(self));
         findings.extend(nodes::own_warnings(self));
         findings.extend(cluster::other_versions(self));
         findings.extend(devices::unrepaired(

@@ -106,7 +106,18 @@ pub(super) fn changing(status: &Status, node: &MemberStatus) -> Option<Finding> 
 }
 
 pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
-    (!status.node.mounted).then(|| not_mounted(&status.node.name, "this node").urgent())
+    let is_covered = status.own_member().and_then(covered).is_some();
+    (!status.node.mounted && !is_covered).then(|| not_mounted(&status.node.name, "this node").urgent())
+}
+
+/// This is urgent on any node, because programs there write to the wrong files.
+fn covered(node: &MemberStatus) -> Option<Finding> {
+    let (name, point) = (&node.name, node.vitals.as_ref()?.covering_mount.as_ref()?);
+    let command = format!("umount --lazy '{}'", point.replace('\'', r"'\''"));
+    let text = format!("Another mount hides the filesystem on {name}, so programs there use other files");
+    Some(Finding::new(FindingKind::NotMounted, name, text).urgent()
+.advise(format!("Run `{command}` there, and restart the containers that have started since. Disable the service or the \
+                 line of fstab that mounts it")).run(command))
 }
 
 fn not_mounted(name: &str, place: &str) -> Finding {
@@ -132,11 +143,12 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
                 .advise(advice),
         );
     }
+    findings.extend(covered(node));
     // The status has the rest about this node itself, even if its daemon is too old for vitals.
     if node.id == status.node.id {
         return findings;
     }
-    if !vitals.mounted {
+    if !vitals.mounted && vitals.covering_mount.is_none() {
         findings.push(not_mounted(name, name));
     }
     findings.extend(unrepaired(name, name, vitals.chunks_damaged));

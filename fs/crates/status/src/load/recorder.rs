@@ -1,6 +1,6 @@
 //! Keeps the last seconds of a node's load in memory, so that one request gets rates.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bramble_posix::load::{CountedCalls, OTHER_TREES};
@@ -56,6 +56,8 @@ struct RecordedLoad {
     /// Readings in a row that have asked for programs.
     watched_readings: u64,
     container_names: BTreeMap<String, String>,
+    /// The only container that uses a volume or a directory, for the calls that the kernel makes without a program.
+    only_users: BTreeMap<String, Option<String>>,
 }
 
 impl LoadRecorder {
@@ -81,6 +83,10 @@ impl LoadRecorder {
         state.periods.truncate(PERIODS_MAX - 1);
         state.periods.push_front(period);
         let is_watched = now.at < state.watched_until;
+        if state.watched_readings.is_multiple_of(PERIODS_MAX as u64) {
+            // Containers come and go.
+            state.only_users.clear();
+        }
         state.watched_readings = if is_watched { state.watched_readings + 1 } else { 0 };
         is_watched
     }
@@ -91,6 +97,20 @@ impl LoadRecorder {
         state
             .container_ids()
             .any(|id| !state.container_names.contains_key(id))
+    }
+
+    /// The volumes and directories that have calls without a program, and need [`Self::set_only_user`].
+    #[must_use]
+    pub fn unexplained_trees(&self) -> BTreeSet<String> {
+        let state = self.0.lock();
+        let rows = state.periods.iter().flat_map(|period| &period.rows);
+        rows.filter(|row| lacks_caller(row) && !state.only_users.contains_key(&row.volume))
+            .map(|row| row.volume.clone())
+            .collect()
+    }
+
+    pub fn set_only_user(&self, tree: String, container: Option<String>) {
+        self.0.lock().only_users.insert(tree, container);
     }
 
     /// Takes Docker's names by id. A container that has ended keeps its name while it has rows.
@@ -121,7 +141,11 @@ impl LoadRecorder {
                 return row.public();
             }
             LoadRow {
-                container: row.container.as_ref().map(|id| state.container_name(id)),
+                container: if lacks_caller(row) {
+                    state.only_users.get(&row.volume).cloned().flatten()
+                } else {
+                    row.container.as_ref().map(|id| state.container_name(id))
+                },
                 ..row.clone()
             }
         };
@@ -142,6 +166,11 @@ impl LoadRecorder {
             device_total: state.device_total,
         }
     }
+}
+
+/// A name in brackets stands for the kernel.
+fn lacks_caller(row: &LoadRow) -> bool {
+    row.container.is_none() && row.program.as_ref().is_none_or(|name| name.starts_with('('))
 }
 
 impl RecordedLoad {

@@ -216,3 +216,31 @@ fn a_device_that_is_far_slower_for_an_hour_is_a_finding() {
         assert!(!status.headline().contains("device of pi-3"));
     }
 }
+
+#[test]
+fn calls_of_the_kernel_get_the_only_container_of_their_directory() {
+    let by = |name: &str, tree, syncs| CountedCalls {
+        program: Some(Arc::new(CallingProgram {
+            name: name.into(),
+            container_id: None,
+        })),
+        ..synced(tree, syncs)
+    };
+    let recorder = LoadRecorder::default();
+    recorder.record(
+        at(1),
+        vec![
+            by("(mapped pages)", "/db", 3),
+            by("cp", "/db", 2),
+            by("cp", "/html", 1),
+        ],
+    );
+    assert_eq!(Vec::from_iter(recorder.unexplained_trees()), ["/db"]);
+    recorder.set_only_user("/db".into(), Some("db.1".into()));
+    assert!(recorder.unexplained_trees().is_empty());
+    let rows = recorder.report(at(1).at, true).rows;
+    assert_eq!(
+        Vec::from_iter(rows.iter().map(|row| row.container.as_deref())),
+        [Some("db.1"), None, None]
+    );
+}

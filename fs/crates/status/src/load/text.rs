@@ -31,7 +31,9 @@ fn or_dash(cell: Option<String>) -> String {
 
 impl VolumeLoad {
     pub(super) fn caller(&self) -> Option<String> {
-        let program = self.program.as_ref()?;
+        let Some(program) = &self.program else {
+            return Some(format!("probably {}", shortened(self.container.as_ref()?)));
+        };
         Some(match &self.container {
             Some(container) => format!("{program} ({})", shortened(container)),
             None => program.clone(),

@@ -10,6 +10,7 @@ mod report;
 mod tests;
 mod text;
 
+pub(crate) use self::text::NOTED_BYTES_MIN;
 pub use files::{DeletedFile, FilesUse};
 pub use meter::{SpaceMeter, SpaceSources};
 pub use parts::DeviceParts;

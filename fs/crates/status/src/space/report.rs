@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use bramble_volumes::DirectoryUse;
 use serde::Serialize;
 
 use super::files::FilesUse;
@@ -12,7 +13,7 @@ use crate::device_space::used_percent;
 use crate::document::{MemberStatus, Status};
 use crate::findings::{Finding, FindingKind};
 
-/// Contains no paths.
+/// Only `directories` contains paths.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct SpaceReport {
     pub answer: String,
@@ -25,6 +26,8 @@ pub struct SpaceReport {
     pub devices: Vec<DeviceRow>,
     /// The largest first.
     pub files: Vec<FilesRow>,
+    /// The top directories with files outside of volumes. The command adds them.
+    pub directories: Vec<DirectoryUse>,
     /// The time that `grown_bytes` covers.
     pub growth_s: Option<u64>,
     pub notes: Vec<String>,

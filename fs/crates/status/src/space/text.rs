@@ -9,8 +9,8 @@ use super::report::{DeviceRow, FilesRow, SpaceReport};
 
 /// The smaller volumes share one more row.
 const FILES_ROWS_MAX: usize = 15;
-/// `volume ls` does not mention less than this.
-const NOTED_BYTES_MIN: u64 = 1 << 20;
+/// `volume ls` and the page do not mention less than this.
+pub(crate) const NOTED_BYTES_MIN: u64 = 1 << 20;
 
 impl SpaceReport {
     #[must_use]
@@ -85,6 +85,7 @@ impl SpaceReport {
         if !self.files.is_empty() {
             blocks.push(human_table(&self.files_table(), "  "));
         }
+        blocks.push(self.directories_text());
         let unknown =
             |row: &DeviceRow| Some(format!("{} has no figures: {}.", row.node, row.unknown_because?));
         blocks.push(lines(
@@ -92,6 +93,29 @@ impl SpaceReport {
         ));
         blocks.retain(|block| !block.is_empty());
         blocks.join("\n")
+    }
+
+    fn directories_text(&self) -> String {
+        if self.directories.is_empty() {
+            return String::new();
+        }
+        let mut table = vec![["OUTSIDE OF VOLUMES", "NOW", "FILES"].map(String::from)];
+        table.extend(self.directories.iter().take(FILES_ROWS_MAX).map(|used| {
+            let bound = if used.is_complete { "" } else { "at least " };
+            [
+                format!("/{}", used.path.escape_debug()),
+                format!("{bound}{}", human_bytes(used.bytes)),
+                format!("{bound}{}", used.inodes),
+            ]
+        }));
+        let mut text = human_table(&table, "  ");
+        if let more @ 1.. = self.directories.len().saturating_sub(FILES_ROWS_MAX) {
+            text += &format!("`bramble df --json` lists {more} more.\n");
+        }
+        if self.directories.iter().any(|used| !used.is_complete) {
+            text += "`bramble df --all` counts all their files. That can take minutes.\n";
+        }
+        text
     }
 
     /// Explains the bytes that the table of `volume ls` lacks, and those that `du` does not find.

@@ -41,6 +41,9 @@ impl Status {
             cluster.inodes,
             human_bytes(cluster.data_bytes)
         );
+        for line in cluster.host_lines() {
+            let _ = writeln!(text, "sites     {line}");
+        }
         let mounted = if self.node.mounted {
             "mounted"
         } else {

@@ -27,6 +27,7 @@ impl WebView {
     /// Monitoring systems ask all day, so the metrics do without the costly details.
     fn details(self) -> StatusDetails {
         StatusDetails {
+            docker: false,
             load: true,
             programs: false,
             space: self == Self::Page,

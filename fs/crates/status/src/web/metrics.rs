@@ -23,6 +23,23 @@ const OF_CLUSTER: &[Metric<Status>] = &[
     ("nodes_may_fail", "Nodes that may fail now.", |status| {
         Some(status.cluster.nodes_may_fail() as u64)
     }),
+    (
+        "unprotected_parts",
+        "Parts of the sites for which fewer nodes may fail.",
+        |status| Some(status.cluster.unprotected_parts().len() as u64),
+    ),
+    (
+        "services_lacking_replicas",
+        "Of Swarm's services with files on Bramble.",
+        |status| {
+            let services = status.cluster.swarm()?.services.iter();
+            Some(
+                services
+                    .filter(|service| service.running < service.wanted)
+                    .count() as u64,
+            )
+        },
+    ),
     ("inodes", "Files and directories.", |status| {
         Some(status.cluster.inodes)
     }),
@@ -41,6 +58,14 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
     ("node_up", "1 if the node answers and has its device.", |node| {
         Some(node.reachable.into())
     }),
+    ("node_docker_up", "1 if the node's Docker answers.", |node| {
+        node.docker().map(|_| node.runs_docker().into())
+    }),
+    (
+        "node_has_address",
+        "1 if the node has the virtual address.",
+        |node| Some(node.address()?.is_held.into()),
+    ),
     ("node_keeps_data", "0 for a witness or a worker.", |node| {
         node.reachable.then_some((!node.without_data).into())
     }),

@@ -149,17 +149,21 @@ impl<'a> StatusPage<'a> {
         }
         self.html.markup("</div>");
         self.more(nodes.len(), NODES_SHOWN, "bramble node ls");
-        if let Some(hint) = self.status.witness_hint() {
-            self.note(&hint);
+        for line in self
+            .status
+            .cluster
+            .host_lines()
+            .into_iter()
+            .chain(self.status.witness_hint())
+        {
+            self.note(&line);
         }
     }
 
     fn node(&mut self, node: &MemberStatus) {
         let word = self.word(|finding| match finding.kind {
             FindingKind::NoQuorum => !node.reachable,
-            // A volume can have the name of a node.
-            FindingKind::VolumeFull => false,
-            _ => finding.subject == node.name,
+            kind => kind.is_about_node() && finding.subject == node.name,
         });
         // The absence may be acknowledged.
         let word = if !node.reachable && word == Urgency::Ok.word() {

@@ -98,6 +98,7 @@ fn metrics_have_the_counters_of_top_and_df() {
 /// Gives each optional metric a value, and lets each node report a load for each volume.
 fn complete(status: &mut Status) {
     status.alerts.targets = vec![TargetStatus::default(); 17];
+    crate::testing::add_sites(status);
     for volume in &mut status.volumes {
         volume.inodes_max = Some(1);
         let backup = bramble_backup::VolumeBackupStatus {

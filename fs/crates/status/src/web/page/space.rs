@@ -6,6 +6,7 @@ use bramble_base::human::{human_bytes, human_time};
 
 use super::{NODES_SHOWN, StatusPage, volume_title};
 use crate::findings::FindingKind;
+use crate::space::NOTED_BYTES_MIN;
 use crate::space::{DeviceRow, SpaceReport};
 use crate::web::chart;
 use crate::{Urgency, VolumeUse};
@@ -30,6 +31,14 @@ impl StatusPage<'_> {
         self.chart(&chart::USED_SPACE);
         self.html.markup("</div>");
         report.notes.iter().for_each(|note| self.note(note));
+        // The page has no password, so it names no directory.
+        if report
+            .files
+            .iter()
+            .any(|row| row.volume.is_none() && row.bytes >= NOTED_BYTES_MIN)
+        {
+            self.note("`bramble df` names the directories outside of volumes.");
+        }
         self.html.markup("</div>");
     }
 
@@ -87,7 +96,7 @@ impl StatusPage<'_> {
         }
         self.more(volumes.len(), VOLUMES_SHOWN, "bramble volume ls");
         if volumes.is_empty() {
-            self.note("There are no volumes. `bramble volume create NAME` creates one.");
+            self.note("There are no volumes. `bramble volume adopt` makes volumes of the directories of your stacks.");
         } else if backups.repository.is_none() {
             self.note("Backups are off. `bramble backup to` switches them on.");
         } else if let Some(activity) = status.backup_activity() {

@@ -1,0 +1,181 @@
+//! Tests the findings about the mount, Docker, Swarm, the virtual address and blackouts.
+
+use crate::Status;
+use crate::events::EventKind;
+use crate::host::{AddressReport, DockerReport, HostReport, SwarmView};
+use crate::testing::{add_sites, switch_off, three, vitals_of};
+
+fn sites() -> Status {
+    let mut status = three();
+    add_sites(&mut status);
+    status
+}
+
+fn host(status: &mut Status, index: usize) -> &mut HostReport {
+    vitals_of(status, index).host.as_mut().unwrap()
+}
+
+fn docker(status: &mut Status, index: usize) -> &mut DockerReport {
+    host(status, index).docker.as_mut().unwrap()
+}
+
+fn address(status: &mut Status, index: usize) -> &mut AddressReport {
+    host(status, index).address.as_mut().unwrap()
+}
+
+fn swarm(status: &mut Status) -> &mut SwarmView {
+    docker(status, 0).swarm.as_mut().unwrap()
+}
+
+fn stop_docker(status: &mut Status, index: usize) {
+    *docker(status, index) = DockerReport {
+        error: Some("secret".into()),
+        ..DockerReport::default()
+    };
+}
+
+#[track_caller]
+fn check(status: &Status, findings: &str, unprotected: &str) {
+    let found = status.findings().into_iter().map(|finding| {
+        assert!(!finding.public_text().contains("secret"));
+        format!(
+            "{} {}({})",
+            finding.urgency.word(),
+            finding.kind.name(),
+            finding.subject
+        )
+    });
+    assert_eq!(Vec::from_iter(found).join(", "), findings);
+    assert_eq!(status.cluster.unprotected_parts().join(", "), unprotected);
+    assert!(unprotected.is_empty() || !status.headline().contains("Any one node"));
+}
+
+#[test]
+fn a_cluster_hears_only_of_the_parts_that_it_has() {
+    let mut status = sites();
+    check(&status, "", "");
+    assert!(
+        status
+            .summary()
+            .contains("1 of 1 services with files on Bramble run.\npi-1 has the virtual address")
+    );
+    // A witness without Docker.
+    *host(&mut status, 2) = HostReport::default();
+    swarm(&mut status).machines.pop();
+    check(&status, "", "Swarm's managers");
+    (0..2).for_each(|index| *host(&mut status, index) = HostReport::default());
+    assert_eq!(status.summary(), three().summary());
+}
+
+#[test]
+fn an_older_node_may_have_the_address() {
+    let mut status = sites();
+    (0..2).for_each(|index| vitals_of(&mut status, index).host = None);
+    check(&status, "", "");
+}
+
+#[test]
+fn each_dead_docker_is_named_once() {
+    let mut status = sites();
+    stop_docker(&mut status, 2);
+    check(&status, "LOOK docker_down(pi-3)", "Swarm's managers");
+    swarm(&mut status).machines[2].is_reachable = false;
+    check(&status, "LOOK docker_down(pi-3)", "Swarm's managers");
+    stop_docker(&mut status, 1);
+    docker(&mut status, 0).swarm = None;
+    docker(&mut status, 0).swarm_error = Some("secret".into());
+    check(
+        &status,
+        "ACT swarm_down(), LOOK docker_down(pi-2), LOOK docker_down(pi-3)",
+        "Docker, Swarm's managers, the virtual address",
+    );
+    assert_eq!(status.cluster.nodes_may_fail(), 1);
+}
+
+#[test]
+fn a_missing_manager_is_named_unless_its_node_is_away() {
+    let mut status = sites();
+    swarm(&mut status).machines[2].is_reachable = false;
+    check(&status, "LOOK swarm_degraded(pi-3)", "Swarm's managers");
+    let mut away = status.clone();
+    switch_off(&mut away, 2);
+    check(&away, "LOOK node_away(pi-3)", "");
+    swarm(&mut status).machines[2].is_manager = false;
+    check(&status, "LOOK swarm_degraded()", "Swarm's managers");
+    assert_eq!(status.findings()[0].command, "docker node promote id3");
+}
+
+#[test]
+fn the_last_drained_machine_is_urgent() {
+    let mut status = sites();
+    (0..2).for_each(|index| swarm(&mut status).machines[index].availability = "drain".into());
+    status.cluster.nodes[0].draining = true;
+    check(
+        &status,
+        "LOOK node_drained(pi-1), LOOK node_drained(pi-2)",
+        "Swarm's services",
+    );
+    swarm(&mut status).machines[2].availability = "drain".into();
+    assert!(
+        status
+            .headline()
+            .starts_with("ACT: Swarm starts no container on pi-1")
+    );
+}
+
+#[test]
+fn a_service_is_named_after_two_minutes_in_any_view() {
+    let mut status = sites();
+    let service = &mut swarm(&mut status).services[0];
+    (service.running, service.steady, service.lacking_s, service.error) = (0, 0, Some(119), "secret".into());
+    check(&status, "", "");
+    assert!(status.summary().contains("Replicas are missing for db."));
+    docker(&mut status, 1).swarm.as_mut().unwrap().services[0].lacking_s = Some(120);
+    check(&status, "ACT service_down(db)", "");
+    let service = &mut swarm(&mut status).services[0];
+    (service.steady, service.wanted, service.machines) = (1, 2, 1);
+    check(&status, "LOOK service_down(db)", "the service db");
+    swarm(&mut status).services[0].lacking_s = None;
+    check(&status, "", "the service db");
+}
+
+#[test]
+fn the_address_needs_one_holder_and_a_successor() {
+    let mut status = sites();
+    address(&mut status, 1).is_held = true;
+    check(&status, "LOOK address_down()", "");
+    host(&mut status, 1).address = None;
+    check(&status, "LOOK keepalived_down(pi-2)", "");
+    address(&mut status, 2).runs_keepalived = false;
+    address(&mut status, 0).is_held = false;
+    check(
+        &status,
+        "ACT address_down(), LOOK keepalived_down(pi-2), LOOK keepalived_down(pi-3)",
+        "the virtual address",
+    );
+    let mut status = sites();
+    host(&mut status, 0).docker = None;
+    check(&status, "LOOK address_down()", "");
+}
+
+#[test]
+fn blackouts_are_one_finding_and_blame_no_node() {
+    let mut status = three();
+    let mut lose_power = |index, times, unseen| {
+        let presence = vitals_of(&mut status, index).presence.get_or_insert_default();
+        (presence.absences, presence.unseen_power_losses) = (vec![EventKind::PowerLoss; times], unseen);
+        status.clone()
+    };
+    check(&lose_power(0, 3, 3), "LOOK node_unstable(pi-1)", "");
+    check(&lose_power(1, 3, 3), "LOOK blackouts()", "");
+    assert!(
+        lose_power(2, 4, 3)
+            .headline()
+            .starts_with("LOOK: All nodes lost power together 3 times")
+    );
+    check(
+        &lose_power(2, 6, 3),
+        "LOOK node_unstable(pi-3), LOOK blackouts()",
+        "",
+    );
+}

@@ -1,0 +1,235 @@
+//! Asks this machine's Docker in the background, so that no status waits long for it.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmState};
+use raftstore::clock::Clock;
+use raftstore::meta::MetaStore;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use super::network::{has_address, runs_keepalived};
+use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
+use super::service_timers::ServiceTimers;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// A manager without a leader takes 5 s to describe itself.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+struct HostReading {
+    began_at: Duration,
+    docker: Option<DockerReport>,
+    ip: Option<IpAddr>,
+}
+
+pub struct HostWatch {
+    docker: Option<Arc<DockerSocket>>,
+    layout: Layout,
+    mount: PathBuf,
+    meta: Arc<MetaStore>,
+    clock: Arc<dyn Clock>,
+    wanted: Notify,
+    last: watch::Sender<Option<HostReading>>,
+}
+
+impl HostWatch {
+    #[must_use]
+    pub fn new(
+        docker: Option<Arc<DockerSocket>>,
+        layout: Layout,
+        mount: PathBuf,
+        meta: Arc<MetaStore>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self {
+            docker,
+            layout,
+            mount,
+            meta,
+            clock,
+            wanted: Notify::new(),
+            last: watch::Sender::default(),
+        }
+    }
+
+    /// `None` until the first reading.
+    pub(crate) fn report(&self) -> Option<HostReport> {
+        let reading = self.last.borrow().clone()?;
+        Some(HostReport {
+            age_ms: self
+                .clock
+                .monotonic()
+                .saturating_sub(reading.began_at)
+                .as_millis() as u64,
+            docker: reading.docker,
+            // The address moves within seconds, so all nodes must look at the same moment.
+            address: reading.ip.map(|ip| AddressReport {
+                ip,
+                is_held: has_address(ip),
+                runs_keepalived: runs_keepalived(),
+            }),
+        })
+    }
+
+    pub(crate) fn request_reading(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Waits briefly for a new reading.
+    pub(crate) async fn refresh(&self) {
+        let (now, mut last) = (self.clock.monotonic(), self.last.subscribe());
+        self.request_reading();
+        let is_new = |last: &Option<HostReading>| last.as_ref().is_some_and(|last| last.began_at >= now);
+        let _ = timeout(REFRESH_TIMEOUT, last.wait_for(is_new)).await;
+    }
+
+    pub async fn run(self: Arc<Self>) {
+        let mut timers = ServiceTimers::default();
+        loop {
+            let began_at = self.clock.monotonic();
+            let docker = self.read_docker(&mut timers).await;
+            let ip = self.on_store(configured_ip).await;
+            self.last.send_replace(Some(HostReading { began_at, docker, ip }));
+            tokio::select! {
+                () = task::next_round(CHECK_INTERVAL) => {}
+                () = self.wanted.notified() => {}
+            }
+        }
+    }
+
+    async fn on_store<T: Default + Send + 'static>(
+        &self,
+        work: impl FnOnce(&Layout) -> T + Send + 'static,
+    ) -> T {
+        let layout = self.layout.clone();
+        tokio::task::spawn_blocking(move || work(&layout))
+            .await
+            .unwrap_or_default()
+    }
+
+    async fn read_docker(&self, timers: &mut ServiceTimers) -> Option<DockerReport> {
+        let docker = self.docker.as_ref()?;
+        let mut report = DockerReport {
+            socket: docker.path().to_owned(),
+            ..DockerReport::default()
+        };
+        let asked = in_time(docker, async {
+            docker.check_running()?;
+            let own = docker.own().await?;
+            let is_used = own.state != SwarmState::Inactive
+                || docker
+                    .containers()
+                    .await?
+                    .iter()
+                    .any(|found| found.uses_filesystem(&self.mount));
+            Ok((own, is_used))
+        });
+        let (own, is_used) = match asked.await {
+            Ok(answer) => answer,
+            Err(DockerError::Absent) => return None,
+            Err(error) => {
+                report.error = Some(error.to_string());
+                return self.on_store(was_docker_used).await.then_some(report);
+            }
+        };
+        self.on_store(move |layout| note_docker_use(layout, is_used))
+            .await;
+        report.swarm_error = match own.state {
+            SwarmState::Inactive => return Some(report),
+            _ if !own.error.is_empty() => Some(own.error),
+            SwarmState::Active if own.swarm_id.is_none() => None,
+            SwarmState::Active => {
+                let read = in_time(docker, self.read_swarm(docker, &mut report, timers));
+                read.await.err().map(|error| error.to_string())
+            }
+            state => Some(format!("its state is {}", state.word())),
+        };
+        report.swarm_node_id = Some(own.node_id);
+        Some(report)
+    }
+
+    async fn read_swarm(
+        &self,
+        docker: &DockerSocket,
+        report: &mut DockerReport,
+        timers: &mut ServiceTimers,
+    ) -> Result<(), DockerError> {
+        let (machines, mut services, tasks) =
+            tokio::try_join!(docker.nodes(), docker.services(), docker.tasks())?;
+        // Docker can wait long for a volume plugin. That says nothing about Swarm.
+        let volumes = timeout(VOLUMES_TIMEOUT, docker.local_volumes()).await;
+        let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+        services.retain(|service| service.mounts.iter().any(|mount| self.has_files(mount, &volumes)));
+        let is_outdated = |volume: &&DockerMount| {
+            let mut wanted = services.iter().flat_map(|service| &service.mounts);
+            wanted.any(|wanted| {
+                wanted.name == volume.name && wanted.source.starts_with(&self.mount) && wanted != *volume
+            })
+        };
+        report.outdated_volumes = volumes
+            .iter()
+            .filter(is_outdated)
+            .map(|volume| volume.name.clone())
+            .collect();
+        let replicas = services
+            .iter()
+            .map(|service| (service.name.clone(), service.replicas(&tasks, &machines)));
+        let services = timers.observe(replicas, self.clock.monotonic().as_secs());
+        report.swarm = Some(SwarmView { machines, services });
+        Ok(())
+    }
+
+    fn has_files(&self, mount: &DockerMount, local_volumes: &[DockerMount]) -> bool {
+        // For an external volume, a stack has only the name.
+        let local = local_volumes.iter().find(|volume| volume.name == mount.name);
+        local
+            .into_iter()
+            .chain([mount])
+            .any(|used| used.uses_filesystem(&self.mount))
+            || (mount.driver.is_empty() && matches!(self.meta.reader().volume(&mount.name), Ok(Some(_))))
+    }
+}
+
+async fn in_time<T>(
+    docker: &DockerSocket,
+    call: impl Future<Output = Result<T, DockerError>>,
+) -> Result<T, DockerError> {
+    let late = |_| {
+        DockerError::Silent(
+            docker.path().display().to_string(),
+            format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()),
+        )
+    };
+    timeout(ANSWER_TIMEOUT, call).await.map_err(late)?
+}
+
+fn configured_ip(layout: &Layout) -> Option<IpAddr> {
+    let settings: serde_json::Value = files::read_json(&**layout.disk(), &layout.vip())?;
+    settings["address"]["ip"].as_str()?.parse().ok()
+}
+
+fn was_docker_used(layout: &Layout) -> bool {
+    files::read(&**layout.disk(), &layout.docker_used()).is_ok()
+}
+
+/// After a boot, only this note tells a broken Docker from one that nobody needs.
+fn note_docker_use(layout: &Layout, is_used: bool) {
+    let (disk, path) = (&**layout.disk(), layout.docker_used());
+    let noted = match (was_docker_used(layout), is_used) {
+        (false, true) => files::replace_file(disk, &path, b"", 0o600),
+        (true, false) => disk.remove(&path),
+        _ => Ok(()),
+    };
+    if let Err(error) = noted {
+        tracing::debug!(%error, "cannot note whether Docker is in use");
+    }
+}

@@ -1,0 +1,121 @@
+//! Lists containers, services and volumes with the paths that they have on this machine.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::DockerSocket;
+use crate::path_users::{LOCAL_DRIVER, resolve_links};
+use crate::{Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, SwarmService};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct VolumeAnswer {
+    volumes: Option<Vec<LocalVolume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct LocalVolume {
+    name: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+impl From<LocalVolume> for DockerMount {
+    fn from(volume: LocalVolume) -> Self {
+        Self::of_volume(
+            volume.name,
+            LOCAL_DRIVER.into(),
+            &volume.options.unwrap_or_default(),
+        )
+    }
+}
+
+impl DockerSocket {
+    /// Returns the volumes of the driver `local`.
+    pub async fn local_volumes(&self) -> Result<Vec<DockerMount>, DockerError> {
+        // {"driver":["local"]}
+        let listed: VolumeAnswer = self
+            .get("/volumes?filters=%7B%22driver%22%3A%5B%22local%22%5D%7D")
+            .await?;
+        let mut volumes: Vec<_> = listed
+            .volumes
+            .into_iter()
+            .flatten()
+            .map(DockerMount::from)
+            .collect();
+        resolve_links(volumes.iter_mut().collect()).await;
+        Ok(volumes)
+    }
+
+    /// Only for managers.
+    pub async fn services(&self) -> Result<Vec<SwarmService>, DockerError> {
+        let mut services: Vec<SwarmService> = self.get("/services").await?;
+        resolve_links(
+            services
+                .iter_mut()
+                .flat_map(|service| &mut service.mounts)
+                .collect(),
+        )
+        .await;
+        Ok(services)
+    }
+
+    /// Unlike [`crate::Docker::containers`], this also works on a socket that has no file with a process id beside it.
+    pub async fn list_containers(&self) -> Result<Vec<Container>, DockerError> {
+        let mut containers: Vec<Container> = self.get("/containers/json?all=true").await?;
+        let (known, mut unresolved) = (self.container_mounts.lock().clone(), Vec::new());
+        for container in &mut containers {
+            match known.get(&container.id) {
+                Some(mounts) => container.mounts = Some(mounts.clone()),
+                None => unresolved.extend(container.mounts.iter_mut().flatten()),
+            }
+        }
+        let mut volumes = BTreeMap::<String, DockerMount>::new();
+        for mount in &mut unresolved {
+            if let Some(volume) = volumes.get(&mount.name) {
+                **mount = volume.clone();
+            } else if mount.is_local_volume() {
+                // For a list of volumes, Docker looks for all plugins. A starting daemon does not serve its own yet.
+                match self.get::<LocalVolume>(&format!("/volumes/{}", mount.name)).await {
+                    // The volume has just been removed with its container.
+                    Err(DockerError::Refused(_)) => continue,
+                    volume => **mount = volume?.into(),
+                }
+                volumes.insert(mount.name.clone(), mount.clone());
+            }
+        }
+        resolve_links(unresolved).await;
+        let mounts = containers
+            .iter()
+            .filter_map(|found| Some((found.id.clone(), found.mounts.clone()?)));
+        *self.container_mounts.lock() = mounts.collect();
+        Ok(containers)
+    }
+
+    pub(super) async fn list_path_users(&self) -> Result<Vec<PathUser>, DockerError> {
+        let mut users = Vec::new();
+        let mut add = |kind, name, mount| users.push(PathUser { kind, name, mount });
+        for container in self.containers().await? {
+            let kind = if container.is_active() {
+                PathUserKind::RunningContainer
+            } else {
+                PathUserKind::StoppedContainer
+            };
+            for mount in container.usable_mounts() {
+                add(kind, container.name(), mount.clone());
+            }
+        }
+        for volume in self.local_volumes().await? {
+            add(PathUserKind::LocalVolume, volume.name.clone(), volume);
+        }
+        if self.own().await?.swarm_id.is_some() {
+            for service in self.services().await? {
+                for mount in service.mounts {
+                    add(PathUserKind::Service, service.name.clone(), mount);
+                }
+            }
+        }
+        Ok(users)
+    }
+}

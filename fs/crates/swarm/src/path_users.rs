@@ -1,0 +1,147 @@
+//! Says which containers, services and volumes of Docker use a path.
+//!
+//! A stack reaches a directory in three ways: with a volume of the plugin, with a bind mount, or with a `local` volume
+//! that has the option `o: bind`. A [`DockerMount`] has the directory on the machine for each of them.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+use bramble_base::mount::mount_table;
+use serde::{Deserialize, Serialize};
+
+/// Name of Bramble's volume driver in Docker.
+pub(crate) const DRIVER: &str = "bramble";
+pub(crate) const LOCAL_DRIVER: &str = "local";
+/// Linux has the same limit.
+const LINKS_MAX: u32 = 40;
+/// A call on such a filesystem can hang. The daemon must also never use its own mount.
+const REMOTE_FILESYSTEMS: [&str; 6] = ["fuse", "nfs", "cifs", "smb", "ceph", "autofs"];
+
+/// The fields have the names of Docker's list of containers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DockerMount {
+    /// The path on the machine. It can be empty for a volume that binds no directory.
+    pub source: PathBuf,
+    /// The volume's name. Empty for a bind mount.
+    pub name: String,
+    /// The volume's driver. Empty for a bind mount.
+    pub driver: String,
+}
+
+impl DockerMount {
+    pub(crate) fn of_volume(name: String, driver: String, options: &BTreeMap<String, String>) -> Self {
+        let mut flags = options.get("o").into_iter().flat_map(|flags| flags.split(','));
+        let binds = driver == LOCAL_DRIVER && flags.any(|flag| matches!(flag.trim(), "bind" | "rbind"));
+        let source = options
+            .get("device")
+            .filter(|_| binds)
+            .map(PathBuf::from)
+            .unwrap_or_default();
+        Self { source, name, driver }
+    }
+
+    #[must_use]
+    pub fn is_local_volume(&self) -> bool {
+        self.driver == LOCAL_DRIVER
+    }
+
+    /// Whether this is a volume or a directory of the filesystem at `mount`.
+    #[must_use]
+    pub fn uses_filesystem(&self, mount: &Path) -> bool {
+        self.driver == DRIVER || self.source.starts_with(mount)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PathUserKind {
+    RunningContainer,
+    StoppedContainer,
+    Service,
+    LocalVolume,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathUser {
+    pub kind: PathUserKind,
+    pub name: String,
+    pub mount: DockerMount,
+}
+
+/// Docker reports a path as the user typed it. This follows its symbolic links, as far as they are on local disks.
+pub(crate) async fn resolve_links(mounts: Vec<&mut DockerMount>) {
+    if mounts.is_empty() {
+        return;
+    }
+    let typed: Vec<_> = mounts.iter().map(|mount| mount.source.clone()).collect();
+    let resolved = tokio::task::spawn_blocking(move || {
+        let table = mount_table::read_own().unwrap_or_default();
+        let remote = mount_table::entries(&table)
+            .filter(|mount| REMOTE_FILESYSTEMS.iter().any(|kind| mount.kind.starts_with(kind)));
+        let remote: Vec<PathBuf> = remote.map(|mount| mount.point().into()).collect();
+        Vec::from_iter(
+            typed
+                .iter()
+                .map(|path| without_links(path, &remote, &mut { LINKS_MAX })),
+        )
+    });
+    for (mount, path) in mounts.into_iter().zip(resolved.await.unwrap_or_default()) {
+        mount.source = path;
+    }
+}
+
+fn without_links(path: &Path, remote: &[PathBuf], links_left: &mut u32) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        resolved.push(component);
+        if *links_left > 0
+            && !remote.iter().any(|point| resolved.starts_with(point))
+            && let Ok(target) = resolved.read_link()
+        {
+            *links_left -= 1;
+            resolved = without_links(&resolved.with_file_name(target), remote, links_left);
+        }
+    }
+    resolved
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_local_volume_that_binds_has_a_directory() {
+        for (driver, flags, source) in [
+            ("local", "bind", "/db"),
+            ("local", "ro, rbind", "/db"),
+            ("local", "addr=bind", ""),
+            ("other", "bind", ""),
+        ] {
+            let options = [("o", flags), ("device", "/db/")].map(|(name, value)| (name.into(), value.into()));
+            let mount = DockerMount::of_volume("db".into(), driver.into(), &options.into());
+            assert_eq!(mount.source, Path::new(source), "{driver} {flags}");
+        }
+    }
+
+    #[test]
+    fn links_are_followed_up_to_a_remote_filesystem() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().canonicalize().unwrap().join(path);
+        std::fs::create_dir(at("cluster")).unwrap();
+        for (link, target) in [
+            ("www", "cluster/html"),
+            ("cluster/html", "/"),
+            ("loop", "loop/loop"),
+        ] {
+            std::os::unix::fs::symlink(target, at(link)).unwrap();
+        }
+        let resolved = |path| without_links(&at(path), &[at("cluster")], &mut { LINKS_MAX });
+        assert_eq!(resolved("x/../www//a"), at("cluster/html/a"));
+        assert!(resolved("loop").starts_with(at("loop")));
+    }
+}
