@@ -185,10 +185,10 @@ pub(super) enum Command {
     Drain {
         #[command(flatten)]
         store: StoreArg,
-        /// End draining: this node may lead and have the virtual address again.
+        /// Undo all that the drain did, also in Swarm.
         #[arg(long)]
         undo: bool,
-        /// First move Docker Swarm's tasks to other nodes. With --undo, let Swarm start tasks here again.
+        /// First move Docker Swarm's tasks to other nodes. With --undo, also end a drain that was set through Docker.
         /// Works on Swarm managers only.
         #[arg(long)]
         swarm: bool,

@@ -1,28 +1,41 @@
 //! `bramble drain`: moves leadership, the virtual address and Swarm's tasks away before a node is shut down.
 
+mod swarm;
+
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use bramble_base::human::parse;
 use bramble_status::{MemberStatus, Status};
 
+use self::swarm::SwarmMachine;
 use crate::command::{CommandResult, admin, terminal};
 
 /// If no other node leads after this time, none can.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait until Swarm has stopped the tasks here.
-const TASKS_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
+    let status = admin::detailed_status(store, admin::fresh_docker()).ok();
     if undo {
         admin::set_draining(store, false)?;
         println!("this node is no longer drained: it may lead and have the virtual address again");
-        return if swarm { set_availability("active") } else { Ok(()) };
+        if swarm {
+            return SwarmMachine::find(status.as_ref())?.set_availability("active", None);
+        }
+        swarm::undo_own_drain(store);
+        return Ok(());
     }
-    if let Some(warning) = admin::parsed_status(store).ok().as_ref().and_then(stop_warning) {
-        eprintln!("WARNING: {warning}");
+    let machine = swarm.then(|| SwarmMachine::find(status.as_ref())).transpose()?;
+    let warnings = [
+        status.as_ref().and_then(stop_warning),
+        machine.as_ref().and_then(SwarmMachine::stop_warning),
+    ];
+    if warnings.iter().any(Option::is_some) {
+        warnings
+            .iter()
+            .flatten()
+            .for_each(|warning| eprintln!("WARNING: {warning}"));
         // A script may drain all nodes for a shutdown.
         if terminal::ask("Drain this node all the same? (yes/no)")
             .is_some_and(|answer| parse::boolean(&answer) != Ok(true))
@@ -31,17 +44,22 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         }
     }
     // Tasks move first: while they end, the virtual address and the leader are still where they were.
-    if swarm {
-        set_availability("drain")?;
-        wait_for_tasks();
+    if let Some(machine) = machine {
+        machine.drain()?;
     }
     admin::set_draining(store, true)?;
     println!(
         "this node is draining: the virtual address and leadership move to other nodes, its data stays here"
     );
     let status = || admin::parsed_status(store);
-    let own = status()?.node.name;
-    let moved = poll(LEADER_TIMEOUT, || {
+    let first = status()?;
+    let limit = if first.raft.voters > 1 {
+        LEADER_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
+    let own = first.node.name;
+    let moved = poll(limit, || {
         Ok(status()?.cluster.leader.filter(|leader| *leader != own))
     })?;
     match moved {
@@ -91,48 +109,4 @@ fn poll<T>(
         std::thread::sleep(CHECK_INTERVAL);
     }
     check()
-}
-
-fn docker(args: &[&str]) -> Result<String, String> {
-    let output = Command::new("docker").args(args).output();
-    let output = output.map_err(|error| format!("cannot run docker: {error}"))?;
-    let output_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() {
-        Ok(output_text(&output.stdout))
-    } else {
-        Err(format!(
-            "docker {}: {}",
-            args.join(" "),
-            output_text(&output.stderr)
-        ))
-    }
-}
-
-/// Sets whether Swarm may run tasks on this node: `active` or `drain`.
-fn set_availability(availability: &str) -> CommandResult {
-    let node = docker(&["info", "--format", "{{.Swarm.NodeID}}"])?;
-    if node.is_empty() {
-        return Err("this machine is not in a Swarm: run the command without --swarm".into());
-    }
-    docker(&["node", "update", "--availability", availability, &node]).map_err(|error| {
-        format!(
-            "{error}\nOnly a Swarm manager can do this. Run there: `docker node update --availability \
-             {availability} {node}`"
-        )
-    })?;
-    println!("Swarm: this node's availability is {availability}");
-    Ok(())
-}
-
-/// Waits until no task of Swarm's runs here any more.
-fn wait_for_tasks() {
-    let left = || docker(&["ps", "--quiet", "--filter", "label=com.docker.swarm.task.id"]);
-    match poll(TASKS_TIMEOUT, || Ok(left()?.is_empty().then_some(()))) {
-        Ok(Some(())) => println!("Swarm: no tasks run here any more"),
-        Ok(None) => println!(
-            "Swarm: tasks still run here after {} s; `docker ps` lists them",
-            TASKS_TIMEOUT.as_secs()
-        ),
-        Err(error) => println!("Swarm: cannot list the tasks here: {error}"),
-    }
 }
