@@ -1,6 +1,7 @@
 //! What all commands share. Nothing here knows a particular command.
 
 pub(crate) mod admin;
+pub(crate) mod all_nodes;
 pub(crate) mod daemon_error;
 pub(crate) mod new_node;
 pub(crate) mod own_address;

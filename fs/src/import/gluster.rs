@@ -63,12 +63,16 @@ impl GlusterDirectory {
 
     /// A name that is the same for all servers and mount points.
     pub(super) fn origin(&self) -> String {
+        format!("{} of GlusterFS", self.full_path().display())
+    }
+
+    /// `VOLUME/DIR`.
+    pub(super) fn full_path(&self) -> PathBuf {
         let volume = self.volume.rsplit(':').next().unwrap_or_default();
-        let path = Path::new(volume.trim_start_matches('/')).join(&self.below);
-        format!(
-            "{} of GlusterFS",
-            path.components().collect::<PathBuf>().display()
-        )
+        Path::new(volume.trim_start_matches('/'))
+            .join(&self.below)
+            .components()
+            .collect()
     }
 
     /// Mounts the volume read-only. The mount ends with the returned tree, also if this process is killed.

@@ -3,6 +3,7 @@
 mod attributes;
 mod contents;
 mod copier;
+mod docker_users;
 mod error;
 mod gluster;
 mod late_check;
@@ -115,6 +116,7 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
     } else {
         import.copy_live(first_view)?;
     }
+    let may_have_users = args.stopped || docker_users::report(&args.store, &import.source);
     if args.prepare {
         say("The import is prepared. To finish it, repeat the command without --prepare.");
         return Ok(());
@@ -130,6 +132,10 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
         import.target.tree.name.display(),
         import.mount_lines()
     ));
+    // The stack is down now, so the import asks again only if it must.
+    if may_have_users {
+        docker_users::report(&args.store, &import.source);
+    }
     let started = match &args.start {
         Some(command) => run_hook("--start", command),
         None => {

@@ -99,6 +99,15 @@ impl ImportSource {
         }
     }
 
+    /// Whether a canonical path leads into the source. `table` is this machine's mount table.
+    pub(super) fn contains(&self, table: &str, path: &Path) -> bool {
+        match self {
+            Self::Directory { path: source, .. } => path.starts_with(source),
+            Self::Gluster { directory, .. } => GlusterDirectory::mounted_at(table, path)
+                .is_some_and(|found| found.full_path().starts_with(directory.full_path())),
+        }
+    }
+
     /// Identifies the source in the record of an import.
     pub(super) fn origin(&self) -> String {
         match self {
