@@ -129,6 +129,9 @@ pub(super) enum Command {
     Df {
         #[command(flatten)]
         store: StoreArg,
+        /// Count all files of the directories outside of volumes. That can take minutes.
+        #[arg(long)]
+        all: bool,
         /// Print all figures and all volumes as JSON, for programs.
         #[arg(long)]
         json: bool,

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod adopt;
 mod alert;
 mod args;
 mod backup;
@@ -105,7 +106,7 @@ fn dispatch(command: Command) -> CommandResult {
             docker_plugin,
         } => run(&store, die_with_parent, docker_plugin),
         Command::Status { store, .. } => node::print_status_json(&store),
-        Command::Df { store, json } => df::df(&store, json),
+        Command::Df { store, json, all } => df::df(&store, all, json),
         Command::Token {
             command: Some(command),
             ..

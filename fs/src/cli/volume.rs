@@ -8,30 +8,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
-use bramble_base::human::human_bytes;
 use bramble_base::human::parse::keyword;
 use bramble_base::human::progress::ProgressMeter;
+use bramble_base::human::{human_bytes, human_list};
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{
-    QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRequest, VolumeRestore, VolumeSet,
-    VolumeSnapshot,
+    QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot,
 };
 use bramble_volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
 use raftstore::clock::SystemClock;
 use raftstore::meta::Project;
-use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
-use crate::command::admin::{ask, volume_timeout};
+use crate::command::admin::{ask, flush, parse_answer, send_volume_action, volume_timeout};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
         VolumeCommand::Create { name, make } => create(name, None, make),
+        VolumeCommand::Adopt(args) => super::adopt::run(&args),
         VolumeCommand::Clone { source, name, make } => create(name, Some(&source), make),
         VolumeCommand::Rm {
             store,
@@ -59,7 +58,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
         VolumeCommand::Snapshot { store, volume, name } => {
             let (volume, name) = snapshot_names(volume, name)?;
             let action = Action::Snapshot(VolumeSnapshot { volume, name });
-            let taken: SnapshotStatus = parse(&run(&store, action)?)?;
+            let taken: SnapshotStatus = parse_answer(&run(&store, action)?)?;
             println!("{}@{}: {}", taken.volume, taken.name, taken.path);
             if taken.name == BACKUP_SNAPSHOT {
                 eprintln!(
@@ -95,7 +94,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
                 );
             }
             let Project { usage, limits, .. } =
-                parse(&run(&store, Action::Quota(QuotaSet { path, options }))?)?;
+                parse_answer(&run(&store, Action::Quota(QuotaSet { path, options }))?)?;
             warn_of_excess([
                 (usage.allocated_bytes, limits.bytes),
                 (usage.inodes, limits.inodes),
@@ -144,7 +143,7 @@ fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Command
         }),
     )?;
     // The answer is empty for a snapshot, and from an older daemon.
-    let Ok(volume) = parse::<VolumeStatus>(&answer) else {
+    let Ok(volume) = parse_answer::<VolumeStatus>(&answer) else {
         println!("{given}: removed");
         return Ok(());
     };
@@ -217,7 +216,7 @@ fn run(store: &Path, action: Action) -> Result<String, String> {
         _ => None,
     };
     ask(store, volume_timeout(&action), async |client| {
-        let answer = send(client.clone(), action);
+        let answer = send_volume_action(client.clone(), action);
         match source.filter(|_| std::io::stderr().is_terminal()) {
             Some((volume, snapshot)) => tokio::select! {
                 answer = answer => answer,
@@ -228,20 +227,17 @@ fn run(store: &Path, action: Action) -> Result<String, String> {
     })
 }
 
-async fn send(mut client: AdminClient<Channel>, action: Action) -> Result<String, tonic::Status> {
-    let request = VolumeRequest { action: Some(action) };
-    Ok(client.volume(request).await?.into_inner().json)
-}
-
 async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &str) -> Infallible {
     let mut meter = ProgressMeter::new(Arc::new(SystemClock), volume);
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // The request for the copy reports a daemon that fails.
-        let json = send(client.clone(), Action::List(ListRequest {}))
+        let json = send_volume_action(client.clone(), Action::List(ListRequest {}))
             .await
             .unwrap_or_default();
-        let copies = parse::<VolumeList>(&json).unwrap_or_default().running_copies;
+        let copies = parse_answer::<VolumeList>(&json)
+            .unwrap_or_default()
+            .running_copies;
         if let Some(copy) = copies
             .iter()
             .rfind(|copy| copy.volume == volume && copy.snapshot == snapshot)
@@ -249,12 +245,6 @@ async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &st
             meter.update(copy.done_bytes, copy.total_bytes);
         }
     }
-}
-
-fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
-    serde_json::from_str(json).map_err(|error| {
-        format!("the daemon has another version than this command: {error}. Restart the daemon")
-    })
 }
 
 /// Carries out `action` and prints the volume that it returns.
@@ -265,7 +255,7 @@ fn show(store: &Path, action: Action) -> CommandResult {
         }
         _ => false,
     });
-    let volume: VolumeStatus = parse(&run(store, action)?)?;
+    let volume: VolumeStatus = parse_answer(&run(store, action)?)?;
     let path = volume.path.as_deref().unwrap_or("moved");
     println!("{}: {path}", volume.name);
     if let Some(size) = volume.size_bytes.filter(|_| shows_size).map(human_bytes) {
@@ -296,7 +286,7 @@ fn warn_of_excess(uses: [(u64, u64); 2]) {
 fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandResult {
     options.insert(ALL_VOLUMES_OPTION.into(), String::new());
     let name = String::new();
-    let list: VolumeList = parse(&run(store, Action::Set(VolumeSet { name, options }))?)?;
+    let list: VolumeList = parse_answer(&run(store, Action::Set(VolumeSet { name, options }))?)?;
     let default = list.default_snapshot_schedule.as_deref().unwrap_or("none");
     println!("default for snapshots: {default}");
     for volume in list.volumes.iter().filter(|volume| volume.has_own_schedule) {
@@ -306,7 +296,25 @@ fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandRes
             volume.schedule_text()
         );
     }
+    if list.default_snapshot_schedule.is_some() {
+        warn_of_plain_directories(store);
+    }
     Ok(())
+}
+
+fn warn_of_plain_directories(store: &Path) {
+    // A directory that was made a moment ago is not committed yet. An older daemon lists none.
+    let listed = flush(store)
+        .and_then(|()| super::df::top_directories(store, false))
+        .unwrap_or_default();
+    if !listed.is_empty() {
+        eprintln!(
+            "WARNING: only volumes have snapshots. These directories have files outside of volumes: {}.\n`bramble volume adopt` \
+             makes volumes of the directories that your stacks use, and `bramble volume adopt DIR` of any other. The files \
+             stay where they are.",
+            human_list(listed.iter().map(|used| used.path.escape_debug()))
+        );
+    }
 }
 
 fn list(store: &Path, json: bool) -> CommandResult {
@@ -314,7 +322,7 @@ fn list(store: &Path, json: bool) -> CommandResult {
     if json {
         println!("{answer}");
     } else {
-        print!("{}", parse::<VolumeList>(&answer)?.to_text());
+        print!("{}", parse_answer::<VolumeList>(&answer)?.to_text());
         if let Ok(report) = super::df::space_report(store) {
             // Scripts take each line of the standard output for a volume.
             eprint!("{}", report.volume_notes());

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use super::adopt::AdoptArgs;
 use crate::command::store_arg::StoreArg;
 
 #[derive(Debug, Subcommand)]
@@ -15,6 +16,7 @@ pub(super) enum VolumeCommand {
         #[command(flatten)]
         make: MakeVolumeArgs,
     },
+    Adopt(AdoptArgs),
     /// Create a volume with the contents of another volume or of a snapshot.
     ///
     /// No data is copied: both share it, and only later changes take space.

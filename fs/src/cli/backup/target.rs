@@ -229,7 +229,8 @@ pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
     );
     if let Some(directory) = overview.outside.iter().find(|path| Path::new(path).is_dir()) {
         println!(
-            "Make each directory with a database a volume. Its files stay where they are. For example:\n\n    \
+            "Make each directory with a database a volume. Its files stay where they are. `bramble volume adopt` does \
+             that for all directories that your stacks use. For a single one:\n\n    \
              bramble volume create NAME --path '{}'",
             directory.replace('\'', r"'\''")
         );

@@ -1,0 +1,170 @@
+//! Chooses the directories that become volumes, and their names.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use bramble_volumes::{DirectoryUse, PathSurvey};
+use raftstore::meta::{Ino, ProjectLimits};
+
+/// Leaves room for a number.
+const NAME_CHARS_MAX: usize = 100;
+
+pub(super) struct PlannedVolume {
+    pub(super) used: DirectoryUse,
+    pub(super) root: Ino,
+    pub(super) quota: ProjectLimits,
+}
+
+#[derive(Default)]
+pub(super) struct AdoptionPlan {
+    pub(super) volumes: Vec<PlannedVolume>,
+    /// A line for each path that lies in a volume which is not its own new one.
+    pub(super) notes: Vec<String>,
+    /// A line for each path that no volume will have.
+    pub(super) refusals: Vec<String>,
+}
+
+impl AdoptionPlan {
+    /// Each path gets the nearest directory at or above it that can be a volume. The paths are relative to the mount point.
+    pub(super) fn new(
+        paths: BTreeSet<PathBuf>,
+        mut survey: impl FnMut(&Path) -> Result<PathSurvey, String>,
+    ) -> Result<Self, String> {
+        use PathSurvey::{ContainsProject, InVolume, InsideQuota, Missing, NoDirectory, Plain, SharesLinks};
+        let mut surveys = BTreeMap::new();
+        for path in &paths {
+            // Outer paths come first.
+            if outermost_volume(&surveys, path).is_some() {
+                continue;
+            }
+            for above in path.ancestors().filter(|above| above.parent().is_some()) {
+                let found = match surveys.entry(above) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(unknown) => unknown.insert(survey(above)?),
+                };
+                if !matches!(found, NoDirectory | InsideQuota | SharesLinks) {
+                    break;
+                }
+            }
+        }
+        let mut plan = Self::default();
+        for path in &paths {
+            let why = match surveys.get(&**path) {
+                Some(Missing) => "it does not exist, or belongs to Bramble itself",
+                Some(NoDirectory) => "it is no directory",
+                Some(InsideQuota) => "a directory above it has a quota",
+                Some(ContainsProject) => {
+                    "it contains a volume or a quota. Name the directories beside that one"
+                }
+                Some(SharesLinks) => "it shares hard links with another directory",
+                _ if path.parent().is_none() => "it is the whole tree. Name the directories in it",
+                _ => "a volume cannot contain another one",
+            };
+            match outermost_volume(&surveys, path) {
+                Some((_, InVolume(name))) => plan
+                    .notes
+                    .push(format!("{} is already in the volume {name}", shown(path))),
+                Some((top, _)) if top == path => {}
+                Some((top, _)) => plan
+                    .notes
+                    .push(format!("{} goes with {}: {why}", shown(path), shown(top))),
+                None => plan
+                    .refusals
+                    .push(format!("{} stays outside of volumes: {why}", shown(path))),
+            }
+        }
+        let tops = BTreeMap::from_iter(paths.iter().filter_map(|path| outermost_volume(&surveys, path)));
+        for found in tops.into_values() {
+            if let Plain { used, root, quota } = found.clone() {
+                plan.volumes.push(PlannedVolume { used, root, quota });
+            }
+        }
+        Ok(plan)
+    }
+}
+
+/// The existing or future volume that has `path`.
+fn outermost_volume<'a>(
+    surveys: &'a BTreeMap<&Path, PathSurvey>,
+    path: &'a Path,
+) -> Option<(&'a Path, &'a PathSurvey)> {
+    let known = path
+        .ancestors()
+        .filter_map(|above| Some((above, surveys.get(above)?)));
+    known
+        .filter(|(_, found)| matches!(found, PathSurvey::Plain { .. } | PathSurvey::InVolume(_)))
+        .last()
+}
+
+fn shown(path: &Path) -> String {
+    format!("/{}", path.to_string_lossy().escape_debug())
+}
+
+/// Derives a free name from a path, and adds it to `taken`.
+pub(super) fn take_name(path: &str, taken: &mut BTreeSet<String>) -> String {
+    let plain = path.replace(|c: char| !c.is_ascii_alphanumeric() && !"_.".contains(c), "-");
+    let stem = match plain.trim_matches(['-', '_', '.']) {
+        "" => "directory",
+        stem => &stem[..stem.len().min(NAME_CHARS_MAX)],
+    };
+    let (mut name, mut number) = (stem.to_owned(), 1);
+    while !taken.insert(name.clone()) {
+        number += 1;
+        name = format!("{stem}-{number}");
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_gets_the_nearest_directory_that_can_be_a_volume() {
+        let paths = [
+            "",
+            "a",
+            "gone/x",
+            "html",
+            "html/up",
+            "media/art",
+            "media/in",
+            "proxy/acme",
+            "web/x",
+        ];
+        let plan = AdoptionPlan::new(paths.map(PathBuf::from).into(), |path| {
+            Ok(match path.to_str().unwrap() {
+                "a" | "media/in" => PathSurvey::SharesLinks,
+                "gone/x" => PathSurvey::Missing,
+                "proxy/acme" => PathSurvey::NoDirectory,
+                "web/x" => PathSurvey::InVolume("web".into()),
+                path => PathSurvey::Plain {
+                    used: DirectoryUse {
+                        path: path.into(),
+                        ..DirectoryUse::default()
+                    },
+                    root: 0,
+                    quota: ProjectLimits::default(),
+                },
+            })
+        })
+        .unwrap();
+        assert_eq!(
+            Vec::from_iter(plan.volumes.iter().map(|volume| &volume.used.path)),
+            ["html", "media", "proxy"]
+        );
+        assert_eq!((plan.notes.len(), plan.refusals.len()), (5, 3));
+    }
+
+    #[test]
+    fn names_are_valid_and_free() {
+        let mut taken = BTreeSet::from(["db".into()]);
+        let names =
+            ["db", "my site/db", "my-site/db", ".config", "写真"].map(|path| take_name(path, &mut taken));
+        assert_eq!(
+            names,
+            ["db-2", "my-site-db", "my-site-db-2", "config", "directory"]
+        );
+    }
+}
