@@ -1,6 +1,7 @@
 //! `bramble bootstrap`: sets a machine up as a node, in one command. Each step first checks whether it is
 //! already done, so the command can be repeated.
 
+mod address;
 mod advice;
 pub(crate) mod card;
 mod daemons;
@@ -27,6 +28,8 @@ use bramble_daemon::offline::set_address::set_address;
 use bramble_data_dir::address::{DEFAULT_PORT, NodeAddress, SystemResolver};
 use bramble_data_dir::config::{Config, OnQuorumLoss};
 use bramble_data_dir::layout::{Identity, Layout};
+use bramble_data_dir::memory_dir::MemoryDir;
+use bramble_data_dir::move_gate::MoveGate;
 use bramble_data_dir::tls::Credentials;
 use bramble_data_dir::token::JoinToken;
 use bramble_docker::PluginSocket;
@@ -36,11 +39,12 @@ use clap::Args;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
 
+use self::address::AddressSetup;
 use self::daemons::Daemons;
 use self::machine::{Machine, ThisMachine};
 use self::register::TreeRegister;
 use self::service::StartMode;
-use super::vip::{self, VipArgs, VirtualAddress};
+use super::vip::{self, KEEPALIVED_CONFIG, VirtualAddress};
 use crate::command::new_node::{DataArg, MakeArgs, config_of, host_name};
 use crate::command::own_address::{own_address, source_address};
 use crate::command::runtime::Runtime;
@@ -50,7 +54,6 @@ use crate::command::{CommandResult, admin, text};
 use crate::vip::check::DockerArgs;
 
 const FSTAB: &str = "/etc/fstab";
-const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// How long the token for the next machine is valid.
 const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
 
@@ -85,12 +88,15 @@ pub(crate) struct BootstrapArgs {
     #[arg(long, requires = "disk")]
     yes_erase: Option<PathBuf>,
     /// Virtual address, such as 192.168.1.100/24. keepalived, which must be installed, keeps it on a healthy
-    /// node.
+    /// node [default: the address of the other nodes].
     #[arg(long, value_parser = vip::address)]
     vip: Option<VirtualAddress>,
     /// Network interface for --vip [default: the one with the node's own address].
     #[arg(long, requires = "vip")]
     vip_interface: Option<String>,
+    /// Leave keepalived as it is, also if the cluster has a virtual address.
+    #[arg(long, conflicts_with = "vip")]
+    no_vip: bool,
     /// Leave Docker Swarm as it is.
     #[arg(long)]
     no_swarm: bool,
@@ -133,6 +139,7 @@ impl Bootstrap<'_> {
         // Arguments are checked before anything is changed.
         let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
         self.check_name()?;
+        MoveGate::check(&MemoryDir::of(&args.store)).map_err(text)?;
         // These come first, because they can explain why a later step fails or waits.
         advice::print_for_machine();
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
@@ -182,20 +189,26 @@ impl Bootstrap<'_> {
             }
         }
         if let Some(address) = args.vip {
-            self.virtual_address(&store, address)?;
+            self.address_setup(&store).give(address)?;
         }
-        if !args.no_swarm {
-            join_swarm(&store, &config, &args.docker_plugin)?;
+        let has_joined_swarm = !args.no_swarm && join_swarm(&store, &config, &args.docker_plugin)?;
+        if args.vip.is_none() && !args.no_vip {
+            self.address_setup(&store).inherit(has_joined_swarm);
         }
         let silent = settle::wait(&store, &say)?;
         advice::print_for_node(&store, &config.mount);
         if is_new {
             say(
-                "note: snapshots bring deleted files back. `bramble volume set --all --snapshots hourly:24,daily:7` switches them on",
+                "note: snapshots bring deleted files back. `bramble volume set --all --snapshots hourly:24,daily:7` \
+                 switches them on, and `bramble volume adopt` includes the directories of your stacks",
             );
         }
         if silent.is_empty() {
-            say("done: the cluster is complete and clean");
+            say(match admin::parsed_status(&store)?.cluster.nodes.len() {
+                1 => "done: this node is ready. Add two more, so that one may fail",
+                2 => "done: this node is ready. Add one more, so that one may fail",
+                _ => "done: the cluster is complete and clean",
+            });
         } else {
             say(&format!(
                 "done on this machine, but the cluster is not complete: {} cannot be reached",
@@ -312,8 +325,7 @@ impl Bootstrap<'_> {
 
     /// An old command line must not undo a later `node set`, which would move or drop copies.
     fn check_data(&self, store: &Path, status: &Status) -> CommandResult {
-        let mut nodes = status.cluster.nodes.iter();
-        let own = nodes.find(|node| node.id == status.node.id);
+        let own = status.own_member();
         let (name, store) = (&status.node.name, store_option(store));
         let (has, command) = match (own.map(|own| !own.without_data), self.args.data.keeps_data()) {
             (Some(true), Some(false)) => ("all", format!("`bramble node set {name} --data none{store}`")),
@@ -326,18 +338,19 @@ impl Bootstrap<'_> {
         ))
     }
 
-    fn virtual_address(&self, store: &Path, address: VirtualAddress) -> CommandResult {
+    fn address_setup<'a>(&'a self, store: &'a Path) -> AddressSetup<'a> {
         let args = self.args;
-        let parent = args.keepalived_config.parent().unwrap_or(Path::new("/"));
-        std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?;
         let docker = match &args.docker_plugin {
             PluginSocket::Auto => DockerArgs::default(),
             plugin => DockerArgs::at(plugin.docker().map(|docker| docker.path().to_owned())),
         };
-        let output = &args.keepalived_config;
-        let interface = args.vip_interface.clone();
-        vip::vip(VipArgs::new(store, Some(address), interface, docker, output))?;
-        start_keepalived(self.machine)
+        AddressSetup {
+            machine: self.machine,
+            store,
+            output: &args.keepalived_config,
+            interface: args.vip_interface.clone(),
+            docker,
+        }
     }
 
     /// Prints the command that adds the next machine, with a new token.
@@ -354,23 +367,10 @@ impl Bootstrap<'_> {
     }
 }
 
-fn start_keepalived(machine: &dyn Machine) -> CommandResult {
-    if machine.has_systemd() {
-        let keepalived = "keepalived.service";
-        if machine.run("systemctl", &["cat", keepalived]).is_err() {
-            return Err(
-                "keepalived is not installed: `apt install keepalived`, then repeat this command".into(),
-            );
-        }
-        machine.run("systemctl", &["enable", keepalived])?;
-        machine.run("systemctl", &["reload-or-restart", keepalived])?;
-    }
-    Ok(())
-}
-
-fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandResult {
+/// Returns false on a machine without Docker.
+fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bool, String> {
     let Some(docker) = plugin.docker() else {
-        return Ok(());
+        return Ok(false);
     };
     let runtime = Runtime::new()?;
     if runtime.block_on(docker.own()) == Err(DockerError::Absent) {
@@ -378,7 +378,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandRe
             "Docker is not installed, so this machine does not join the Swarm. To join it later, install \
              Docker and repeat this command",
         );
-        return Ok(());
+        return Ok(false);
     }
     settle::wait_for_votes(store)?;
     let enroll = Enroll {
@@ -401,7 +401,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> CommandRe
         "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
         enrolled.swarm_id, enrolled.nodes, enrolled.managers
     ));
-    Ok(())
+    Ok(true)
 }
 
 /// Creates the mount point of a new node, and returns its configuration.

@@ -3,6 +3,7 @@
 
 pub(crate) mod check;
 mod paths;
+mod shared;
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -23,11 +24,13 @@ use sha2::{Digest, Sha256};
 
 use self::check::DockerArgs;
 use self::paths::keepalived_path;
+pub(crate) use self::shared::SharedVip;
 use crate::command::own_address::own_address;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
 use crate::command::{CommandResult, text};
 
+pub(crate) const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// First words of a configuration that this command has written. It overwrites no other file.
 const MARK: &str = "# Written by `bramble vip`";
 /// Priority of the node with the lowest id. VRRP reserves 255 for the owner of the address.
@@ -66,6 +69,9 @@ pub(crate) struct VipArgs {
     /// written itself [default: standard output].
     #[arg(long)]
     output: Option<PathBuf>,
+    /// Make this node forget the virtual address, and delete the configuration that this command has written.
+    #[arg(long, conflicts_with_all = ["address", "interface", "password_file", "router_id"])]
+    remove: bool,
 }
 
 impl VipArgs {
@@ -85,6 +91,7 @@ impl VipArgs {
             router_id: None,
             docker,
             output: Some(output.to_owned()),
+            remove: false,
         }
     }
 }
@@ -92,7 +99,7 @@ impl VipArgs {
 /// The virtual IP address and its prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VirtualAddress {
-    ip: IpAddr,
+    pub(crate) ip: IpAddr,
     prefix: u8,
 }
 
@@ -102,52 +109,15 @@ struct VipSettings {
     address: VirtualAddress,
     interface: Option<String>,
     password_file: Option<PathBuf>,
-    router_id: Option<u8>,
-    docker: DockerArgs,
-}
-
-/// The settings that must be the same on all nodes. A spare card carries them.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SharedVip {
-    address: VirtualAddress,
+    /// A copy for joining nodes. The daemon cannot read the file itself, which may lie in its own mount.
     password: Option<String>,
     router_id: Option<u8>,
-}
-
-impl SharedVip {
-    /// `None` if this node has no virtual address.
-    pub(crate) fn load(store: &Path) -> Result<Option<Self>, String> {
-        let layout = Layout::new(Arc::new(RealDisk), store);
-        if !layout.vip().exists() {
-            return Ok(None);
-        }
-        let saved = saved_settings(&layout)?;
-        Ok(Some(Self {
-            address: saved.address,
-            password: saved.password_file.as_deref().map(password).transpose()?,
-            router_id: saved.router_id,
-        }))
-    }
-
-    /// Writes keepalived's configuration to `output`, and the password beside it.
-    pub(crate) fn configure(&self, store: &Path, output: &Path) -> CommandResult {
-        let mut args = VipArgs::new(store, Some(self.address), None, DockerArgs::default(), output);
-        args.router_id = self.router_id;
-        if let Some(password) = &self.password {
-            let path = args
-                .password_file
-                .insert(output.with_file_name("bramble-password"));
-            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        }
-        vip(args)
-    }
+    docker: DockerArgs,
 }
 
 /// Everything that determines the configuration.
 struct ConfigurationInput<'a> {
     settings: &'a VipSettings,
-    password: Option<String>,
     interface: String,
     program: String,
     store: String,
@@ -160,15 +130,45 @@ struct ConfigurationInput<'a> {
 }
 
 pub(crate) fn vip(args: VipArgs) -> CommandResult {
+    if args.remove {
+        return remove(&args);
+    }
+    if let (true, Some(path)) = (configure(&args)?, &args.output) {
+        println!("{} is written: now reload keepalived", path.display());
+    }
+    Ok(())
+}
+
+fn remove(args: &VipArgs) -> CommandResult {
+    let layout = Layout::new(Arc::new(RealDisk), &args.store);
+    Identity::load(&layout).map_err(text)?;
+    let config = args.output.clone().unwrap_or_else(|| KEEPALIVED_CONFIG.into());
+    let own_config = (!is_foreign(&config)?).then_some(config);
+    for path in own_config
+        .into_iter()
+        .chain([layout.vip()])
+        .filter(|path| path.exists())
+    {
+        RealDisk
+            .remove(&path)
+            .and_then(|()| files::sync_parent(&RealDisk, &path))
+            .map_err(|error| format!("cannot remove {}: {error}", path.display()))?;
+    }
+    println!("this node has forgotten the virtual address: now run `systemctl stop keepalived`");
+    Ok(())
+}
+
+/// Returns whether the file of `--output` has changed.
+pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let layout = Layout::new(Arc::clone(&disk), &args.store);
     let identity = Identity::load(&layout).map_err(text)?;
     let config = Config::load(&layout).map_err(text)?;
     let own = own_address(&layout, &config)?;
-    let settings = choose_settings(&args, &layout)?;
+    let mut settings = choose_settings(args, &layout)?;
+    settings.password = settings.password_file.as_deref().map(password).transpose()?;
     let store = std::path::absolute(&*args.store).map_err(text)?;
     let input = ConfigurationInput {
-        password: settings.password_file.as_deref().map(password).transpose()?,
         interface: match &settings.interface {
             Some(interface) => interface.clone(),
             None => interface_of(own)?,
@@ -183,16 +183,16 @@ pub(crate) fn vip(args: VipArgs) -> CommandResult {
     };
     let new_text = configuration(&input)?;
     let saved = serde_json::to_vec_pretty(&settings).map_err(text)?;
-    let outcome = match &args.output {
+    let has_changed = match &args.output {
         None => {
             print!("{new_text}");
-            Ok(())
+            false
         }
-        Some(path) => write_configuration(&*disk, path, &new_text),
+        Some(path) => write_configuration(&*disk, path, &new_text)?,
     };
-    outcome?;
     files::replace_file(&*disk, &layout.vip(), &saved, 0o600)
-        .map_err(|error| format!("cannot write {}: {error}", layout.vip().display()))
+        .map_err(|error| format!("cannot write {}: {error}", layout.vip().display()))?;
+    Ok(has_changed)
 }
 
 /// The settings from the command line. Without `--address`, those of the last call.
@@ -207,6 +207,7 @@ fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings, Strin
                 .map(std::path::absolute)
                 .transpose()
                 .map_err(text)?,
+            password: None,
             router_id: args.router_id,
             docker: args.docker.clone(),
         });
@@ -312,7 +313,7 @@ fn configuration(input: &ConfigurationInput) -> Result<String, String> {
         let _ = writeln!(out, "        {peer}");
     }
     out.push_str("    }\n");
-    if let Some(password) = &input.password {
+    if let Some(password) = &input.settings.password {
         let _ = writeln!(
             out,
             "    authentication {{\n        auth_type PASS\n        auth_pass {password}\n    }}"
@@ -412,12 +413,12 @@ fn is_foreign_text(text: &str) -> bool {
 
 /// Writes the configuration, unless the file has it already. Only root can read it, because it may contain a
 /// password.
-fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandResult {
+fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<bool, String> {
     let name = path.display();
     match files::read_text(disk, path) {
         Ok(old) if old == new_text => {
             println!("{name} is up to date");
-            return Ok(());
+            return Ok(false);
         }
         Ok(old) if is_foreign_text(&old) => {
             return Err(format!(
@@ -432,8 +433,7 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> CommandR
     }
     files::replace_file(disk, path, new_text.as_bytes(), 0o600)
         .map_err(|error| format!("cannot write {name}: {error}"))?;
-    println!("{name} is written: now reload keepalived");
-    Ok(())
+    Ok(true)
 }
 
 /// Parses an address with its prefix length.
@@ -473,6 +473,7 @@ mod tests {
             address: address(virtual_address).unwrap(),
             interface: None,
             password_file: None,
+            password: Some("secret".into()),
             router_id: None,
             docker: DockerArgs::default(),
         };
@@ -488,7 +489,6 @@ mod tests {
         };
         configuration(&ConfigurationInput {
             settings: &settings,
-            password: Some("secret".into()),
             interface: "eth0".into(),
             program: "/usr/bin/bramble".into(),
             store: "/var/lib/bramble/store".into(),

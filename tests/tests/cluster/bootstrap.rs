@@ -552,7 +552,7 @@ fn a_disk_with_data_is_refused_and_a_confirmed_one_is_used() {
     // A confirmed disk is erased.
     let said = attempt(&["--yes-erase", &device]).ok();
     assert!(
-        said.contains("making a filesystem") && said.contains("complete and clean"),
+        said.contains("making a filesystem") && said.contains("this node is ready"),
         "{said}"
     );
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();

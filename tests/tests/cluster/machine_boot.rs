@@ -183,7 +183,7 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
         "pi-1 is the first node of a new cluster",
         "bramble.service is enabled and started",
         "the filesystem is mounted at /mnt/cluster",
-        "done: the cluster is complete and clean",
+        "done: this node is ready. Add two more",
     ] {
         assert!(said.contains(words), "it does not say {words:?}:\n{said}");
     }

@@ -95,7 +95,8 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          [ \"$(systemctl is-enabled bramble.service || true)\" = disabled ]
          mkdir -p /etc/keepalived
          echo '# Written by `bramble vip` for node one.' >/etc/keepalived/keepalived.conf
-         dpkg -r bramble
+         dpkg -r bramble >said
+         grep 'bramble export' said; grep 'chattr -i /mnt/cluster' said
          [ ! -e /usr/bin/bramble ]
          [ ! -e /etc/keepalived/keepalived.conf ]
          grep -q data /var/lib/bramble/store/identity
@@ -117,11 +118,11 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          ip link set lo up
          node='--listen 127.0.0.1 --name one --start background --docker-plugin off'
          ./bootstrap --deb *.deb $node >said || { cat said /var/lib/bramble/bramble.log; false; }
-         grep '^installing bramble' said; grep 'complete and clean' said
+         grep '^installing bramble' said; grep 'this node is ready' said
          if grep 'no daemon is running' said; then false; fi
          echo data >/mnt/cluster/file; sync /mnt/cluster/file
          ./bootstrap $node --deb ./*.deb >said || { cat said; false; }
-         grep 'is installed already' said; grep 'one is already node 1' said; grep 'runs already' said; grep 'complete and clean' said
+         grep 'is installed already' said; grep 'one is already node 1' said; grep 'runs already' said; grep 'this node is ready' said
          grep -x data /mnt/cluster/file
          [ \"$(dpkg-query -W -f '${db:Status-Abbrev}' bramble)\" = 'ii ' ]
          ! ./bootstrap --deb /tmp/none.deb 2>said

@@ -23,16 +23,18 @@ use super::{
     BOOT_DIR, NodeSetup, SETTINGS_FILE, SETUP_FILE, dead_node, discard_token, packages, read, read_token,
     write,
 };
+use crate::bootstrap::address::AddressSetup;
 use crate::bootstrap::disk::{self, DiskRequest};
 use crate::bootstrap::machine::{Machine, ThisMachine};
 use crate::bootstrap::service::{self, StartMode};
 use crate::bootstrap::{
     FSTAB, KEEPALIVED_CONFIG, advice, config, create, join_swarm, new_config, say, set_address,
-    source_address, start_keepalived,
+    source_address,
 };
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
 use crate::command::{CommandResult, text};
+use crate::vip::check::DockerArgs;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -62,12 +64,17 @@ pub(crate) fn boot() -> CommandResult {
             packages::install(machine, package)?;
         }
     }
-    if setup.swarm {
-        join_swarm(store, &config, &PluginSocket::Auto)?;
-    }
-    if let Some(vip) = &setup.vip {
-        vip.configure(store, Path::new(KEEPALIVED_CONFIG))?;
-        start_keepalived(machine)?;
+    let has_joined_swarm = setup.swarm && join_swarm(store, &config, &PluginSocket::Auto)?;
+    let address = AddressSetup {
+        machine,
+        store,
+        output: Path::new(KEEPALIVED_CONFIG),
+        interface: None,
+        docker: DockerArgs::default(),
+    };
+    match &setup.vip {
+        Some(vip) => address.give_shared(vip)?,
+        None => address.inherit(has_joined_swarm),
     }
     advice::print_for_machine();
     advice::print_for_node(store, &config.mount);

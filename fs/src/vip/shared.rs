@@ -1,0 +1,94 @@
+//! The settings of the virtual address that must be the same on all nodes.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_proto::VirtualAddressRequest;
+use raftstore::disk::RealDisk;
+use serde::{Deserialize, Serialize};
+
+use super::{VipArgs, VipSettings, VirtualAddress, configure, password, saved_settings};
+use crate::command::all_nodes;
+
+/// A spare card carries them, and a joining node inherits them.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SharedVip {
+    pub(crate) address: VirtualAddress,
+    password: Option<String>,
+    router_id: Option<u8>,
+    /// Counts only on a machine that has such an interface.
+    interface: Option<String>,
+}
+
+impl From<VipSettings> for SharedVip {
+    fn from(saved: VipSettings) -> Self {
+        Self {
+            address: saved.address,
+            password: saved.password,
+            router_id: saved.router_id,
+            interface: saved.interface,
+        }
+    }
+}
+
+impl SharedVip {
+    /// `None` if this node has no virtual address.
+    pub(crate) fn load(store: &Path) -> Result<Option<Self>, String> {
+        let layout = Layout::new(Arc::new(RealDisk), store);
+        if !layout.vip().exists() {
+            return Ok(None);
+        }
+        let mut saved = saved_settings(&layout)?;
+        saved.password = saved.password_file.as_deref().map(password).transpose()?;
+        Ok(Some(saved.into()))
+    }
+
+    /// The settings of the first node that has some.
+    pub(crate) fn of_cluster(store: &Path) -> Result<Option<Self>, String> {
+        let answers = all_nodes::ask(store, async |mut client| {
+            Ok(client
+                .virtual_address(VirtualAddressRequest {})
+                .await?
+                .into_inner()
+                .json)
+        })?;
+        let all = answers
+            .given
+            .iter()
+            .filter_map(|(_, json)| serde_json::from_str::<VipSettings>(json).ok());
+        let (complete, older): (Vec<_>, Vec<_>) =
+            all.partition(|saved| saved.password.is_some() == saved.password_file.is_some());
+        match complete.into_iter().next() {
+            // Without the password, this node would take the address beside its holder.
+            None if !older.is_empty() => Err("the other nodes have saved no copy of keepalived's password. \
+                 Run `bramble vip` on one of them"
+                .into()),
+            // The one answer is this node's own.
+            None if answers.given.len() == 1 && !answers.missing.is_empty() => Err(format!(
+                "it cannot ask {}. If the cluster has an address, add --vip",
+                answers.missing.join(", ")
+            )),
+            found => Ok(found.map(Self::from)),
+        }
+    }
+
+    /// Writes keepalived's configuration as `args` say, and the password beside it. Returns whether it has changed.
+    pub(crate) fn configure(&self, mut args: VipArgs) -> Result<bool, String> {
+        let interface = self
+            .interface
+            .clone()
+            .filter(|name| Path::new("/sys/class/net").join(name).exists());
+        (args.address, args.router_id) = (Some(self.address), self.router_id);
+        args.interface = args.interface.or(interface);
+        if let (Some(password), Some(output)) = (&self.password, &args.output) {
+            let path = args
+                .password_file
+                .insert(output.with_file_name("bramble-password"));
+            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        configure(&args)
+    }
+}
