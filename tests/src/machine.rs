@@ -13,6 +13,10 @@ use crate::run::{describe, run, try_run};
 use crate::{assert_in_time, assert_success, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Halts the filesystem of `$disk`, which is mounted at `$at`. The ioctl is EXT4_IOC_SHUTDOWN, without a flush of the log.
+const HALT_DISK: &str = "if at=$(findmnt --noheadings --first-only --output TARGET --source $disk); then
+    perl -e 'open my $dir, q(<), shift; ioctl $dir, 0x8004587D, my $how = pack q(L), 2 or die $!' $at
+fi";
 const JOURNAL: &str = "disk/files/var/log/journal";
 
 /// A machine that is switched off. Its root directory keeps changes from one boot to the next.
@@ -303,6 +307,27 @@ impl BootedMachine<'_> {
             .output();
         let journal = output.map_or_else(|error| error.to_string(), |output| describe(&output));
         fs::read_to_string(dir.join("log")).unwrap_or_default() + &journal
+    }
+
+    /// Cuts the power, so that the plugged disks lose all that was not synced.
+    ///
+    /// # Panics
+    /// If a filesystem cannot be halted.
+    pub fn cut_power(self) {
+        // The daemon must not see the errors of a halted filesystem.
+        self.run(&format!(
+            "pkill -STOP -x bramble || true; for disk in /dev/loop*; do {HALT_DISK}; done"
+        ));
+    }
+
+    /// A loop device cannot be pulled. So this halts and unmounts its filesystem, and removes its device file.
+    ///
+    /// # Panics
+    /// If that does not work.
+    pub fn pull_disk(&self, device: &str) {
+        self.run(&format!(
+            "disk={device}; {HALT_DISK}; rm $disk; umount --lazy $at"
+        ));
     }
 
     /// Shuts the machine down cleanly.

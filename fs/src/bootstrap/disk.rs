@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use bramble_base::mount::mount_point;
+use bramble_data_dir::files;
+use raftstore::disk::RealDisk;
 use serde::Deserialize;
 
 use super::machine::Machine;
@@ -12,6 +14,9 @@ use crate::command::{CommandResult, text};
 const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
 /// Mount options in fstab. With them, the machine also boots if the disk appears late or not at all.
 const FSTAB_OPTIONS: &str = "noatime,nofail,x-systemd.device-timeout=infinity";
+
+/// The copy of `bramble move` has this name until it is complete, so that nothing takes it for a store.
+pub(super) const UNFINISHED_NAME: &str = "store.moving";
 
 /// The disk to prepare, and where to mount it.
 pub(super) struct DiskRequest<'a> {
@@ -33,6 +38,8 @@ enum DiskContents {
     Empty,
     /// A filesystem with a store.
     Store,
+    /// A filesystem with nothing but the copy of an interrupted `bramble move`.
+    UnfinishedCopy,
     /// Anything else. Describes it for the administrator.
     Data(String),
 }
@@ -47,7 +54,7 @@ pub(super) struct Device {
     pub(super) path: String,
     #[serde(rename = "type")]
     kind: String,
-    size: u64,
+    pub(super) size: u64,
     #[serde(default)]
     mountpoints: Vec<Option<String>>,
     #[serde(default)]
@@ -75,25 +82,71 @@ pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn
         say(&format!("{name} is already mounted at {at}"));
         return Ok(());
     }
-    if !mounts.is_empty() {
+    check_unmounted(&device, request)?;
+    if request.at.join("store/identity").exists() {
         return Err(format!(
-            "{name} is in use ({}): it was left alone. Unmount it first, or choose another disk with --disk",
-            mounts.join(", ")
+            "{at} has this node's store, which was left alone. `bramble move --disk {name}` moves it to that disk. If its \
+             device has failed, unplug that first"
         ));
     }
     check_mount_point(request.at)?;
     let earlier = earlier_mount(machine, request, &device)?;
     let found = detect_contents(machine, &device)?;
-    match &found {
+    match found {
         DiskContents::Store => say(&format!("{name} holds a store, which is used as it is")),
-        DiskContents::Empty => say(&format!("{name} has an empty filesystem, which is used as it is")),
-        DiskContents::Blank if device.kind == "part" => format(machine, &name, say)?,
-        DiskContents::Blank | DiskContents::Data(_) => {
-            confirm(machine, request, &device, &found)?;
-            format(machine, &name, say)?;
-        }
+        found => make_empty(machine, request, &device, &found, say)?,
     }
     mount(machine, request, earlier.as_deref(), say)
+}
+
+/// Gives the device an empty filesystem, unless it has the copy of an interrupted move.
+pub(super) fn prepare_for_move(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    device: &Device,
+    say: &dyn Fn(&str),
+) -> CommandResult {
+    check_unmounted(device, request)?;
+    match detect_contents(machine, device)? {
+        DiskContents::UnfinishedCopy => say(&format!(
+            "{} has an unfinished copy, which is continued",
+            device.path
+        )),
+        found => make_empty(machine, request, device, &found, say)?,
+    }
+    Ok(())
+}
+
+fn check_unmounted(device: &Device, request: &DiskRequest) -> CommandResult {
+    let (name, mounts) = (request.device.display(), device.mounts());
+    let advice = match mounts.iter().any(|point| request.at.starts_with(point)) {
+        _ if mounts.is_empty() => return Ok(()),
+        true => "It has the system or this node's store, so choose",
+        false => "Unmount it first, or choose",
+    };
+    Err(format!(
+        "{name} is in use ({}): it was left alone. {advice} another disk with --disk",
+        mounts.join(", ")
+    ))
+}
+
+fn make_empty(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    device: &Device,
+    found: &DiskContents,
+    say: &dyn Fn(&str),
+) -> CommandResult {
+    let name = request.device.display().to_string();
+    match found {
+        DiskContents::Empty => {
+            say(&format!("{name} has an empty filesystem, which is used as it is"));
+            return Ok(());
+        }
+        DiskContents::Blank if device.kind == "part" => {}
+        _ => confirm(machine, request, device, found)?,
+    }
+    format(machine, &name, say)
 }
 
 /// Finds the one device that [`prepare`] mounts without erasing anything: it has a store or an empty filesystem.
@@ -109,7 +162,7 @@ pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
             match detect_contents(machine, &device)? {
                 DiskContents::Store | DiskContents::Empty => usable.push(name),
                 DiskContents::Data(what) => others.push_str(&format!("; {name} holds {what}")),
-                DiskContents::Blank => {}
+                DiskContents::Blank | DiskContents::UnfinishedCopy => {}
             }
         }
     }
@@ -132,27 +185,35 @@ fn earlier_mount(
     request: &DiskRequest,
     device: &Device,
 ) -> Result<Option<String>, String> {
-    let (path, at) = (request.fstab.display(), request.at.display().to_string());
-    for line in read_fstab(request.fstab)?.lines() {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [what, mount_point, _, options, ..] = fields.as_slice() else {
-            continue;
-        };
-        if what.starts_with('#') || *mount_point != at {
-            continue;
-        }
-        let may_replace = match machine.run("findfs", &[what]) {
-            Ok(found) => found == device.path,
-            Err(_) => *options == FSTAB_OPTIONS,
-        };
-        if !may_replace {
-            return Err(format!(
-                "{path} mounts {what} at {at}: remove that line first. Nothing was written"
-            ));
-        }
-        return Ok(Some(line.to_owned()));
+    let Some(line) = fstab_line(request)? else {
+        return Ok(None);
+    };
+    let field = |index| line.split_whitespace().nth(index).unwrap_or_default();
+    let may_replace = match machine.run("findfs", &[field(0)]) {
+        Ok(found) => found == device.path,
+        Err(_) => field(3) == FSTAB_OPTIONS,
+    };
+    if !may_replace {
+        return Err(format!(
+            "{} mounts {} at {}: remove that line first. Nothing was written",
+            request.fstab.display(),
+            field(0),
+            request.at.display()
+        ));
     }
-    Ok(None)
+    Ok(Some(line))
+}
+
+/// Returns fstab's line for the mount point.
+pub(super) fn fstab_line(request: &DiskRequest) -> Result<Option<String>, String> {
+    let mounts_there = |line: &&str| {
+        !line.trim_start().starts_with('#')
+            && line.split_whitespace().nth(1).map(Path::new) == Some(request.at)
+    };
+    Ok(read_fstab(request.fstab)?
+        .lines()
+        .find(mounts_there)
+        .map(str::to_owned))
 }
 
 fn read_fstab(fstab: &Path) -> Result<String, String> {
@@ -248,6 +309,7 @@ fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result
     unmounted?;
     Ok(match names.as_slice() {
         [] => DiskContents::Empty,
+        [name] if name == UNFINISHED_NAME => DiskContents::UnfinishedCopy,
         names if names.iter().any(|name| name == "store") => DiskContents::Store,
         names => DiskContents::Data(format!("{what} with {} in it", first_names(names))),
     })
@@ -288,6 +350,11 @@ fn confirm(
     found: &DiskContents,
 ) -> CommandResult {
     let name = request.device.display().to_string();
+    if machine.is_busy(request.device) {
+        return Err(format!(
+            "{name} is in use, perhaps by a container or a daemon that has its files open: it was left alone"
+        ));
+    }
     if let Some(erase) = request.erase {
         if erase == request.device {
             return Ok(());
@@ -297,9 +364,21 @@ fn confirm(
             erase.display()
         ));
     }
+    for part in &device.children {
+        if detect_contents(machine, part)? == DiskContents::Store {
+            return Err(format!(
+                "{0} holds a store, so {name} was left alone. Give that partition: --disk {0}",
+                part.path
+            ));
+        }
+    }
     let holds = match found {
+        DiskContents::Store => format!("{name} holds a store that this node does not use"),
+        DiskContents::UnfinishedCopy => format!("{name} holds an unfinished copy of a store"),
         DiskContents::Data(what) => format!("{name} is not empty: it holds {what}"),
-        _ => format!("{name} is a whole disk, which seems to be blank"),
+        DiskContents::Blank | DiskContents::Empty => {
+            format!("{name} is a whole disk, which seems to be blank")
+        }
     };
     let size = bramble_base::human::human_bytes(device.size);
     let question = format!("{holds}.\nAll data on it ({size}) will be erased. To confirm, type {name}:");
@@ -326,23 +405,32 @@ fn mount(
     earlier: Option<&str>,
     say: &dyn Fn(&str),
 ) -> CommandResult {
+    write_fstab(machine, request, earlier)?;
+    if machine.has_systemd() {
+        machine.run("systemctl", &["daemon-reload"])?;
+    }
+    mount_now(machine, request, say)
+}
+
+pub(super) fn mount_now(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn(&str)) -> CommandResult {
     let (name, at) = (
         request.device.display().to_string(),
         request.at.display().to_string(),
     );
-    let value = |tag: &str| machine.run("blkid", &["-p", "-s", tag, "-o", "value", &name]);
-    let (uuid, kind) = (value("UUID")?, value("TYPE")?);
-    write_fstab(request, &uuid, &kind, earlier)?;
-    if machine.has_systemd() {
-        machine.run("systemctl", &["daemon-reload"])?;
-    }
     machine.run("mount", &["-o", "noatime", &name, &at])?;
     say(&format!("{name} is mounted at {at}, now and at each boot"));
     Ok(())
 }
 
 /// Adds the mount to fstab, in place of the line `earlier`. A line for the same filesystem stays as it is.
-fn write_fstab(request: &DiskRequest, uuid: &str, kind: &str, earlier: Option<&str>) -> CommandResult {
+pub(super) fn write_fstab(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    earlier: Option<&str>,
+) -> CommandResult {
+    let name = request.device.display().to_string();
+    let value = |tag: &str| machine.run("blkid", &["-p", "-s", tag, "-o", "value", &name]);
+    let (uuid, kind) = (value("UUID")?, value("TYPE")?);
     let (fstab, at) = (request.fstab, request.at.display());
     let device = format!("UUID={uuid}");
     if earlier.is_some_and(|line| line.split_whitespace().next() == Some(&device)) {
@@ -353,11 +441,6 @@ fn write_fstab(request: &DiskRequest, uuid: &str, kind: &str, earlier: Option<&s
     let kept = old.lines().filter(|old| Some(*old) != earlier);
     let mut new: Vec<&str> = kept.collect();
     new.push(&line);
-    let draft: PathBuf = fstab.with_extension("bramble-new");
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a file of the machine's, replaced whole"
-    )]
-    let written = std::fs::write(&draft, new.join("\n") + "\n").and_then(|()| std::fs::rename(&draft, fstab));
+    let written = files::replace_file(&RealDisk, fstab, (new.join("\n") + "\n").as_bytes(), 0o644);
     written.map_err(|error| format!("cannot write {}: {error}", fstab.display()))
 }

@@ -4,6 +4,9 @@ use std::io::Read as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
 use crate::command::terminal;
 
 pub(super) trait Machine {
@@ -11,6 +14,8 @@ pub(super) trait Machine {
     fn run(&self, program: &str, args: &[&str]) -> Result<String, String>;
     /// Whether the beginning of a device contains only zeros.
     fn is_blank(&self, device: &Path) -> Result<bool, String>;
+    /// Whether the kernel still uses a device, for example for a mount that this process does not see.
+    fn is_busy(&self, device: &Path) -> bool;
     /// Asks the administrator, and returns the answer. `None` if standard input is not a terminal.
     fn ask(&self, question: &str) -> Option<String>;
     /// Whether systemd runs on this machine.
@@ -45,6 +50,11 @@ impl Machine for ThisMachine {
         file.and_then(|file| file.take(limit).read_to_end(&mut start))
             .map_err(cannot)?;
         Ok(start.iter().all(|byte| *byte == 0))
+    }
+
+    fn is_busy(&self, device: &Path) -> bool {
+        rustix::fs::open(device, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())
+            .is_err_and(|error| error == Errno::BUSY)
     }
 
     fn ask(&self, question: &str) -> Option<String> {

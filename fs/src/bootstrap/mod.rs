@@ -12,6 +12,7 @@ mod machine;
 mod register;
 mod service;
 pub(crate) mod settle;
+pub(crate) mod store_move;
 #[cfg(test)]
 mod tests;
 

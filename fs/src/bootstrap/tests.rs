@@ -19,6 +19,7 @@ struct Fake {
     mounted_at: Option<String>,
     children: &'static str,
     blank: bool,
+    busy: bool,
     /// Entries of the filesystem on the disk.
     holds: &'static [&'static str],
     answer: Option<&'static str>,
@@ -97,6 +98,10 @@ impl Machine for Fake {
 
     fn is_blank(&self, _device: &Path) -> Result<bool, String> {
         Ok(self.blank)
+    }
+
+    fn is_busy(&self, _device: &Path) -> bool {
+        self.busy
     }
 
     fn ask(&self, _question: &str) -> Option<String> {
@@ -345,4 +350,35 @@ fn the_route_to_the_peer_decides_the_address() {
             .to_string(),
         "127.0.0.1"
     );
+}
+
+#[test]
+fn no_question_offers_to_erase_a_store_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let agreeing = || Fake {
+        kind: "disk",
+        answer: Some(DISK),
+        ..Fake::default()
+    };
+    let refusal = |machine: Fake| {
+        let why = machine.prepare(dir.path(), None).unwrap_err();
+        assert!(!machine.wrote() && !why.contains("--yes-erase"), "{why}");
+        why
+    };
+    assert!(
+        refusal(Fake {
+            busy: true,
+            ..agreeing()
+        })
+        .contains("is in use")
+    );
+    let partitioned = Fake {
+        children: r#","children":[{"path":"/dev/sdz1","type":"part","size":1}]"#,
+        probe: "TYPE=ext4",
+        holds: &["store/identity"],
+        ..agreeing()
+    };
+    assert!(refusal(partitioned).contains("/dev/sdz1 holds a store"));
+    std::fs::create_dir_all(dir.path().join("at/store/identity")).unwrap();
+    assert!(refusal(agreeing()).contains("bramble move --disk /dev/sdz"));
 }

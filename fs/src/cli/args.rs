@@ -19,6 +19,7 @@ use super::undelete::UndeleteArgs;
 use super::volume_args::VolumeCommand;
 use crate::bootstrap::BootstrapArgs;
 use crate::bootstrap::card::prepare::CardArgs;
+use crate::bootstrap::store_move::MoveArgs;
 use crate::command::new_node::{DataArg, DataRole, MakeArgs};
 use crate::command::store_arg::StoreArg;
 use crate::command::token::TokenSource;
@@ -69,6 +70,7 @@ pub(super) enum Command {
     ///
     /// To replace a dead node, run the command on a blank machine with the dead node's name.
     Bootstrap(BootstrapArgs),
+    Move(MoveArgs),
     /// Prepare a spare card. A Pi that boots from it replaces a dead node by itself.
     ///
     /// First flash Raspberry Pi OS to the card, and put it into a card reader of this node. The card works once, for

@@ -6,7 +6,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["demo", "bootstrap", "token", "import", "vip", "card"]),
     ("Monitor", &["status", "top", "df", "events", "alert"]),
     ("Manage files", &["volume", "backup", "undelete"]),
-    ("Manage nodes", &["node", "drain", "upgrade", "scrub"]),
+    ("Manage nodes", &["node", "drain", "upgrade", "move", "scrub"]),
     ("After a loss", &["recover", "export", "rekey"]),
     (
         "For scripts and services",

@@ -98,6 +98,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Backup(args) => backup::run(args),
         Command::BackupWorker { store, run, start } => backup::work(&store, run, start),
         Command::Bootstrap(args) => bootstrap::bootstrap(&args),
+        Command::Move(args) => bootstrap::store_move::run(&args),
         Command::Card(args) => bootstrap::card::prepare::prepare(&args),
         Command::CardBoot => bootstrap::card::boot::boot(),
         Command::Run {

@@ -66,6 +66,7 @@ mod space_owners;
 mod spare_card;
 mod sqlite_wal;
 mod stacks;
+mod store_move;
 mod successors;
 mod suites;
 mod tokens;

@@ -23,6 +23,10 @@ impl<F: Fn(&str) -> Option<&'static str>> Machine for Scripted<F> {
         Ok(false)
     }
 
+    fn is_busy(&self, _device: &std::path::Path) -> bool {
+        false
+    }
+
     fn ask(&self, question: &str) -> Option<String> {
         panic!("nobody can answer: {question}")
     }

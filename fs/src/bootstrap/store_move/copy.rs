@@ -1,0 +1,248 @@
+//! Copies a store in passes. A pass without a daemon leaves an exact and durable copy.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the copy needs the times and the modes of real files"
+)]
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use bramble_base::human::progress::ProgressMeter;
+use bramble_daemon::is_set_aside;
+use bramble_data_dir::layout::Layout;
+use raftstore::clock::Clock;
+use raftstore::disk::RealDisk;
+use rustix::fs::Advice;
+
+const BLOCK_BYTES: u64 = 1 << 20;
+/// Linux sets a file's times when a write begins, and a slow device can then hold that write up. So equal times prove
+/// equal contents only for a copy that began this long after the times were first seen.
+const SETTLE_TIME: Duration = Duration::from_secs(60);
+
+type StoreListing = BTreeMap<PathBuf, Metadata>;
+
+struct CopiedFile {
+    /// Inode, size and ctime.
+    stamp: (u64, u64, i64, i64),
+    seen_at: Duration,
+    is_final: bool,
+}
+
+pub(super) struct StoreCopy {
+    source: Layout,
+    target: PathBuf,
+    clock: Arc<dyn Clock>,
+    files: BTreeMap<PathBuf, CopiedFile>,
+}
+
+impl StoreCopy {
+    pub(super) fn new(source: &Path, target: &Path, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            source: Layout::new(Arc::new(RealDisk), source),
+            target: target.to_owned(),
+            clock,
+            files: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn source_bytes(&self) -> Result<u64> {
+        Ok(self.list_source()?.values().map(Metadata::len).sum())
+    }
+
+    fn list_source(&self) -> Result<StoreListing> {
+        let store = &self.source;
+        // These describe the old device or its daemon. The next daemon makes new ones.
+        let omitted = [
+            store.device(),
+            store.wear(),
+            store.repairs(),
+            store.journal_failures(),
+            store.leftovers(),
+            store.reserve(),
+            store.pid(),
+        ];
+        list(store.root(), |path| {
+            !omitted.contains(&store.root().join(path)) && !is_set_aside(path)
+        })
+    }
+
+    /// Returns the bytes that it has written.
+    pub(super) fn pass(&mut self) -> Result<u64> {
+        let listing = self.list_source()?;
+        self.match_names(&listing)?;
+        self.note_stamps(&listing);
+        let due: Vec<_> = self.files.iter_mut().filter(|(_, file)| !file.is_final).collect();
+        let total_bytes = due.iter().map(|(path, _)| listing[*path].len()).sum();
+        let mut meter = ProgressMeter::new(Arc::clone(&self.clock), "store");
+        let (mut done_bytes, mut written_bytes) = (0, 0);
+        for (path, file) in due {
+            let (from, to) = (self.source.root().join(path), self.target.join(path));
+            let failed = || format!("cannot copy {} to the new disk", from.display());
+            let Some(source) = unless_missing(File::open(&from)).with_context(failed)? else {
+                continue;
+            };
+            let is_settled = self.clock.monotonic() >= file.seen_at + SETTLE_TIME;
+            written_bytes += update_file(&source, &to, is_settled).with_context(failed)?;
+            file.is_final = is_settled;
+            done_bytes += listing[path].len();
+            meter.update(done_bytes, total_bytes);
+        }
+        File::open(&self.target)
+            .and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
+            .context("cannot sync the new disk")?;
+        Ok(written_bytes)
+    }
+
+    /// Gives the copy the directories of the source, and no other names.
+    fn match_names(&self, listing: &StoreListing) -> Result<()> {
+        let failed = |path: &Path| format!("cannot change {}", path.display());
+        // Backwards, so that a directory is empty at its turn.
+        for (name, found) in list(&self.target, |_| true)?.iter().rev() {
+            let path = self.target.join(name);
+            if listing
+                .get(name)
+                .is_none_or(|source| source.is_dir() != found.is_dir())
+            {
+                let remove = if found.is_dir() {
+                    fs::remove_dir
+                } else {
+                    fs::remove_file
+                };
+                remove(&path).with_context(|| failed(&path))?;
+            }
+        }
+        let directories = listing
+            .iter()
+            .filter(|(_, found)| found.is_dir())
+            .map(|(name, _)| self.target.join(name));
+        for path in directories.chain([self.target.clone()]) {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&path)
+                .with_context(|| failed(&path))?;
+        }
+        Ok(())
+    }
+
+    fn note_stamps(&mut self, listing: &StoreListing) {
+        let (mut known, seen_at) = (std::mem::take(&mut self.files), self.clock.monotonic());
+        for (path, found) in listing.iter().filter(|(_, found)| found.is_file()) {
+            let stamp = (found.ino(), found.len(), found.ctime(), found.ctime_nsec());
+            let unchanged = known.remove(path).filter(|file| file.stamp == stamp);
+            self.files.insert(
+                path.clone(),
+                unchanged.unwrap_or(CopiedFile {
+                    stamp,
+                    seen_at,
+                    is_final: false,
+                }),
+            );
+        }
+    }
+}
+
+/// The daemon deletes files during a pass.
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The names below `root`, relative to it. Symbolic links count as their targets.
+fn list(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<StoreListing> {
+    let (mut listing, mut unread) = (StoreListing::new(), vec![PathBuf::new()]);
+    while let Some(directory) = unread.pop() {
+        let failed = || format!("cannot list {}", root.join(&directory).display());
+        for entry in unless_missing(fs::read_dir(root.join(&directory)))
+            .with_context(failed)?
+            .into_iter()
+            .flatten()
+        {
+            let path = directory.join(entry.with_context(failed)?.file_name());
+            if is_wanted(&path)
+                && let Some(found) = unless_missing(fs::metadata(root.join(&path))).with_context(failed)?
+            {
+                unread.extend(found.is_dir().then(|| path.clone()));
+                listing.insert(path, found);
+            }
+        }
+    }
+    Ok(listing)
+}
+
+/// Writes only the blocks that differ, and returns their size.
+fn update_file(source: &File, to: &Path, is_last_time: bool) -> io::Result<u64> {
+    let target = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(source.metadata()?.mode())
+        .open(to)?;
+    let (mut new, mut old, mut offset, mut written_bytes) = (Vec::new(), Vec::new(), 0, 0);
+    while source.take(BLOCK_BYTES).read_to_end(&mut new)? > 0 {
+        old.resize(new.len(), 0);
+        if target.read_at(&mut old, offset)? < new.len() || old != new {
+            target.write_all_at(&new, offset)?;
+            written_bytes += new.len() as u64;
+        }
+        offset += new.len() as u64;
+        new.clear();
+    }
+    if target.metadata()?.len() > offset {
+        target.set_len(offset)?;
+    }
+    if is_last_time {
+        // The sites need the machine's memory.
+        target.sync_data()?;
+        rustix::fs::fadvise(&target, 0, None, Advice::DontNeed)?;
+    }
+    Ok(written_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use bramble_base::manual_clock::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn each_pass_follows_all_kinds_of_changes() {
+        let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::at(0));
+        let sh = |script: &str| {
+            let status = std::process::Command::new("sh")
+                .args(["-ec", script])
+                .current_dir(&dir)
+                .status();
+            assert!(status.unwrap().success(), "{script}");
+        };
+        sh("mkdir -p old/journal old/damaged-1 new/a/b; cd old; touch medium wear journal/unreadable-1");
+        let mut copy = StoreCopy::new(&dir.path().join("old"), &dir.path().join("new"), clock.clone());
+        for (change, written_bytes) in [
+            (
+                "head -c 3M /dev/zero >a; mkdir -p d/e; echo 1 >d/e/f",
+                3 * BLOCK_BYTES + 2,
+            ),
+            ("echo x | dd of=a seek=3000 conv=notrunc status=none", BLOCK_BYTES),
+            ("echo 2 >f; touch -r d/e/f f; mv f d/e", 2),
+            ("truncate -s 5 a; rm -r d", 0),
+        ] {
+            sh(&format!("sleep 0.02; cd old; {change}"));
+            assert_eq!(copy.pass().unwrap(), written_bytes, "{change}");
+            assert!(copy.files.values().any(|file| !file.is_final));
+            sh("diff -r -x medium -x wear -x '*-1' old new");
+            clock.advance(SETTLE_TIME.as_secs() * 1000);
+            assert_eq!(copy.pass().unwrap(), 0);
+            assert!(copy.files.values().all(|file| file.is_final));
+        }
+        sh("test \"$(find new | sort | xargs)\" = 'new new/a new/journal'");
+    }
+}

@@ -1,0 +1,322 @@
+//! `bramble move`. docs/design/devices.md gives the reasons for the order of its steps.
+
+mod copy;
+
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Error, Result, bail, ensure};
+use bramble_base::device::volatile;
+use bramble_base::human::human_bytes;
+use bramble_base::mount::mount_point;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::{Identity, Layout, Store, StoreError};
+use bramble_data_dir::memory_dir::{MemoryDir, RUN_DIR, create_run_dir};
+use bramble_data_dir::move_gate::MoveGate;
+use clap::Args;
+use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::disk::{Disk as _, RealDisk};
+use rustix::fs::{CWD, FlockOperation, Mode, OFlags};
+use rustix::mount::{OpenTreeFlags, UnmountFlags};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::copy::StoreCopy;
+use super::disk::{self, DiskRequest, UNFINISHED_NAME};
+use super::machine::{Machine as _, ThisMachine};
+use super::service::{self, StartMode, UNIT};
+use super::{FSTAB, say};
+use crate::command::runtime::Runtime;
+use crate::command::store_arg::DEFAULT_STORE;
+use crate::command::{CommandResult, admin};
+
+/// The mount point of the store's disk.
+const PLACE: &str = "/var/lib/bramble";
+/// The new disk is mounted here during the copy.
+const STAGING: &str = "/run/bramble/new-disk";
+/// The old store gets these names on its own disk, and on the system's disk. No daemon must start from it.
+const RETIRED_NAME: &str = "store.moved";
+const RETIRED_PATH: &str = "/var/lib/bramble.moved";
+/// Programs wait during the last pass, which takes about as long as the one before.
+const PASS_TIME_MAX: Duration = Duration::from_secs(4);
+const PASSES_MAX: u32 = 40;
+/// systemd kills a daemon that has not ended after a minute.
+const END_TIMEOUT: Duration = Duration::from_secs(70);
+const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// For the filesystem's own tables, and for the writes during the copy.
+const SPARE_PERCENT: u64 = 10;
+
+const STAYS: &str = "the node keeps its old device";
+const UNFINISHED_SWITCH: &str =
+    "the change of the device is unfinished. No data is lost. Reboot this machine, and repeat the command";
+
+/// Move this node's store to another disk, for example from a USB stick to an SSD.
+///
+/// The command copies the store while the node runs. Then it restarts the daemon on the new disk, and programs pause
+/// for some seconds. The old store stays on its device. After an interruption or a power cut, repeat the command.
+///
+/// Run it on one node after the other.
+#[derive(Debug, Args)]
+pub(crate) struct MoveArgs {
+    /// The new partition or whole disk. The command asks before it erases any data.
+    #[arg(long)]
+    disk: PathBuf,
+    /// Erase all data on this disk without asking. Must name the same device as --disk.
+    #[arg(long)]
+    yes_erase: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &MoveArgs) -> CommandResult {
+    let request = DiskRequest {
+        device: &args.disk,
+        erase: args.yes_erase.as_deref(),
+        at: Path::new(PLACE),
+        fstab: Path::new(FSTAB),
+    };
+    move_store(&request).map_err(|error| format!("{error:#}"))
+}
+
+fn move_store(request: &DiskRequest) -> Result<()> {
+    mount_point::check_privileges()?;
+    let (store, name) = (Path::new(DEFAULT_STORE), request.device.display().to_string());
+    let _only_move = lock()?;
+    check_node(store)?;
+    // An interrupted command leaves this mount.
+    unmount_all(STAGING);
+    let device = disk::find_device(&ThisMachine, &name).map_err(Error::msg)?;
+    if device.mounts().iter().any(|point| point == PLACE) {
+        retire_hidden_store()?;
+        say(&format!("done: the store is already on {name}"));
+        return Ok(());
+    }
+    let earlier = disk::fstab_line(request).map_err(Error::msg)?;
+    check_place(earlier.is_some())?;
+    let mut copy = StoreCopy::new(
+        store,
+        &Path::new(STAGING).join(UNFINISHED_NAME),
+        Arc::new(SystemClock),
+    );
+    let needed_bytes = copy.source_bytes()? / 100 * (100 + SPARE_PERCENT);
+    ensure!(
+        needed_bytes <= device.size,
+        "{name} has {}, but the store needs {}: it was left alone",
+        human_bytes(device.size),
+        human_bytes(needed_bytes)
+    );
+    disk::prepare_for_move(&ThisMachine, request, &device, &say).map_err(Error::msg)?;
+    fs::create_dir_all(STAGING).context(STAGING)?;
+    program("mount", &["-o", "noatime", &name, STAGING])?;
+    let moved = copy_live(&mut copy)
+        .context(STAYS)
+        .and_then(|()| switch(request, earlier.as_deref(), &mut copy));
+    unmount_all(STAGING);
+    moved?;
+    // systemd must forget the old device, and start the units that the unmount has stopped.
+    program("systemctl", &["daemon-reload"])?;
+    program("systemctl", &["start", "--no-block", UNIT])?;
+    service::wait_healthy(store, StartMode::Systemd, &say).map_err(Error::msg)?;
+    let old = match earlier {
+        Some(_) => "You can unplug the old device. Erase it before you give it away, because it has the files and the keys".into(),
+        None => format!("The old one is in {RETIRED_PATH}, and you can delete it"),
+    };
+    say(&format!("done: the store is on {name}. {old}"));
+    Ok(())
+}
+
+fn program(name: &str, arguments: &[&str]) -> Result<String> {
+    ThisMachine.run(name, arguments).map_err(Error::msg)
+}
+
+fn unmount_all(point: &str) {
+    while rustix::mount::unmount(point, UnmountFlags::DETACH).is_ok() {}
+}
+
+fn lock() -> Result<OwnedFd> {
+    create_run_dir(Path::new(RUN_DIR)).context(RUN_DIR)?;
+    let path = format!("{STAGING}.lock");
+    let file = rustix::fs::open(&path, OFlags::CREATE | OFlags::CLOEXEC, Mode::RUSR).context(path)?;
+    ensure!(
+        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok(),
+        "another move is under way: wait for its end"
+    );
+    Ok(file)
+}
+
+fn check_node(store: &Path) -> Result<()> {
+    let memory = MemoryDir::of(store);
+    MoveGate::check(&memory)?;
+    ensure!(
+        ThisMachine.has_systemd(),
+        "this command needs systemd. Without it, stop the daemon, and move the store with `mv`"
+    );
+    ensure!(
+        !memory.is_in_use(),
+        "the device has failed, so it cannot be copied: `bramble status` says how to replace it"
+    );
+    admin::is_healthy(store).map_err(Error::msg)?;
+    let status = admin::status_of_this_version(store).map_err(Error::msg)?;
+    let service_pid = program("systemctl", &["show", "--value", "--property=MainPID", UNIT])?;
+    ensure!(
+        service_pid == status.node.pid.to_string(),
+        "{UNIT} must run the daemon: stop it, and run `systemctl start bramble`"
+    );
+    if status
+        .own_member()
+        .and_then(|own| own.machine)
+        .is_some_and(|machine| machine.cannot_continue_mount)
+    {
+        say(
+            "WARNING: with this kernel, the containers on this node restart at the end. \
+             `bramble drain --swarm` moves them away first",
+        );
+    }
+    Ok(())
+}
+
+/// Checks that one line of fstab can decide where the store is.
+fn check_place(is_in_fstab: bool) -> Result<()> {
+    let store = Path::new(DEFAULT_STORE);
+    ensure!(
+        !volatile::loses_synced_data(Path::new(FSTAB)),
+        "a reboot would undo the change of {FSTAB}: switch the overlay filesystem off first"
+    );
+    let is_plain =
+        store.canonicalize().context(DEFAULT_STORE)? == store && mount_point::mounted(store)?.is_none();
+    ensure!(
+        is_plain && is_in_fstab == mount_point::mounted(Path::new(PLACE))?.is_some(),
+        "{DEFAULT_STORE} must be a directory on the system's disk, or on a disk that {FSTAB} mounts at {PLACE}"
+    );
+    ensure!(
+        is_in_fstab || !Path::new(RETIRED_PATH).exists(),
+        "{RETIRED_PATH} is left from an earlier move: delete it first"
+    );
+    let mut others = RealDisk.list(Path::new(PLACE)).context(PLACE)?;
+    others.retain(|name| !["store", "lost+found", "bramble.log"].contains(&name.as_str()));
+    ensure!(
+        others.is_empty(),
+        "{PLACE} also has {}, which the new disk would lack: move that away first",
+        others.join(", ")
+    );
+    Ok(())
+}
+
+/// systemd unmounts a disk that is unplugged. The copy would then go to the machine's memory.
+fn pass(copy: &mut StoreCopy) -> Result<u64> {
+    let check = || mount_point::mounted(Path::new(STAGING))?.context("the new disk was unplugged");
+    check()?;
+    let written_bytes = copy.pass()?;
+    check().map(|_| written_bytes)
+}
+
+fn copy_live(copy: &mut StoreCopy) -> Result<()> {
+    say("copying the store while the node runs");
+    for number in 1..=PASSES_MAX {
+        let began_at = SystemClock.monotonic();
+        let written = human_bytes(pass(copy)?);
+        let took = SystemClock.monotonic().saturating_sub(began_at);
+        say(&format!(
+            "pass {number}: wrote {written} in {:.1} s",
+            took.as_secs_f64()
+        ));
+        if took <= PASS_TIME_MAX {
+            return Ok(());
+        }
+    }
+    bail!("programs write too much for a short pause: repeat the command at a quieter time")
+}
+
+/// Ends the daemon, completes the copy, and lets the next daemon start on the new disk.
+fn switch(request: &DiskRequest, earlier: Option<&str>, copy: &mut StoreCopy) -> Result<()> {
+    let (store, staging) = (Path::new(DEFAULT_STORE), Path::new(STAGING));
+    ignore_signals()?;
+    say("restarting the daemon on the new disk");
+    let gate = MoveGate::close(&MemoryDir::of(store)).context(RUN_DIR)?;
+    let old_store = end_daemon(store).context(STAYS)?;
+    pass(copy).context(STAYS)?;
+    // A source that was unplugged looks like one whose files were deleted.
+    for root in [store, &staging.join(UNFINISHED_NAME)] {
+        Identity::load(&Layout::new(Arc::new(RealDisk), root)).context(STAYS)?;
+    }
+    rename(&staging.join(UNFINISHED_NAME), &staging.join("store")).context(STAYS)?;
+    gate.begin_switch().context(STAYS)?;
+    // From this write on, a boot mounts the new disk.
+    if let Err(why) = disk::write_fstab(&ThisMachine, request, earlier) {
+        if !disk::fstab_line(request).is_ok_and(|line| line.as_deref() == earlier) {
+            return Err(Error::msg(why).context(UNFINISHED_SWITCH));
+        }
+        gate.open().context(UNFINISHED_SWITCH)?;
+        rename(&staging.join("store"), &staging.join(UNFINISHED_NAME)).context(STAYS)?;
+        return Err(Error::msg(why).context(STAYS));
+    }
+    let retired = earlier.map_or(RETIRED_PATH.into(), |_| store.with_file_name(RETIRED_NAME));
+    // A worn stick can refuse writes. That must not keep the node from its new disk.
+    if let Err(error) = rename(store, &retired) {
+        say(&format!(
+            "WARNING: the old store keeps its name. Never start a node from it: {error:#}"
+        ));
+    }
+    drop(old_store);
+    // Before the unmount, so that systemd cannot mount the old device again.
+    program("systemctl", &["daemon-reload"]).context(UNFINISHED_SWITCH)?;
+    unmount_all(PLACE);
+    disk::mount_now(&ThisMachine, request, &say)
+        .map_err(Error::msg)
+        .context(UNFINISHED_SWITCH)?;
+    gate.open().context(UNFINISHED_SWITCH)
+}
+
+/// The restart can move the virtual address, and so end the administrator's SSH connection.
+fn ignore_signals() -> Result<()> {
+    let kinds = [
+        SignalKind::hangup(),
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+    ];
+    // tokio's handlers stay after their listeners.
+    let register = async { kinds.into_iter().try_for_each(|kind| signal(kind).map(drop)) };
+    Ok(Runtime::new().map_err(Error::msg)?.block_on(register)?)
+}
+
+/// Returns the locked store.
+fn end_daemon(store: &Path) -> Result<Store> {
+    program("systemctl", &["restart", "--no-block", UNIT])?;
+    let deadline = SystemClock.monotonic() + END_TIMEOUT;
+    loop {
+        match Store::open_read_only(Arc::new(RealDisk), store) {
+            Err(StoreError::Locked(_)) if SystemClock.monotonic() < deadline => {
+                std::thread::sleep(END_CHECK_INTERVAL)
+            }
+            opened => return Ok(opened?),
+        }
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<()> {
+    RealDisk
+        .rename(from, to)
+        .and_then(|()| files::sync_parent(&RealDisk, to))
+        .with_context(|| format!("cannot rename {}", from.display()))
+}
+
+/// After a power cut in the switch, the new disk can hide the old store on the system's disk.
+fn retire_hidden_store() -> Result<()> {
+    let above = files::parent(Path::new(PLACE));
+    let [old, retired] = [DEFAULT_STORE, RETIRED_PATH].map(|path| Path::new(path).strip_prefix(above));
+    // This copy of the directory has none of the mounts below it.
+    let tree = rustix::mount::open_tree(
+        CWD,
+        above,
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
+    )
+    .context(PLACE)?;
+    match rustix::fs::renameat(&tree, old?, &tree, retired?) {
+        Err(rustix::io::Errno::NOENT) => return Ok(()),
+        renamed => renamed.context(RETIRED_PATH)?,
+    }
+    say(&format!(
+        "The old store is in {RETIRED_PATH}, and you can delete it"
+    ));
+    RealDisk.sync_dir(above).context(RETIRED_PATH)
+}
