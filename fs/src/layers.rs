@@ -5,7 +5,7 @@ use std::path::Path;
 /// A folder may import only those before it.
 const FOLDERS: [&str; 5] = ["command", "vip", "import", "bootstrap", "cli"];
 /// `cli/args.rs` imports the commands, so only these files may import it.
-const USERS_OF_ARGS: [&str; 2] = ["cli/documented.rs", "cli/generate.rs"];
+const USERS_OF_ARGS: [&str; 3] = ["cli/advised.rs", "cli/documented.rs", "cli/generate.rs"];
 
 fn check(path: &Path, forbidden: &[&str]) {
     if path.is_dir() {

@@ -12,15 +12,22 @@ pub const BUSYBOX: &str = "busybox";
 /// [`BUSYBOX`], and MariaDB's server and client.
 pub const MARIADB: &str = "mariadb";
 
+/// [`MARIADB`], and PHP with its client for MariaDB.
+pub const PHP: &str = "php";
+
 /// Writes the contents of the image `name` to `tree`.
 ///
 /// # Panics
 /// If a program is missing, or there is no such image.
-pub(crate) fn fill(name: &str, tree: &Path) {
+pub fn fill(name: &str, tree: &Path) {
     busybox(tree);
     match name {
         BUSYBOX => {}
         MARIADB => mariadb(tree),
+        PHP => {
+            mariadb(tree);
+            php(tree);
+        }
         _ => panic!("there is no image named {name}"),
     }
 }
@@ -54,4 +61,11 @@ fn mariadb(tree: &Path) {
          echo 'root:x:0:0::/:/bin/sh' >etc/passwd
          echo 'hosts: files dns' >etc/nsswitch.conf",
     );
+}
+
+fn php(tree: &Path) {
+    sh(tree, "modules=$(php -r 'echo PHP_EXTENSION_DIR;')
+         for module in mysqlnd mysqli ctype; do echo extension=$modules/$module.so; done >etc/php.ini
+         files=\"/usr/bin/php $(cut -d = -f 2 etc/php.ini)\"
+         cp -r --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) /usr/share/zoneinfo .");
 }

@@ -1,6 +1,8 @@
 //! The command line.
 
 mod adopt;
+#[cfg(test)]
+mod advised;
 mod alert;
 mod args;
 mod backup;

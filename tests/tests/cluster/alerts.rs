@@ -379,6 +379,7 @@ fn each_cause_sends_one_message_and_one_when_it_is_over() {
     assert!(!first.status().0.to_string().contains("SECRET"));
     hook.0.refuse(false);
     hook.expect(&["OK volume_full web", "OK device_full node1"]);
+    crate::advice::wait_end(first, "alerts_failing");
 
     let image = cluster.break_device(0);
     sh(&cluster.node(1).mount, "echo broken >noticed; sync noticed");

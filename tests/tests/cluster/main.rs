@@ -10,6 +10,7 @@
 
 mod acknowledged;
 mod adoption;
+mod advice;
 mod aging;
 mod alerts;
 mod ansible;
@@ -17,6 +18,7 @@ mod backups;
 mod bad_input;
 mod blackout;
 mod bootstrap;
+mod bound_directories;
 mod broken_devices;
 mod coherence;
 mod consistency;
@@ -46,6 +48,7 @@ mod membership;
 mod mounts;
 mod no_majority;
 mod outages;
+mod owner;
 mod package;
 mod processes;
 mod programs;

@@ -143,7 +143,11 @@ fn services_come_up_on_another_node_with_their_data() {
     set_others("pause");
     let serve = "echo started >>/data/starts; sync /data/starts; exec httpd -f -p 8080 -h /data";
     let mount = "type=volume,source=web,target=/data,volume-driver=bramble,volume-opt=size=64M";
+    // A new leader of Swarm can start a task that has no network without its published port.
+    hosts[0].docker(&["network", "create", "--driver", "overlay", "web"]);
     let how = [
+        "--network",
+        "web",
         "--endpoint-mode",
         "dnsrr",
         "--publish",

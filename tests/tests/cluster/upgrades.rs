@@ -16,7 +16,7 @@ use super::successors::Tenant;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn previous_program() -> PathBuf {
+pub(super) fn previous_program() -> PathBuf {
     std::env::var_os("BRAMBLE_PREVIOUS")
         .expect("BRAMBLE_PREVIOUS is the path of a program")
         .into()

@@ -19,8 +19,8 @@ const CLIENT: &str = "mariadb --no-defaults -N -uroot -S socket";
 
 const CONFIG: &str = "<?php
 define('DB_NAME', 'test'); define('DB_USER', 'root'); define('DB_PASSWORD', '');
-define('DB_HOST', 'localhost:' . getenv('DB_SOCKET'));
-define('WP_HOME', 'http://127.0.0.1:8080'); define('WP_SITEURL', WP_HOME);
+define('DB_HOST', getenv('DB_HOST') ?: 'localhost:' . getenv('DB_SOCKET'));
+define('WP_HOME', 'http://' . $_SERVER['HTTP_HOST']); define('WP_SITEURL', WP_HOME);
 define('WP_HTTP_BLOCK_EXTERNAL', true); define('DISABLE_WP_CRON', true);
 $table_prefix = 'wp_';
 require_once ABSPATH . 'wp-settings.php';
@@ -179,11 +179,9 @@ impl Drop for Site<'_> {
     }
 }
 
-/// Puts WordPress, an empty database and 200 uploads for each month into `root`.
-fn fill(cluster: &Cluster, root: &Path, packages: &Path, months: u32) {
-    let unpacked = cluster.local_dir("unpacked");
-    sh(
-        &unpacked,
+/// Puts WordPress into `html`, and an empty database into `db`.
+pub fn unpack(unpacked: &Path, packages: &Path) {
+    sh(unpacked,
         &format!(
             "for package in {}/wordpress*.deb; do dpkg-deb -x $package .; done
              mv usr/share/wordpress html; rm -f html/wp-config.php
@@ -198,6 +196,12 @@ fn fill(cluster: &Cluster, root: &Path, packages: &Path, months: u32) {
     ] {
         fs::write(unpacked.join("html").join(name), code).unwrap();
     }
+}
+
+/// Puts WordPress, an empty database and 200 uploads for each month into `root`.
+fn fill(cluster: &Cluster, root: &Path, packages: &Path, months: u32) {
+    let unpacked = cluster.local_dir("unpacked");
+    unpack(&unpacked, packages);
     sh(
         &unpacked,
         &format!("chown -hR 33:33 html; cp -a html db {}", root.display()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_tests::cluster::second;
 use bramble_tests::{Cluster, Node, Options, sh, wait_for};
 
-use super::{FILL, KEY, PATIENCE, SavedVolume, admin, expect, listing, other_disk, restic, time_in};
+use super::{FILL, PATIENCE, SavedVolume, admin, expect, listing, other_disk, time_in};
 
 /// Starts a server on the loopback address. Returns the `$port` that its command has got.
 fn serve(cluster: &Cluster, dir: &Path, command: &str) -> u16 {

@@ -1,0 +1,159 @@
+//! Tests that each finding advises commands that parse.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use bramble_status::{MemberStatus, Status};
+use clap::Parser as _;
+use clap::error::ErrorKind;
+use serde_json::{Value, json};
+
+use super::args::Cli;
+
+/// The commands of other programs. The cluster tests run those that change something.
+const FOREIGN_COMMANDS: [&str; 13] = [
+    "docker node demote ",
+    "docker node promote ",
+    "docker node update --availability active ",
+    "docker service ps --no-trunc ",
+    "docker service update --force ",
+    "docker system df",
+    "docker volume rm ",
+    "du",
+    "fsck -f",
+    "journalctl -",
+    "systemctl restart docker",
+    "timedatectl",
+    "umount --lazy ",
+];
+
+/// Each line changes a good status. `2` stands for the second node, `2v` for its vitals, and `2d` for its Docker.
+const TROUBLES: &str = r#"
+/cluster/waiting_for="x"
+/cluster/waiting_for="x" 2/reachable=false 3/reachable=false
+/cluster/other_authority=["pi-2"] 2/reachable=false
+/cluster/rivals=["pi-4"] /node/mounted=false /chunks/damaged=1 /warnings=["x"] 2/version="0"
+2/reachable=false /cluster/copies={"synced":2,"reachable_homes_min":0}
+2/reachable=false 2/lacks_device=true 3/without_data=true /cluster/copies={"synced":2,"reachable_homes_min":1}
+1/leaving=true 2/role="joining" 3/chunks_complete=false
+1/draining=true 2/without_data=true 3/without_data=true
+/cluster/nodes=[]
+1/available_bytes=1
+1/available_bytes=1 1/capacity_bytes=1000
+1v/store_in_memory=true 1v/files_damaged=1 2v/covering_mount="/it's"
+2v/warnings=["these_containers_cannot_use_the_filesystem"]
+1v/presence={"absences":["crash","crash","crash"],"unseen_power_losses":3} 2v/presence={"unseen_power_losses":3}
+1v/wear={"repair_days":2,"repaired_s_ago":1,"sync_new_us":1,"sync_day_us":99999,"life_used_percent":99}
+1v/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}
+1/machine={"low_voltage_s_ago":0} 2/machine={"clock_s":999}
+/volumes=[{"name":"a","used_bytes":9,"limit_bytes":9},{"name":"b","inodes":9,"inodes_max":9}]
+/snapshot_shortage/is_skipping=true /alerts/targets=[{"label":"a","error":"x"}]
+/at_s=9999999 /backups={"volumes":[{"name":"a","save_error":"x"}],"outside":["a"]}
+/backups={"outside_backup":{"name":"/","trial_error":"x"}}
+/backups/check_error="x"
+/backups/warnings=["x"]
+1d/error="x" 2d/swarm_error="x" 2d/swarm_node_id="b" 3d/outdated_volumes=["a","b"]
+1d/swarm/machines=[{"id":"a"},{"id":"b"},{"id":"c","is_manager":true},{"hostname":"pi-2","is_down":true}]
+1d/swarm/machines=[{"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
+1d/swarm/services=[{"name":"a","wanted":1,"lacking_s":999}]
+1v/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}
+1v/host/address={"ip":"::1","is_held":true,"runs_keepalived":true} 2d/swarm_node_id="b"
+"#;
+
+fn troubled(changes: &str) -> Status {
+    let mut status = Status::default();
+    (
+        status.node.id,
+        status.node.mounted,
+        status.cluster.quorum,
+        status.raft.voters,
+    ) = (1, true, true, 3);
+    status.cluster.nodes.extend((1..=3).map(|id| MemberStatus {
+        id,
+        name: format!("pi-{id}"),
+        listen: format!("192.0.2.{id}:7400"),
+        role: "voter".into(),
+        reachable: true,
+        chunks_complete: true,
+        capacity_bytes: 1 << 36,
+        available_bytes: 1 << 35,
+        vitals: serde_json::from_value(json!({ "mounted": true, "host": {} })).unwrap(),
+        ..MemberStatus::default()
+    }));
+    let mut status = json!(status);
+    for change in changes.split_whitespace() {
+        let (path, value) = change.split_once('=').unwrap();
+        let (start, path) = path.split_once('/').unwrap();
+        let mut field: &mut Value = &mut status;
+        if let Some((number, part)) = start.split_at_checked(1) {
+            field = &mut field["cluster"]["nodes"][number.parse::<usize>().unwrap() - 1];
+            field = match part {
+                "v" => &mut field["vitals"],
+                "d" => &mut field["vitals"]["host"]["docker"],
+                _ => field,
+            };
+        }
+        let value = if path == "warnings" {
+            value.replace('_', " ")
+        } else {
+            value.into()
+        };
+        *path.split('/').fold(field, |field, name| &mut field[name]) = serde_json::from_str(&value).unwrap();
+    }
+    serde_json::from_value(status).unwrap()
+}
+
+/// A command in a sentence may lack its arguments.
+fn check(command: &str, is_complete: bool) {
+    if !command.starts_with("bramble ") {
+        assert!(
+            FOREIGN_COMMANDS.iter().any(|known| command.starts_with(known)),
+            "{command}"
+        );
+        assert!(
+            Command::new("sh")
+                .args(["-nc", command])
+                .status()
+                .unwrap()
+                .success(),
+            "{command}"
+        );
+    } else if let Err(error) = Cli::try_parse_from(command.split(' ')) {
+        let lacks_argument = error.kind() == ErrorKind::MissingRequiredArgument;
+        assert!(
+            error.kind() == ErrorKind::DisplayHelp || (lacks_argument && !is_complete),
+            "{command}: {error}"
+        );
+    }
+}
+
+#[test]
+fn each_finding_advises_commands_that_parse() {
+    assert_eq!(troubled("").findings(), []);
+    let mut kinds = BTreeSet::new();
+    for changes in TROUBLES.trim().lines() {
+        let findings = troubled(changes).findings();
+        assert!(!findings.is_empty(), "{changes}");
+        for finding in findings {
+            kinds.insert(finding.kind.name());
+            check(&finding.command, true);
+            // A word with an equals sign is an option of the kernel.
+            let quoted = finding
+                .advice
+                .split('`')
+                .skip(1)
+                .step_by(2)
+                .filter(|quoted| !quoted.contains('='));
+            quoted.for_each(|command| check(command, false));
+        }
+    }
+    let names = include_str!("../../crates/status/src/findings/finding.rs")
+        .lines()
+        .filter(|line| line.trim().starts_with("Self::"));
+    let all: BTreeSet<_> = names.filter_map(|line| line.split('"').nth(1)).collect();
+    assert_eq!(
+        Vec::from_iter(all.symmetric_difference(&kinds)),
+        [&""; 0],
+        "add a line to TROUBLES"
+    );
+}

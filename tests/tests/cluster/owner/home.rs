@@ -1,0 +1,160 @@
+//! Machines with the package, systemd, Docker and keepalived, and a laptop on the same switch.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use bramble_tests::janitor::Janitor;
+use bramble_tests::machine::{BootedMachine, Machine};
+use bramble_tests::net::Network;
+use bramble_tests::{images, package, run, sh, try_run};
+
+use crate::store_move::plug_blank;
+use crate::wordpress;
+
+pub const VIP: &str = "10.77.0.100";
+
+/// Docker changes the settings of its network namespaces. The other settings of the kernel stay read-only.
+const DOCKER_DROP_IN: &str = "[Service]
+ExecStartPre=/bin/sh -ec 'mountpoint -q /proc/sys/net || \
+    { mount --bind /proc/sys/net /proc/sys/net; mount -o remount,bind,rw /proc/sys/net; }'
+";
+
+pub struct Home {
+    janitor: Janitor,
+    switch: String,
+}
+
+pub struct Pi<'a> {
+    pub machine: Machine<'a>,
+    pub stick: String,
+    pub ssd: String,
+    host: usize,
+}
+
+impl Home {
+    pub fn new() -> Self {
+        let janitor = Janitor::new(Duration::from_secs(3600));
+        let Network::Namespaces { switch } = Network::namespaces(&janitor, 0) else {
+            unreachable!()
+        };
+        run(
+            "ip",
+            [
+                "-n",
+                &switch,
+                "address",
+                "replace",
+                "10.77.0.200/24",
+                "dev",
+                "bridge",
+            ],
+        );
+        let dir = janitor.dir();
+        sh(dir, "mkdir srv image site");
+        fs::rename(package::build(&dir.join("package")), dir.join("srv/bramble.deb")).unwrap();
+        fs::copy(
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("stack/blog.yml"),
+            dir.join("srv/blog.yml"),
+        )
+        .unwrap();
+        images::fill(images::PHP, &dir.join("image"));
+        wordpress::unpack(&dir.join("site"), &wordpress::packages());
+        sh(
+            dir,
+            "tar -C image -cf srv/image.tar .; tar -C site -czf srv/site.tar.gz html db",
+        );
+        Self { janitor, switch }
+    }
+
+    /// A machine with Docker and two blank disks. `label` tells machines with the same host name apart.
+    pub fn blank(&self, label: &str, host: usize) -> Pi<'_> {
+        let machine = Machine::new(&self.janitor, label);
+        let group = format!("{}-{label}", self.janitor.dir().file_name().unwrap().display());
+        let docker = serde_json::json!({
+            "storage-driver": "overlay2",
+            "exec-opts": ["native.cgroupdriver=cgroupfs"],
+            "cgroup-parent": format!("/{group}/docker"),
+        });
+        let [stick, ssd, card] = [("stick", 2048), ("ssd", 4096), ("card", 2048)]
+            .map(|(disk, mib)| plug_blank(&self.janitor, &machine, &format!("{label}-{disk}"), mib));
+        // Docker's layers cannot lie on the machine's root directory, which is an overlay itself.
+        run("mkfs.ext4", ["-q", &card]);
+        for (path, text) in [
+            ("etc/hostname", format!("pi-{host}\n")),
+            ("etc/fstab", format!("{card} /var/lib/docker ext4 defaults 0 0\n")),
+            ("etc/docker/daemon.json", docker.to_string()),
+            (
+                "etc/systemd/system/docker.service.d/test.conf",
+                DOCKER_DROP_IN.into(),
+            ),
+            // The trigger of man-db would take seconds.
+            ("var/lib/dpkg/triggers/File", String::new()),
+        ] {
+            fs::write(machine.initial_file(path), text).unwrap();
+        }
+        for unit in [
+            "keepalived.service",
+            "docker.service",
+            "docker.socket",
+            "containerd.service",
+        ] {
+            let path = format!("usr/lib/systemd/system/{unit}");
+            fs::copy(format!("/{path}"), machine.initial_file(&path)).unwrap();
+        }
+        sh(
+            self.janitor.dir(),
+            &format!("cp -rl srv {}", machine.initial_file("srv").display()),
+        );
+        Pi {
+            machine,
+            stick,
+            ssd,
+            host,
+        }
+    }
+
+    pub fn boot<'a>(&self, pi: &'a Pi<'a>) -> BootedMachine<'a> {
+        let booted = pi.machine.boot();
+        booted.connect(&self.switch, pi.host);
+        booted
+    }
+
+    /// Boots a blank machine, and runs `command` after the installation.
+    pub fn install<'a>(&self, pi: &'a Pi<'a>, command: &str) -> BootedMachine<'a> {
+        let booted = self.boot(pi);
+        booted.run(
+            "systemctl enable --now docker; docker import /srv/image.tar php
+             sync -f /var/lib/docker; dpkg --install /srv/bramble.deb",
+        );
+        eprintln!(
+            "{}",
+            booted.run(&format!("{command} --disk {0} --yes-erase {0}", pi.stick))
+        );
+        booted
+    }
+
+    /// The laptop asks the virtual address. The answer is empty after an error.
+    pub fn get(&self, path: &str) -> String {
+        let (net, url) = (
+            format!("--net=/run/netns/{}", self.switch),
+            format!("http://{VIP}/{path}"),
+        );
+        let output = try_run(
+            "nsenter",
+            [
+                &net,
+                "curl",
+                "-sf",
+                "--connect-timeout",
+                "2",
+                "--max-time",
+                "60",
+                "--noproxy",
+                "*",
+                &url,
+            ],
+        );
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+}
