@@ -77,7 +77,7 @@ fn three_machines_make_one_swarm_and_a_blank_one_takes_a_dead_ones_place() {
         .end()
         .ok();
     assert!(
-        said.contains("first node") && said.contains("clean") && said.contains("--token"),
+        said.contains("first node") && said.contains("Add two more") && said.contains("--token"),
         "{said}"
     );
     let tokens: Vec<String> = (0..2).map(|_| node(0).token(&[])).collect();

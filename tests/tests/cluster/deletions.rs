@@ -102,10 +102,13 @@ fn a_bind_mount_on_another_node_is_a_user() {
     };
     let link = other.mount.with_file_name("link");
     std::os::unix::fs::symlink(other.path("site/html"), &link).unwrap();
+    // The daemon cannot follow a link in its own mount, so only the kernel's tables show that user.
+    std::os::unix::fs::symlink("site/html", other.path("inner")).unwrap();
     start("above", &other.mount);
     start("beside", &other.path("site2"));
     for (name, source, user) in [
-        ("linked", link, "a bind mount at /data"),
+        ("linked", link, "linked:"),
+        ("inner", other.path("inner"), "a bind mount at /data"),
         ("web", other.path("site/html"), "web:"),
     ] {
         start(name, &source);
@@ -123,6 +126,9 @@ fn a_bind_mount_on_another_node_is_a_user() {
         }
         assert_eq!(host.docker(&["exec", name, "cat", "/data/page"]), "1");
         host.docker(&["stop", "-t", "0", name]);
+        if name != "web" {
+            host.docker(&["rm", name]);
+        }
     }
     expect(node, "volume rm site --purge", false, "web (stopped)");
     admin(node, "volume restore site s", true);
