@@ -6,7 +6,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list};
@@ -17,16 +16,13 @@ use bramble_swarm::PathUserKind;
 use bramble_volumes::VolumeList;
 use clap::Args;
 use raftstore::clock::SystemClock;
-use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
 use self::plan::{AdoptionPlan, PlannedVolume};
 use crate::command::CommandResult;
-use crate::command::admin::{self, parse_answer, send_volume_action};
+use crate::command::admin::{self, ask_volumes, next_progress, send_volume_action};
 use crate::command::all_nodes::{self, MachinePaths};
 use crate::command::store_arg::StoreArg;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Make volumes of the directories that your stacks bind, so that they get snapshots.
 ///
@@ -46,7 +42,7 @@ pub(super) struct AdoptArgs {
 
 pub(super) fn run(args: &AdoptArgs) -> CommandResult {
     let store = &*args.store;
-    let list: VolumeList = request(store, Action::List(Default::default()))?;
+    let list: VolumeList = ask_volumes(store, Action::List(Default::default()))?;
     let status = admin::status_of_this_version(store)?;
     let mount = status.config.ok_or("the daemon reports no mount point")?.mount;
     let answers = all_nodes::path_users(store)?;
@@ -78,7 +74,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
     }
     let plan = AdoptionPlan::new(paths, |path| {
         eprintln!("reading {}", mount.join(path).to_string_lossy().escape_debug());
-        request(
+        ask_volumes(
             store,
             Action::Survey(DirectorySurvey {
                 path: path.to_string_lossy().into(),
@@ -99,14 +95,6 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         println!("For a version of each hour, run `bramble volume set --all --snapshots hourly:24,daily:7`.");
     }
     outcome
-}
-
-fn request<T: DeserializeOwned>(store: &Path, action: Action) -> Result<T, String> {
-    parse_answer(&admin::ask(
-        store,
-        admin::volume_timeout(&action),
-        async |client| send_volume_action(client, action).await,
-    )?)
 }
 
 /// Relative to the mount point.
@@ -197,16 +185,7 @@ fn create(store: &Path, name: &str, volume: &PlannedVolume) -> CommandResult {
 async fn show_progress(client: AdminClient<Channel>, name: &str, volume: &PlannedVolume) -> Infallible {
     let mut meter = ProgressMeter::new(Arc::new(SystemClock), name);
     loop {
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-        // The request for the volume reports a daemon that fails.
-        let json = send_volume_action(client.clone(), Action::List(Default::default()))
-            .await
-            .unwrap_or_default();
-        if let Some(done) = parse_answer::<VolumeList>(&json)
-            .unwrap_or_default()
-            .running_adoptions
-            .get(&volume.root)
-        {
+        if let Some(done) = next_progress(&client).await.running_adoptions.get(&volume.root) {
             meter.show(|_| format!("{done} of {} files", volume.used.inodes.max(*done)));
         }
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bramble_backup::client::{self, BackupDaemon, BackupError};
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, RunClaim};
+use bramble_proto::BackupRequest;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{BackupRequest, VolumeRequest};
 use clap::{Args, Subcommand};
 
 use self::access::SourceArgs;
@@ -89,9 +89,8 @@ impl BackupDaemon for LocalDaemon<'_> {
     }
 
     fn volume(&self, action: Action) -> Result<String, BackupError> {
-        let request = VolumeRequest { action: Some(action) };
-        let answer = ask(self.0, admin::TREE_TIMEOUT, async |mut client| {
-            Ok(client.volume(request).await?.into_inner().json)
+        let answer = ask(self.0, admin::TREE_TIMEOUT, async |client| {
+            admin::send_volume_action(client, action).await
         });
         answer.map_err(BackupError::Daemon)
     }

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
 use bramble_base::human::parse::keyword;
@@ -23,9 +22,7 @@ use tonic::transport::Channel;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
-use crate::command::admin::{ask, flush, parse_answer, send_volume_action, volume_timeout};
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::command::admin::{ask, flush, next_progress, parse_answer, send_volume_action, volume_timeout};
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -230,14 +227,7 @@ fn run(store: &Path, action: Action) -> Result<String, String> {
 async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &str) -> Infallible {
     let mut meter = ProgressMeter::new(Arc::new(SystemClock), volume);
     loop {
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-        // The request for the copy reports a daemon that fails.
-        let json = send_volume_action(client.clone(), Action::List(ListRequest {}))
-            .await
-            .unwrap_or_default();
-        let copies = parse_answer::<VolumeList>(&json)
-            .unwrap_or_default()
-            .running_copies;
+        let copies = next_progress(&client).await.running_copies;
         if let Some(copy) = copies
             .iter()
             .rfind(|copy| copy.volume == volume && copy.snapshot == snapshot)

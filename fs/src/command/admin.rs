@@ -16,6 +16,7 @@ use bramble_proto::{
     VolumeRequest,
 };
 use bramble_status::Status;
+use bramble_volumes::VolumeList;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
@@ -38,6 +39,7 @@ pub(crate) const TREE_TIMEOUT: Duration = Duration::from_secs(DAY_S);
 
 /// After this time without an answer, a command asks whether the majority is missing.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The limit for a request about volumes.
 pub(crate) fn volume_timeout(action: &Action) -> Duration {
@@ -183,6 +185,19 @@ pub(crate) async fn send_volume_action(
 ) -> Result<String, tonic::Status> {
     let request = VolumeRequest { action: Some(action) };
     Ok(client.volume(request).await?.into_inner().json)
+}
+
+pub(crate) fn ask_volumes<T: DeserializeOwned>(store: &Path, action: Action) -> Result<T, String> {
+    parse_answer(&ask(store, volume_timeout(&action), async |client| {
+        send_volume_action(client, action).await
+    })?)
+}
+
+/// Waits a moment, and lists the volumes. An error gives an empty list, because the main request reports it.
+pub(crate) async fn next_progress(client: &AdminClient<Channel>) -> VolumeList {
+    tokio::time::sleep(PROGRESS_INTERVAL).await;
+    let json = send_volume_action(client.clone(), Action::List(Default::default())).await;
+    parse_answer(&json.unwrap_or_default()).unwrap_or_default()
 }
 
 pub(crate) fn parse_answer<T: DeserializeOwned>(json: &str) -> Result<T, String> {

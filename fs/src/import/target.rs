@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeList as ListRequest, VolumeRequest};
+use bramble_proto::{VolumeCreate, VolumeList as ListRequest};
 use bramble_volumes::{VolumeList, VolumeStatus};
 use raftstore::meta::{HIDDEN_MODE, VOLUMES_DIRECTORY};
 use rustix::fs::{Mode, OFlags};
@@ -123,13 +123,5 @@ pub(super) fn volume_path(name: &str, store: &Path, mount: &Path) -> ImportResul
 }
 
 fn ask_daemon<T: DeserializeOwned>(store: &Path, action: Action) -> ImportResult<T> {
-    let json = admin::ask(store, admin::volume_timeout(&action), async |mut client| {
-        let request = VolumeRequest { action: Some(action) };
-        Ok(client.volume(request).await?.into_inner().json)
-    });
-    serde_json::from_str(&json.map_err(ImportError::Daemon)?).map_err(|error| {
-        ImportError::Daemon(format!(
-            "the daemon has another version than this command: {error}. Restart the daemon"
-        ))
-    })
+    admin::ask_volumes(store, action).map_err(ImportError::Daemon)
 }
