@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::{
-    CreateTokenRequest, RemoveNodeRequest, ScrubRequest, SetNodeDataRequest, StatusRequest, VolumeRequest,
-    volume_request,
+    CreateTokenRequest, RemoveNodeRequest, ScrubRequest, SetNodeDataRequest, StatusRequest, VolumeList,
+    VolumeRequest, volume_request,
 };
 use bramble_tests::status::Status;
 use hyper_util::rt::TokioIo;
@@ -112,9 +112,25 @@ pub fn scrub(on: &Node) -> CommandResult<()> {
 }
 
 pub fn volume(on: &Node, action: volume_request::Action) -> CommandResult<()> {
+    ask_volumes(on, action).map(drop)
+}
+
+/// As `volume ls --json`.
+pub fn volumes(on: &Node) -> CommandResult<serde_json::Value> {
+    Ok(serde_json::from_str(&ask_volumes(
+        on,
+        volume_request::Action::List(VolumeList {}),
+    )?)?)
+}
+
+fn ask_volumes(on: &Node, action: volume_request::Action) -> CommandResult<String> {
     run(on, || async {
         let action = Some(action);
-        client().await?.volume(VolumeRequest { action }).await?;
-        Ok(())
+        Ok(client()
+            .await?
+            .volume(VolumeRequest { action })
+            .await?
+            .into_inner()
+            .json)
     })
 }

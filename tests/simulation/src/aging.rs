@@ -156,8 +156,7 @@ pub fn play(cluster: &Cluster, report: &mut Report) {
     };
     let fill = || {
         for node in &cluster.nodes {
-            node.device.free();
-            node.device.fill(node.device.reserve_bytes() + SPARE_BYTES);
+            node.device.leave_spare(SPARE_BYTES);
         }
     };
     fill();

@@ -19,6 +19,8 @@ const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
 /// The cluster refuses a command that leaves fewer nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
 const SCRUB_TIME_MAX: Duration = Duration::from_secs(600);
+/// After the last fault, all nodes must be healthy and all calls must end within this time.
+pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 /// A new node must be healthy within this time.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(90);
 
@@ -38,6 +40,32 @@ pub fn wait_until(limit: Duration, mut check: impl FnMut() -> Result<(), String>
         assert!(waited < limit, "after {waited:.0?}: {why}");
         std::thread::sleep((waited / 2).clamp(Duration::from_millis(50), Duration::from_secs(2)));
     }
+}
+
+pub fn wait_for(limit: Duration, failure: &str, mut is_done: impl FnMut() -> bool) {
+    wait_until(limit, || {
+        is_done().then_some(()).ok_or_else(|| failure.to_owned())
+    });
+}
+
+/// Fails the run if `calls` fail or wait for long.
+pub fn must_work<T: Send>(what: &str, calls: impl FnOnce() -> std::io::Result<T> + Send) -> T {
+    must_work_within(RECOVERY_TIME_MAX, what, calls)
+}
+
+pub fn must_work_within<T: Send>(
+    limit: Duration,
+    what: &str,
+    calls: impl FnOnce() -> std::io::Result<T> + Send,
+) -> T {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(calls);
+        wait_for(limit, &format!("{what} waits"), || thread.is_finished());
+        thread
+            .join()
+            .unwrap()
+            .unwrap_or_else(|error| panic!("{what} fails: {error}"))
+    })
 }
 
 fn voters_of(nodes: usize, data_nodes: usize) -> usize {
@@ -96,7 +124,7 @@ impl Cluster {
         cluster
     }
 
-    fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         trace::raised_level().max(self.founding_level)
     }
 
@@ -189,6 +217,15 @@ impl Cluster {
         node.start();
     }
 
+    /// Boots the nodes that are off, and waits until the cluster is healthy.
+    pub fn start_all(&self) {
+        for node in self.nodes.iter().filter(|node| !node.is_managed()) {
+            node.power_on();
+            node.start();
+        }
+        self.wait_until_healthy(JOIN_TIME_MAX);
+    }
+
     pub fn leader(&self) -> Option<usize> {
         let name = admin::status(&self.nodes[0]).ok()?.leader()?;
         self.nodes.iter().position(|node| node.name() == name)
@@ -223,6 +260,7 @@ impl Cluster {
             .filter(|member| member["role"] != "learner" && member["without_data"] == false);
         let problems = [
             (cluster["quorum"] != true, "no quorum"),
+            (node.is_temporary(), "it runs without its device"),
             (status.number("/node/session") == 0, "no session"),
             (status.voters() != voters as u64, "a voter is missing"),
             (

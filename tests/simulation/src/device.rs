@@ -55,6 +55,7 @@ struct DeviceState {
     disk: SimDisk,
     is_throttled: bool,
     is_stalled: bool,
+    is_unplugged: bool,
     /// Calls that have met a stall.
     stalled_calls: u64,
     /// The trap, and the calls of its kind that still pass.
@@ -108,6 +109,23 @@ impl Device {
         std::mem::take(&mut state.stalled_calls)
     }
 
+    /// No daemon that has used the device may run when it is plugged in again.
+    pub fn set_unplugged(&self, is_unplugged: bool) {
+        self.state.lock().is_unplugged = is_unplugged;
+    }
+
+    pub fn is_unplugged(&self) -> bool {
+        self.state.lock().is_unplugged
+    }
+
+    fn plugged(&self) -> io::Result<&Self> {
+        if self.is_unplugged() {
+            Err(io::Error::from_raw_os_error(libc::EIO))
+        } else {
+            Ok(self)
+        }
+    }
+
     pub fn set_throttled(&self, is_throttled: bool) {
         self.state.lock().is_throttled = is_throttled;
     }
@@ -118,8 +136,14 @@ impl Device {
         self.resize("/filler", free_bytes.saturating_sub(left_bytes));
     }
 
+    /// Another program leaves `spare_bytes` beyond the reserve.
+    pub fn leave_spare(&self, spare_bytes: u64) {
+        self.free();
+        self.fill(self.reserve_bytes() + spare_bytes);
+    }
+
     /// What a node with the default settings keeps from programs.
-    pub fn reserve_bytes(&self) -> u64 {
+    fn reserve_bytes(&self) -> u64 {
         (self.capacity_bytes / 100 * 3).max(64 << 20)
     }
 
@@ -195,6 +219,7 @@ impl Device {
 
     fn sync(&self, unwritten_bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let disk = self.work(self.speed.sync_time + self.write_time(unwritten_bytes), 0);
+        self.plugged()?;
         self.cut_power_at(Trap::PowerCutBeforeSync);
         if self.springs(Trap::FailedSync) {
             disk.fail_sync_at(1);
@@ -216,8 +241,8 @@ impl Device {
 impl Disk for Device {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let disk = match how {
-            Open::New | Open::Any => self.change(),
-            Open::Existing | Open::Read => self.contents(),
+            Open::New | Open::Any => self.plugged()?.change(),
+            Open::Existing | Open::Read => self.plugged()?.contents(),
         };
         Ok(Arc::new(DeviceFile {
             file: disk.open(path, how)?,
@@ -227,28 +252,28 @@ impl Disk for Device {
         }))
     }
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.contents().list(dir)
+        self.plugged()?.contents().list(dir)
     }
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.change().create_dir_all(dir)
+        self.plugged()?.change().create_dir_all(dir)
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.change().remove(path)
+        self.plugged()?.change().remove(path)
     }
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.change().remove_dir_all(dir)
+        self.plugged()?.change().remove_dir_all(dir)
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change().rename(from, to)
+        self.plugged()?.change().rename(from, to)
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.sync(0, || self.contents().sync_dir(dir))
+        self.sync(0, || self.plugged()?.contents().sync_dir(dir))
     }
     fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
-        self.contents().set_mode(path, mode)
+        self.plugged()?.contents().set_mode(path, mode)
     }
     fn space(&self, path: &Path) -> io::Result<Space> {
-        self.contents().space(path)
+        self.plugged()?.contents().space(path)
     }
 }
 
@@ -271,12 +296,13 @@ struct DeviceFile {
 
 impl DiskFile for DeviceFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.device.plugged()?;
         os::note_io(buf.len());
         self.file.read_exact_at(buf, offset)
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        let disk = self.device.work(Duration::ZERO, buf.len());
+        let disk = self.device.plugged()?.work(Duration::ZERO, buf.len());
         let is_overwrite = offset < self.state.lock().synced_len;
         assert!(
             !(is_overwrite && self.name.starts_with("pack-")),
@@ -298,7 +324,7 @@ impl DiskFile for DeviceFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.device.change();
+        self.device.plugged()?.change();
         let mut state = self.state.lock();
         state.synced_len = state.synced_len.min(len);
         self.file.set_len(len)

@@ -37,6 +37,8 @@ pub enum FaultKind {
     /// The device refuses one write or one sync.
     Refusal(Trap),
     StalledDevice,
+    /// The device drops out. A temporary node continues the mount until it is back.
+    Unplugged,
     FullDevice,
     /// Other programs fill several devices at the same moment.
     FullDevices,
@@ -70,7 +72,7 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 40] = [
+const KINDS: [FaultKind; 42] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
@@ -91,6 +93,8 @@ const KINDS: [FaultKind; 40] = [
     Pause,
     Refusal(Trap::FailedWrite),
     Refusal(Trap::FailedSync),
+    Unplugged,
+    Unplugged,
     StalledDevice,
     FullDevice,
     FullDevice,
@@ -166,7 +170,8 @@ impl Fault {
             (false, false) => self.node == other.node || self.has_many_hosts() || other.has_many_hosts(),
             _ => false,
         };
-        let uses_all_margin = |fault: Self| fault.loses_copies() || fault.kind == DeathsAfterSync;
+        let uses_all_margin =
+            |fault: Self| fault.loses_copies() || matches!(fault.kind, DeathsAfterSync | Unplugged);
         !has_one_target && !uses_all_margin(self) && !uses_all_margin(other)
     }
 
@@ -207,6 +212,7 @@ impl Fault {
                 | Upgrade
                 | FailedUpgrade
                 | Refusal(_)
+                | Unplugged
         )
     }
 
@@ -217,7 +223,8 @@ impl Fault {
 
     /// Whether a daemon of `node` may end with an error.
     pub fn may_end_daemon(self, node: usize) -> bool {
-        self.fills(node) || (node == self.node && matches!(self.kind, Refusal(_) | OldStore | Removal))
+        self.fills(node)
+            || (node == self.node && matches!(self.kind, Refusal(_) | Unplugged | OldStore | Removal))
     }
 
     /// Whether calls on `node` may wait for as long as this fault lasts.

@@ -48,6 +48,8 @@ pub struct Injector<'a> {
     pub cluster: &'a Cluster,
     pub hosts: &'a [Arc<dyn ProgramHost>],
     pub consequences: Mutex<Consequences>,
+    /// Runs while a fault lasts. The fault ends only afterwards.
+    pub meanwhile: &'a (dyn Fn() + Sync),
 }
 
 impl<'a> Injector<'a> {
@@ -56,7 +58,13 @@ impl<'a> Injector<'a> {
             cluster,
             hosts,
             consequences: Mutex::default(),
+            meanwhile: &|| {},
         }
+    }
+
+    fn last(&self, time: Duration) {
+        sleep(time);
+        (self.meanwhile)();
     }
 
     /// Begins a fault, lets it last, and ends it. Returns whether it has met a call, a packet or a process.
@@ -70,7 +78,7 @@ impl<'a> Injector<'a> {
             FaultKind::DeathsAfterSync => return self.kill_after_sync(fault),
             FaultKind::Stop => {
                 self.stop(node);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 self.start(node);
             }
             FaultKind::Crash => {
@@ -81,14 +89,14 @@ impl<'a> Injector<'a> {
                     has_ended() && node.state().fatal_calls.is_empty()
                 });
                 // The last planned death may come a few seconds later, if its daemon is idle.
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 node.state().fatal_calls.clear();
                 node.daemon().into_iter().for_each(os::spare);
             }
             FaultKind::CrashInWrite => {
                 let mount = node.mount().expect("no other fault ends this mount");
                 mount.kill_before_write_replies((0..pick(1..4)).map(|_| pick(0..2)).collect());
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 mount.kill_before_write_replies(Vec::new());
             }
             FaultKind::CrashInBatch => {
@@ -105,14 +113,14 @@ impl<'a> Injector<'a> {
                 node.device.set_stalled(true);
                 sleep(Duration::from_millis(pick(0..1000) >> pick(0..10)));
                 node.daemon().into_iter().for_each(os::kill);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 node.device.set_stalled(false);
             }
             FaultKind::LateSuccessor => {
                 let Some(daemon) = node.daemon() else { return false };
                 node.state().start_delay = fault.lasts;
                 os::kill(daemon);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
             }
             FaultKind::Upgrade => {
                 node.state().feature_level = FEATURE_LEVEL;
@@ -138,7 +146,7 @@ impl<'a> Injector<'a> {
             FaultKind::Pause => {
                 let Some(daemon) = node.daemon() else { return false };
                 os::set_paused(daemon, true);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 os::set_paused(daemon, false);
                 return true;
             }
@@ -153,28 +161,29 @@ impl<'a> Injector<'a> {
             }
             FaultKind::StalledDevice => {
                 node.device.set_stalled(true);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 return node.device.set_stalled(false) > 0;
             }
             FaultKind::FullDevice | FaultKind::FullDevices => {
                 let filled = || self.cluster.nodes.iter().filter(|node| fault.fills(node.host));
                 let left_bytes = pick(0..2) * JOURNAL_ROOM_BYTES;
                 filled().for_each(|node| node.device.fill(left_bytes));
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 filled().for_each(|node| node.device.free());
                 return true;
             }
+            FaultKind::Unplugged => return self.unplug(node, fault.lasts),
             FaultKind::Damage => return Self::damage_chunks(node),
             FaultKind::OldStore => {
                 let copy = node.device.contents().crash(pick(0..u64::MAX));
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 self.power_off(node);
                 node.device.replace_contents(copy);
                 self.power_on(node);
             }
             FaultKind::Replacement => {
                 self.power_off(node);
-                sleep(fault.lasts);
+                self.last(fault.lasts);
                 self.join_blank(node);
             }
             FaultKind::Removal if self.must_keep_data(node) => {
@@ -218,17 +227,39 @@ impl<'a> Injector<'a> {
         let has_sprung = trap.is_none_or(|trap| Self::spring(node, trap));
         self.consequences.lock().killed(node.host, begun_us);
         node.power_off();
-        sleep(lasts);
+        self.last(lasts);
         self.power_on(node);
         has_sprung
     }
 
-    fn blackout(&self, lasts: Duration) {
+    fn unplug(&self, node: &Node, lasts: Duration) -> bool {
+        let daemon = node.daemon();
+        node.device.set_unplugged(true);
+        // A real daemon that writes nothing learns of it from /sys.
+        if !poll(TRAP_TIME_MAX, || node.daemon() != daemon) {
+            daemon.into_iter().for_each(os::kill);
+        }
+        assert!(
+            poll(JOIN_TIME_MAX, || node.is_temporary() && node.is_served()),
+            "no temporary node continues the mount of {}",
+            node.name()
+        );
+        self.last(lasts);
+        node.device.lose_power();
+        node.device.set_unplugged(false);
+        true
+    }
+
+    pub fn power_all_off(&self) {
         for node in &self.cluster.nodes {
             self.consequences.lock().killed(node.host, now_us());
             os::power_off(node.host);
         }
         self.cluster.nodes.iter().for_each(|node| node.power_off());
+    }
+
+    fn blackout(&self, lasts: Duration) {
+        self.power_all_off();
         sleep(lasts);
         let first = pick(0..self.cluster.nodes.len());
         for node in self
@@ -291,7 +322,7 @@ impl<'a> Injector<'a> {
                 removed => removed,
             }
         });
-        sleep(lasts);
+        self.last(lasts);
         node.power_off();
         // Only a node that replaces another inherits its setting.
         node.state().is_without_data = false;
@@ -313,7 +344,7 @@ impl<'a> Injector<'a> {
             return false;
         }
         self.cluster.set_keeps_data(node, !node.keeps_data());
-        sleep(lasts);
+        self.last(lasts);
         true
     }
 
@@ -361,7 +392,7 @@ impl<'a> Injector<'a> {
         for (from, to) in ways.clone() {
             state_of(from, to).map(|link| os::set_link(from, to, link));
         }
-        sleep(fault.lasts);
+        self.last(fault.lasts);
         ways.map(|(from, to)| os::set_link(from, to, Link::Good))
             .sum::<u64>()
             > 0

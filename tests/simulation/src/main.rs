@@ -12,6 +12,7 @@ mod administrator;
 mod aging;
 mod archivist;
 mod auditor;
+mod belongings;
 mod cluster;
 mod deaths;
 mod device;
@@ -20,8 +21,11 @@ mod fragments;
 mod heap;
 mod injector;
 mod kernel;
+mod leftovers;
 mod node;
 mod os;
+mod outage;
+mod progress;
 mod publisher;
 mod report;
 mod round;
@@ -86,6 +90,9 @@ struct Options {
     /// Lets a database age on nearly full devices after each round, instead of after one round in twenty
     #[arg(long)]
     aging: bool,
+    /// Plays an outage in place of each round, instead of after one round in four
+    #[arg(long, conflicts_with = "aging")]
+    outages: bool,
     /// Nodes of each cluster. Without it, the seed chooses
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=8))]
     nodes: Option<u8>,
@@ -103,6 +110,7 @@ impl Options {
         let mut options = vec![format!("--rounds={}", self.rounds)];
         options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
         options.extend(self.aging.then(|| "--aging".to_owned()));
+        options.extend(self.outages.then(|| "--outages".to_owned()));
         options.extend(self.busy.then(|| "--busy".to_owned()));
         options.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         options.extend(self.without_data.map(|nodes| format!("--without-data={nodes}")));
@@ -198,6 +206,10 @@ fn simulate(seed: u64, options: &Options) -> Report {
         scenario.play(&cluster, &mut report);
     }
     for _ in 0..options.rounds {
+        if options.outages {
+            outage::play(&cluster, &mut rng, &options.fault, &mut report);
+            continue;
+        }
         let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
         if rng.random_ratio(1, 20) || options.aging {
             aging::play(&cluster, &mut report);
@@ -212,10 +224,15 @@ fn simulate(seed: u64, options: &Options) -> Report {
         };
         std::thread::sleep(Duration::from_secs(idle_s));
         report.snapshots += archive.map_or(0, |archive| archive.verify());
+        if rng.random_ratio(1, 4) {
+            outage::play(&cluster, &mut rng, &options.fault, &mut report);
+        }
         if let Some(scenario) = Scenario::choose(&cluster) {
             scenario.play(&cluster, &mut report);
         }
     }
+    leftovers::remove_all_and_check(&cluster.nodes);
+    report.count("emptied at the end");
     Report {
         simulated_s: os::now().as_secs(),
         compared_checksums: trace::compared_checksums(),

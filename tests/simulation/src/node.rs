@@ -1,6 +1,7 @@
 //! One machine of the cluster, with the service manager that starts its daemons.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -10,19 +11,22 @@ use std::time::Duration;
 use bramble::embedded::{DaemonExit, KeptDescriptors, StopRequest, StorePlace, new_mount_log};
 use bramble_tests::status::Status;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::disk::Disk as _;
+use raftstore::disk::{Disk as _, SimDisk};
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
+use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 
 use crate::device::Device;
-use crate::kernel::{self, Kernel};
+use crate::kernel::{self, Kernel, KernelFile};
 use crate::os::{self, HostId, HostSettings, ProcessId};
 use crate::trace;
 
 pub const STORE_PATH: &str = "/simulated/store";
 pub const MOUNT_PATH: &str = "/simulated/mount";
 const PORT: u16 = 7400;
+/// What a temporary node gets of 1 GiB.
+const MEMORY_BYTES: u64 = 256 << 20;
 /// `RestartSec` of bramble.service.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// Leases allow for a tenth in each direction.
@@ -56,6 +60,8 @@ pub struct NodeState {
     pub is_stopping: bool,
     /// When the mount lost its daemon, if it still has none.
     unserved_since: Option<Duration>,
+    /// The files in /run. They last as long as the mount.
+    memory: SimDisk,
     kernel: Option<Arc<Kernel>>,
     daemon: Option<(ProcessId, mpsc::Sender<StopRequest>)>,
     is_managed: bool,
@@ -118,6 +124,7 @@ impl Node {
             .unwrap();
         StorePlace {
             disk: Arc::new(self.device.clone()),
+            memory: Arc::new(self.state().memory.clone()),
             path: path.into(),
         }
     }
@@ -128,6 +135,18 @@ impl Node {
             .kernel
             .clone()
             .filter(|kernel| kernel.served_since().is_some())
+    }
+
+    /// Opens `path` below the mount.
+    pub fn open(&self, path: &str, flags: OFlags) -> io::Result<KernelFile> {
+        self.mount()
+            .ok_or(rustix::io::Errno::NOENT)?
+            .open_file(path, flags)
+    }
+
+    /// Whether the daemon runs without its device.
+    pub fn is_temporary(&self) -> bool {
+        self.state().memory.list(Path::new("/run/memory/store")).is_ok()
     }
 
     /// Whether a daemon serves the mount now.
@@ -175,6 +194,8 @@ impl Node {
     pub fn start(self: &Arc<Self>) {
         let mut state = self.state();
         assert!(!state.is_managed);
+        state.memory = SimDisk::new();
+        state.memory.set_capacity_bytes(MEMORY_BYTES);
         (state.is_managed, state.is_stopping) = (true, false);
         let node = self.clone();
         std::thread::spawn(move || node.manage());

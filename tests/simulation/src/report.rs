@@ -28,6 +28,8 @@ pub struct Report {
     pub moved_votes: u64,
     /// Faults that have met a call, a packet or a process, by their kind.
     pub faults: BTreeMap<String, u64>,
+    /// The situations in which the cluster had to make progress, or to free everything.
+    pub situations: BTreeMap<String, u64>,
     /// The longest call on a healthy node during a single fault, by its kind.
     pub longest_waits_ms: BTreeMap<String, u64>,
     pub traffic: Traffic,
@@ -48,9 +50,16 @@ impl Report {
         for (kind, count) in run.faults {
             *self.faults.entry(kind).or_default() += count;
         }
+        for (situation, count) in run.situations {
+            *self.situations.entry(situation).or_default() += count;
+        }
         for (kind, wait_ms) in run.longest_waits_ms {
             self.note_wait(kind, Duration::from_millis(wait_ms));
         }
+    }
+
+    pub fn count(&mut self, situation: &str) {
+        *self.situations.entry(situation.to_owned()).or_default() += 1;
     }
 
     pub fn note_wait(&mut self, kind: String, wait: Duration) {
@@ -72,6 +81,9 @@ impl fmt::Display for Report {
                 .get(kind)
                 .map(|ms| format!("{:.1} s", *ms as f64 / 1000.0));
             writeln!(f, "{kind:36} {count:6}  {}", wait.as_deref().unwrap_or("-"))?;
+        }
+        for (situation, count) in &self.situations {
+            writeln!(f, "{situation:36} {count:6}")?;
         }
         write!(
             f,

@@ -20,7 +20,7 @@ use rustix::fs::OFlags;
 
 use crate::archivist::Archive;
 use crate::auditor::Testimony;
-use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
+use crate::cluster::{Cluster, JOIN_TIME_MAX, RECOVERY_TIME_MAX, wait_until};
 use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
 use crate::node::Node;
@@ -33,8 +33,6 @@ const CALLS_MAX: u32 = 2000;
 const SLOWNESS: [u32; 4] = [4, 30, 100, 100];
 /// Programs are fast for this long before a fault and after its start.
 const BURST_TIME: Duration = Duration::from_millis(400);
-/// After the last fault, all nodes must be healthy and all calls must end within this time.
-pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 /// The lock of a dead program takes longest.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(60);
 /// With a single fault, a call on a healthy node waits no longer. docs/SEMANTICS.md promises 8 s. A call here can make
@@ -99,6 +97,21 @@ impl ProgramHost for SimulatedHost {
     }
 }
 
+fn hosts_with(cluster: &Cluster, workload: &Arc<Workload>) -> Vec<Arc<dyn ProgramHost>> {
+    let host = |node: &Arc<Node>| -> Arc<dyn ProgramHost> {
+        Arc::new(SimulatedHost {
+            node: node.clone(),
+            workload: workload.clone(),
+        })
+    };
+    cluster.nodes.iter().map(host).collect()
+}
+
+/// For programs outside of a round. No model checks their calls.
+pub fn plain_hosts(cluster: &Cluster) -> Vec<Arc<dyn ProgramHost>> {
+    hosts_with(cluster, &Arc::default())
+}
+
 pub fn join_within<T>(limit: Duration, what: &str, threads: Vec<ScopedJoinHandle<'_, T>>) -> Vec<T> {
     wait_until(limit, || {
         match threads.iter().position(|thread| !thread.is_finished()) {
@@ -122,13 +135,9 @@ impl<'a> Round<'a> {
     /// `only` is as for [`Fault::plan`].
     pub fn new(cluster: &'a Cluster, rng: &'a mut StdRng, only: &str) -> Self {
         let workload = Arc::<Workload>::default();
-        let host = |node: &Arc<Node>| -> Arc<dyn ProgramHost> {
-            let (node, workload) = (node.clone(), workload.clone());
-            Arc::new(SimulatedHost { node, workload })
-        };
         Self {
             faults: Fault::plan(rng, cluster.nodes.len(), cluster.leader().unwrap_or(0), only),
-            hosts: cluster.nodes.iter().map(host).collect(),
+            hosts: hosts_with(cluster, &workload),
             seed: rng.random::<u32>().into(),
             cluster,
             rng,

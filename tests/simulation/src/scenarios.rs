@@ -7,16 +7,16 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::seq::SliceRandom as _;
 
-use crate::cluster::{Cluster, JOIN_TIME_MAX, wait_until};
+use crate::cluster::RECOVERY_TIME_MAX;
+use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_for, wait_until};
 use crate::injector::{Injector, pick};
 use crate::node::Node;
 use crate::report::Report;
-use crate::round::RECOVERY_TIME_MAX;
 use crate::synced_file::SyncedFile;
-use crate::{admin, os, trace};
+use crate::{admin, os, progress, trace};
 
 /// Five minutes on the fastest clock, less the time since the last keep-alive.
-const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
+pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
 /// Five minutes on the slowest clock, after an election and the hand-over from a witness.
 const VOTE_STAYS_MAX: Duration = Duration::from_secs(360);
 /// A witness drops a live chunk after one search for garbage, and a dead one 30 s later.
@@ -89,26 +89,6 @@ struct ScenarioRun<'a> {
     files: Vec<SyncedFile>,
 }
 
-fn wait_for(limit: Duration, failure: &str, mut is_done: impl FnMut() -> bool) {
-    wait_until(limit, || {
-        is_done().then_some(()).ok_or_else(|| failure.to_owned())
-    });
-}
-
-/// Fails the run if `calls` fail or wait for long.
-fn must_work<T: Send>(what: &str, calls: impl FnOnce() -> std::io::Result<T> + Send) -> T {
-    scope(|scope| {
-        let thread = scope.spawn(calls);
-        wait_for(RECOVERY_TIME_MAX, &format!("{what} waits"), || {
-            thread.is_finished()
-        });
-        thread
-            .join()
-            .unwrap()
-            .unwrap_or_else(|error| panic!("{what} fails: {error}"))
-    })
-}
-
 fn read(reader: &Node, files: &[SyncedFile]) {
     for file in files {
         must_work(
@@ -157,10 +137,7 @@ impl ScenarioRun<'_> {
     }
 
     fn start_all(&self) {
-        for node in self.order.iter().filter(|node| !node.is_managed()) {
-            self.injector.power_on(node);
-        }
-        self.cluster.wait_until_healthy(JOIN_TIME_MAX);
+        self.cluster.start_all();
         self.cluster.wait_until_replicated();
     }
 
@@ -213,6 +190,11 @@ impl ScenarioRun<'_> {
         self.move_vote(pick(0..2) == 0, report);
         // A planned crash may still come.
         sleep(Duration::from_secs(10));
+        if pick(0..2) == 0 {
+            let voters = progress::voters(self.cluster, &self.order[0]);
+            progress::check_blackout(self.cluster, voters);
+            return report.count("blackout after a moved vote");
+        }
         self.write(&self.order[0].clone());
     }
 

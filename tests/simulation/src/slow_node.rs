@@ -11,10 +11,11 @@ use bramble_tests::consistency::mount::OpenFile;
 use bramble_tests::sys::RangeLock;
 use rustix::fs::OFlags;
 
+use crate::cluster::RECOVERY_TIME_MAX;
 use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, pick};
 use crate::report::Report;
-use crate::round::{RECOVERY_TIME_MAX, join_within};
+use crate::round::join_within;
 use crate::tenant::{create, enter};
 use crate::{os, trace};
 

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,28 +17,25 @@ use super::upkeep::storage::StorageError;
 /// A device that takes longer for a small file counts as failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether a thread is checking the device. If the device does not respond, the thread may wait forever, so there is
-/// only one.
-static IS_CHECKING: AtomicBool = AtomicBool::new(false);
-
-/// Checks that the store can be read and written. Blocks for at most [`CHECK_TIMEOUT`].
+/// Checks that the store can be read and written. Blocks for at most [`CHECK_TIMEOUT`]. A device that does not
+/// respond may hold its thread forever, so `is_checking` allows only one.
 ///
 /// # Errors
 /// What the device cannot do.
-pub(super) fn check_device(store: &Layout) -> Result<Identity, String> {
-    if IS_CHECKING.swap(true, Ordering::Relaxed) {
+pub(super) fn check_device(store: &Layout, is_checking: &Arc<AtomicBool>) -> Result<Identity, String> {
+    if is_checking.swap(true, Ordering::Relaxed) {
         return Err("it still does not respond".into());
     }
     let (done, result) = std::sync::mpsc::channel();
-    let layout = store.clone();
+    let (layout, is_running) = (store.clone(), Arc::clone(is_checking));
     let check = move || {
         let checked = read_and_write(&layout);
-        IS_CHECKING.store(false, Ordering::Relaxed);
+        is_running.store(false, Ordering::Relaxed);
         let _ = done.send(checked);
     };
     let thread = std::thread::Builder::new().name("check-device".into());
     if let Err(error) = thread.spawn(check) {
-        IS_CHECKING.store(false, Ordering::Relaxed);
+        is_checking.store(false, Ordering::Relaxed);
         return Err(error.to_string());
     }
     result

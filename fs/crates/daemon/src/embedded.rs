@@ -25,7 +25,8 @@ use super::run::run_store;
 use super::run_error::RunError;
 use super::temporary::OwnDevice;
 use bramble_backend::mount_log::{Connection, MountLog};
-use bramble_data_dir::layout::Store;
+use bramble_data_dir::layout::{Layout, Store};
+use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_docker::PluginSocket;
 pub use bramble_fuse::notify_process::{COMMAND as NOTIFY_COMMAND, serve_socket as serve_notifications};
 
@@ -35,6 +36,8 @@ pub type SetupError = Box<dyn Error + Send + Sync>;
 /// A store, and the device that holds it.
 pub struct StorePlace {
     pub disk: Arc<dyn Disk>,
+    /// Holds what a real machine has in /run.
+    pub memory: Arc<dyn Disk>,
     pub path: PathBuf,
 }
 
@@ -90,13 +93,22 @@ impl StorePlace {
             signals: Some(Signals(requests)),
             feature_level,
         };
-        let device = OwnDevice::new(&self.path, &kept);
-        let end = open_in_memory(self.disk, &self.path)
-            .and_then(|store| {
-                let config = store.config.clone();
-                run_store(Some(store), &config, &device, process, kept)
-            })
-            .unwrap_or_else(|error| DaemonEnd::decide(EndCause::Error(error), MountStage::Inherited));
+        let layout = Layout::new(Arc::clone(&self.disk), &self.path);
+        let device = OwnDevice::new(MemoryDir::simulated(layout, self.memory), &kept);
+        let run = || {
+            if let Some(mut config) = device.kept_config()? {
+                config.engine = EngineKind::Memory;
+                return run_store(None, &config, &device, process, kept);
+            }
+            let store = open_in_memory(self.disk, &self.path)?;
+            let config = store.config.clone();
+            run_store(Some(store), &config, &device, process, kept)
+        };
+        let decide = |cause| DaemonEnd::decide(cause, MountStage::Inherited);
+        let mut end = run().unwrap_or_else(|error| decide(EndCause::Error(error)));
+        if matches!(&end.process, ProcessEnd::Failure(error) if device.can_go_on_without(error)) {
+            end = decide(EndCause::DeviceFailed);
+        }
         DaemonExit {
             keeps_mount: end.mount != MountEnd::Unmount,
             error: match end.process {

@@ -52,7 +52,7 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
     }
     predecessor::drop_ended_connection(&mut kept);
     let had_mount = kept.contains_key(fd_store::LOG);
-    let device = OwnDevice::new(store, &kept);
+    let device = OwnDevice::new(memory.clone(), &kept);
     let stage = MountStage::unserved(had_mount);
     let mut end = run_node(store, &device, plugin, kept, locks.as_ref())
         .unwrap_or_else(|error| DaemonEnd::decide(EndCause::Error(error), stage));
@@ -139,7 +139,10 @@ pub(super) fn run_store(
         None => {
             let session = predecessor.as_ref().and_then(Predecessor::session);
             if device.is_given_up() {
-                runtime.block_on(device.open_temporary(session))?
+                let mut store = runtime.block_on(device.open_temporary(session))?;
+                // The simulation has an engine that no file can name.
+                store.config.engine = config.engine;
+                store
             } else {
                 runtime.block_on(store_move::open_store_in_session(device.memory(), session))?
             }

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bramble_base::task;
@@ -62,18 +62,18 @@ pub(super) enum TemporaryEnd {
 }
 
 /// The device of this node's own store.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct OwnDevice {
     memory: MemoryDir,
     /// Why this daemon must continue the mount without the device.
     failure: Option<DeviceFailure>,
     remounter: Arc<Mutex<Remounter>>,
+    is_checking: Arc<AtomicBool>,
 }
 
 impl OwnDevice {
     /// `kept` are the descriptors that the last daemon has left.
-    pub(super) fn new(store: &Path, kept: &BTreeMap<String, OwnedFd>) -> Self {
-        let memory = MemoryDir::of(store);
+    pub(super) fn new(memory: MemoryDir, kept: &BTreeMap<String, OwnedFd>) -> Self {
         let mut names = [fd_store::CONNECTION, fd_store::LOG].into_iter();
         let has_mount = names.all(|name| kept.contains_key(name));
         let failure = memory.failure().filter(|_| has_mount);
@@ -84,6 +84,7 @@ impl OwnDevice {
             memory,
             failure,
             remounter: Arc::default(),
+            is_checking: Arc::default(),
         }
     }
 
@@ -132,7 +133,7 @@ impl OwnDevice {
             return false;
         }
         let what = device_failure(error);
-        (what.is_some() || matches!(error, RunError::LeftQuorum(_))) && note_failure(&self.memory, what)
+        (what.is_some() || matches!(error, RunError::LeftQuorum(_))) && note_failure(self, what)
     }
 
     /// As [`OwnDevice::can_go_on_without`], after a failure of a daemon that serves the mount. `error` may say that
@@ -141,8 +142,8 @@ impl OwnDevice {
         if self.failure.is_some() {
             return false;
         }
-        let (memory, what) = (self.memory.clone(), error.and_then(device_failure));
-        let noted = tokio::task::spawn_blocking(move || note_failure(&memory, what)).await;
+        let (device, what) = (self.clone(), error.and_then(device_failure));
+        let noted = tokio::task::spawn_blocking(move || note_failure(&device, what)).await;
         noted.unwrap_or(false)
     }
 
@@ -226,6 +227,9 @@ impl OwnDevice {
     /// Mounts the filesystem for the store.
     fn mount_memory(&self) -> io::Result<()> {
         discard_store(&self.memory);
+        if !self.memory.has_tmpfs() {
+            return self.memory.copies().disk().create_dir_all(&self.memory.tmpfs());
+        }
         let machine = rustix::system::sysinfo();
         let bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit)) / MEMORY_PART;
         let (at, options) = (self.memory.tmpfs(), format!("size={bytes},mode=0700\0"));
@@ -316,11 +320,16 @@ impl OwnDevice {
     /// Whether the device can be used, and has a store of this cluster. If so, returns whether that store is a new
     /// one.
     async fn check(&self) -> Option<bool> {
-        let (memory, remounter) = (self.memory.clone(), Arc::clone(&self.remounter));
+        let Self {
+            memory,
+            remounter,
+            is_checking,
+            ..
+        } = self.clone();
         let check = move || {
             let store = memory.device_store();
             let owner = Identity::load(memory.copies()).ok()?;
-            let found = check_device(&store);
+            let found = check_device(&store, &is_checking);
             remounter.lock().attempt(store.root());
             let found = found.ok().filter(|found| found.cluster_id == owner.cluster_id);
             found.map(|found| found.node_id != owner.node_id)
@@ -347,8 +356,9 @@ impl OwnDevice {
 
 /// Records that the device has failed, if it has, and if other nodes have the files. `what` says why a daemon could
 /// not use the device. Returns whether that was recorded.
-fn note_failure(memory: &MemoryDir, what: Option<String>) -> bool {
-    let checked = check_device(&memory.device_store());
+fn note_failure(device: &OwnDevice, what: Option<String>) -> bool {
+    let memory = &device.memory;
+    let checked = check_device(&memory.device_store(), &device.is_checking);
     let failure = DeviceFailure {
         answers: checked.is_ok(),
         what: match what.or(checked.err()) {
@@ -390,6 +400,9 @@ fn discard_store(memory: &MemoryDir) -> bool {
 }
 
 fn unmount_store(memory: &MemoryDir) {
+    if !memory.has_tmpfs() {
+        return drop(memory.copies().disk().remove_dir_all(&memory.tmpfs()));
+    }
     // There may be several if daemons were killed.
     while rustix::mount::unmount(memory.tmpfs(), UnmountFlags::DETACH).is_ok() {}
 }

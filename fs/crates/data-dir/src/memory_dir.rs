@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-use raftstore::disk::{Disk as _, RealDisk};
+use raftstore::disk::{Disk, RealDisk};
 use serde::{Deserialize, Serialize};
 
 use super::files;
@@ -41,9 +41,10 @@ pub struct DeviceFailure {
 /// The directory in memory that belongs to a store.
 #[derive(Debug, Clone)]
 pub struct MemoryDir {
-    /// Path of the store on its device.
-    store: PathBuf,
+    /// The store on its device.
+    store: Layout,
     copies: Layout,
+    is_simulated: bool,
 }
 
 impl MemoryDir {
@@ -55,13 +56,37 @@ impl MemoryDir {
     pub(crate) fn below(place: &Path, store: &Path) -> Self {
         let store = std::path::absolute(store).unwrap_or_else(|_| store.to_owned());
         let copies = Layout::new(Arc::new(RealDisk), &place.join(key(&store)));
-        Self { store, copies }
+        Self {
+            store: Layout::new(Arc::new(RealDisk), &store),
+            copies,
+            is_simulated: false,
+        }
+    }
+
+    /// For a simulated machine, whose memory is `memory`.
+    #[must_use]
+    pub fn simulated(store: Layout, memory: Arc<dyn Disk>) -> Self {
+        Self {
+            store,
+            copies: Layout::new(memory, Path::new("/run")),
+            is_simulated: true,
+        }
+    }
+
+    /// A simulated machine cannot mount anything.
+    #[must_use]
+    pub fn has_tmpfs(&self) -> bool {
+        !self.is_simulated
+    }
+
+    fn memory(&self) -> &dyn Disk {
+        &**self.copies.disk()
     }
 
     /// The store on its device.
     #[must_use]
     pub fn device_store(&self) -> Layout {
-        Layout::new(Arc::new(RealDisk), &self.store)
+        self.store.clone()
     }
 
     /// The copies of the store's small files. They have the same names as in the store.
@@ -79,7 +104,7 @@ impl MemoryDir {
     /// The store of the temporary node.
     #[must_use]
     pub fn temporary_store(&self) -> Layout {
-        Layout::new(Arc::new(RealDisk), &self.tmpfs().join("store"))
+        Layout::new(Arc::clone(self.copies.disk()), &self.tmpfs().join("store"))
     }
 
     /// Whether a daemon uses the store in memory.
@@ -101,17 +126,19 @@ impl MemoryDir {
 
     /// Creates the directory, which only root can enter.
     pub fn create(&self) -> io::Result<()> {
-        create_run_dir(files::parent(self.copies.root()))?;
-        files::create_private_dir(&RealDisk, self.copies.root())?;
+        if !self.is_simulated {
+            create_run_dir(files::parent(self.copies.root()))?;
+        }
+        files::create_private_dir(self.memory(), self.copies.root())?;
         let path = self.copies.root().join("path");
-        let text = format!("{}\n", self.store.display());
-        files::replace_file(&RealDisk, &path, text.as_bytes(), 0o600)
+        let text = format!("{}\n", self.store.root().display());
+        files::replace_file(self.memory(), &path, text.as_bytes(), 0o600)
     }
 
     /// Copies the store's small files, as far as they have changed.
     pub fn update_copies(&self) -> io::Result<()> {
         let (from, to) = (self.device_store(), &self.copies);
-        files::create_private_dir(&RealDisk, &to.tls())?;
+        files::create_private_dir(self.memory(), &to.tls())?;
         let credentials = ["ca.pem", "ca.key", "node.pem", "node.key"];
         let credentials = credentials.map(|name| (from.tls().join(name), to.tls().join(name)));
         let others = [
@@ -123,15 +150,15 @@ impl MemoryDir {
             (from.identity(), to.identity()),
         ];
         for (source, copy) in credentials.into_iter().chain(others) {
-            let bytes = match files::read(&RealDisk, &source) {
+            let bytes = match files::read(&**from.disk(), &source) {
                 // The node has not needed this file yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && source != from.identity() => {
                     continue;
                 }
                 read => read?,
             };
-            if files::read(&RealDisk, &copy).ok().as_ref() != Some(&bytes) {
-                files::replace_file(&RealDisk, &copy, &bytes, 0o600)?;
+            if files::read(self.memory(), &copy).ok().as_ref() != Some(&bytes) {
+                files::replace_file(self.memory(), &copy, &bytes, 0o600)?;
             }
         }
         Ok(())
@@ -140,18 +167,18 @@ impl MemoryDir {
     /// Records that the device cannot be used. The next daemon starts a temporary node.
     pub fn note_failure(&self, failure: &DeviceFailure) -> io::Result<()> {
         let text = serde_json::to_string(failure).map_err(io::Error::other)?;
-        files::replace_file(&RealDisk, &self.failure_path(), text.as_bytes(), 0o600)
+        files::replace_file(self.memory(), &self.failure_path(), text.as_bytes(), 0o600)
     }
 
     #[must_use]
     pub fn failure(&self) -> Option<DeviceFailure> {
-        let bytes = files::read(&RealDisk, &self.failure_path()).ok()?;
+        let bytes = files::read(self.memory(), &self.failure_path()).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
     /// The next daemon uses the device again.
     pub fn clear_failure(&self) {
-        let _ = RealDisk.remove(&self.failure_path());
+        let _ = self.memory().remove(&self.failure_path());
     }
 
     fn last_error_path(&self) -> PathBuf {
@@ -161,31 +188,31 @@ impl MemoryDir {
     /// Leaves the file `path` alone, because a new one would say that a daemon works.
     pub fn note_last_error(&self, text: &str) -> io::Result<()> {
         create_run_dir(self.copies.root())?;
-        files::replace_file(&RealDisk, &self.last_error_path(), text.as_bytes(), 0o600)
+        files::replace_file(self.memory(), &self.last_error_path(), text.as_bytes(), 0o600)
     }
 
     #[must_use]
     pub fn last_error(&self) -> Option<String> {
-        files::read_text(&RealDisk, &self.last_error_path()).ok()
+        files::read_text(self.memory(), &self.last_error_path()).ok()
     }
 
     pub fn clear_last_error(&self) {
-        let _ = RealDisk.remove(&self.last_error_path());
+        let _ = self.memory().remove(&self.last_error_path());
     }
 
     /// Removes everything but a parent process's socket and the store in memory, which disappears with its tmpfs.
     pub fn remove(&self) -> io::Result<()> {
         let root = self.copies.root();
-        let names = match RealDisk.list(root) {
+        let names = match self.memory().list(root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             names => names?,
         };
         let kept = [self.tmpfs(), self.parent_socket()];
         let paths = names.iter().map(|name| root.join(name));
         for path in paths.filter(|path| !kept.contains(path)) {
-            RealDisk
+            self.memory()
                 .remove(&path)
-                .or_else(|_| RealDisk.remove_dir_all(&path))?;
+                .or_else(|_| self.memory().remove_dir_all(&path))?;
         }
         // These fail as long as a tmpfs or a socket is there.
         let _ = std::fs::remove_dir(self.tmpfs());

@@ -53,6 +53,44 @@ impl KernelFile {
         }
     }
 
+    /// What `df` offers here.
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        let reply = os_result(
+            self.kernel
+                .connection
+                .call(Request::new(Opcode::StatFs, self.ino)),
+        )?;
+        let mut fields = Fields(&reply);
+        let [_, _, available_blocks, _, _] = std::array::from_fn(|_| fields.u64());
+        Ok(available_blocks * u64::from(fields.u32()))
+    }
+
+    pub fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let reply = self
+            .kernel
+            .connection
+            .call(self.request(Opcode::Allocate).u64(0).u64(bytes).u64(0));
+        self.kernel.caches.lock().outdate_attributes(self.ino);
+        os_result(reply).map(drop)
+    }
+
+    pub fn link(&self, existing: &str, name: &str) -> io::Result<()> {
+        os_result(self.kernel.link(self.ino, existing, name))
+    }
+
+    /// The result of closing a copy of the descriptor.
+    pub fn close_copy(&self) -> io::Result<()> {
+        if self.is_dir || self.open_flags & NO_FLUSH != 0 {
+            return Ok(());
+        }
+        os_result(
+            self.kernel
+                .connection
+                .call(self.request(Opcode::Flush).u64(0).u64(LOCK_OWNER)),
+        )
+        .map(drop)
+    }
+
     fn request(&self, opcode: Opcode) -> Request {
         Request::new(opcode, self.ino).u64(self.handle)
     }
@@ -229,10 +267,8 @@ impl OpenFile for KernelFile {
 impl Drop for KernelFile {
     fn drop(&mut self) {
         let connection = &self.kernel.connection;
-        if !self.is_dir && self.open_flags & NO_FLUSH == 0 {
-            // Like most programs, these ignore the result of close.
-            let _ = connection.call(self.request(Opcode::Flush).u64(0).u64(LOCK_OWNER));
-        }
+        // Like most programs, these ignore the result of close.
+        let _ = self.close_copy();
         let release = self.request(if self.is_dir {
             Opcode::ReleaseDir
         } else {

@@ -16,6 +16,7 @@ use rustix::fs::OFlags;
 
 use self::caches::Caches;
 use self::connection::Connection;
+pub use self::files::KernelFile;
 pub use self::protocol::{CAPABILITIES, VERSION};
 use self::protocol::{Fields, Notification};
 use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};
@@ -43,10 +44,12 @@ impl Kernel {
 
     /// Opens `path` below the mount.
     pub fn open(self: &Arc<Self>, path: &str, flags: OFlags) -> io::Result<Box<dyn OpenFile>> {
-        Ok(Box::new(
-            self.open_at(ROOT, path, flags, 0)
-                .map_err(io::Error::from_raw_os_error)?,
-        ))
+        Ok(Box::new(self.open_file(path, flags)?))
+    }
+
+    pub fn open_file(self: &Arc<Self>, path: &str, flags: OFlags) -> io::Result<KernelFile> {
+        self.open_at(ROOT, path, flags, 0o644)
+            .map_err(io::Error::from_raw_os_error)
     }
 
     /// When a daemon last began to serve the mount, by the simulation's clock.

@@ -193,6 +193,16 @@ impl Kernel {
         self.retrying(|_| self.locked(dir, true, make))
     }
 
+    pub(super) fn link(&self, dir: u64, existing: &str, name: &str) -> Result<(), Errno> {
+        self.retrying(|revalidates| {
+            let ino = self.existing(dir, existing, Walk::unlocked(revalidates))?;
+            self.locked(dir, true, || {
+                self.create(dir, name, Request::new(Opcode::Link, dir).u64(ino))
+            })
+            .map(drop)
+        })
+    }
+
     pub(super) fn remove(&self, dir: u64, name: &str, opcode: Opcode) -> Result<(), Errno> {
         let remove = |revalidates| {
             let ino = self.existing(dir, name, Walk::locked(revalidates))?;
