@@ -18,7 +18,9 @@ use std::time::Duration;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{CompareJournalRequest, CompareJournalResponse};
 use futures::future::join_all;
-use raftstore::journal::Journal;
+use openraft::storage::StorageHelper;
+use raftstore::StateMachine;
+use raftstore::journal::{Journal, LogStore};
 use raftstore::meta::{MetaStore, NodeId};
 
 pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
@@ -41,6 +43,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// This file in the journal's directory says why the journal must not be used. It is moved aside together
 /// with the journal.
 const OUTDATED_NAME: &str = "outdated";
+
+/// The voters of a membership. A joint one has two sets, and needs a majority of each.
+type VoterSets = Vec<BTreeSet<NodeId>>;
 
 /// Returns why the journal in this store must not be used, if another node knows a newer state of it.
 #[must_use]
@@ -67,8 +72,8 @@ pub struct JournalCheck {
 /// The other nodes' answers in one round.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct JournalAnswers {
-    /// Nodes that were asked.
-    asked: BTreeSet<NodeId>,
+    /// Nodes that were asked, with their addresses.
+    asked: BTreeMap<NodeId, String>,
     /// Nodes that know no newer state of the journal.
     current: BTreeSet<NodeId>,
     /// Set if another copy of this store runs, or may still run.
@@ -115,10 +120,10 @@ impl JournalCheck {
     /// Waits until this node may vote and acknowledge entries. Returns the number of this start.
     async fn admit(&self) -> Result<StoreStart, StopReason> {
         let last = StoreStart::load(&self.layout);
-        let mut logged = None;
+        let (voters, mut logged) = (self.voters().await, None);
         let answering = loop {
             let answers = self.ask(&last, false, self.others().await).await?;
-            if answers.elsewhere.is_none() && self.are_enough(&answers) {
+            if answers.elsewhere.is_none() && self.are_enough(&answers, &voters) {
                 break answers.current;
             }
             let why = answers
@@ -190,7 +195,7 @@ impl JournalCheck {
         });
         let answers = sort_answers(join_all(calls).await)?;
         Ok(JournalAnswers {
-            asked: others.into_keys().collect(),
+            asked: others,
             ..answers
         })
     }
@@ -217,30 +222,53 @@ impl JournalCheck {
             .map(|(id, member)| (*id, member.listen.clone()))
             .collect();
         others.extend(self.known.addresses().await);
-        others.retain(|id, _| *id != self.id && !self.directory.was_removed(*id));
-        // A node that has come back under a new id still has the address of its old id. Only the newest id
-        // counts.
-        let newest: BTreeMap<String, NodeId> =
-            others.iter().map(|(id, listen)| (listen.clone(), *id)).collect();
-        others.retain(|id, listen| newest.get(listen) == Some(id));
+        others.retain(|id, listen| {
+            *id != self.id && *listen != self.listen && !self.directory.was_removed(*id)
+        });
+        // Several ids can have one address: a rejoined or temporary node, and its former self. Only the one that runs answers.
         others
+    }
+
+    /// The voters of the last membership in the log, and of the one before. Raft uses the last at once, but a leader may
+    /// replace it if it is not committed.
+    async fn voters(&self) -> Vec<VoterSets> {
+        let (mut log, mut machine) = (
+            LogStore::new(Arc::clone(&self.journal)),
+            StateMachine::new(Arc::clone(&self.meta)),
+        );
+        let applied = self.meta.applied_state().membership;
+        let mut helper = StorageHelper::new(&mut log, &mut machine);
+        // Raft has just read the same entries, and reports their errors.
+        let logged = helper
+            .last_membership_in_log(applied.log_id().as_ref().map_or(0, |id| id.index + 1))
+            .await
+            .unwrap_or_default();
+        let memberships = logged.iter().rev().chain([&applied]).take(2);
+        memberships
+            .map(|stored| stored.membership().get_joint_config().clone())
+            .collect()
     }
 
     /// Whether enough nodes have answered: together with this node, they must be a majority of the voters.
     /// Without a majority nothing can be decided anyway, so the cluster waits no longer than Raft does.
-    fn are_enough(&self, answers: &JournalAnswers) -> bool {
-        let applied = self.meta.applied_state();
-        let voters: BTreeSet<NodeId> = applied.membership.membership().voter_ids().collect();
+    fn are_enough(&self, answers: &JournalAnswers, voters: &[VoterSets]) -> bool {
         let current = &answers.current;
-        if voters.contains(&self.id) && 1 + voters.intersection(current).count() > voters.len() / 2 {
+        let is_majority = |voters: &BTreeSet<NodeId>| {
+            usize::from(voters.contains(&self.id)) + voters.intersection(current).count() > voters.len() / 2
+        };
+        if voters
+            .iter()
+            .any(|sets| !sets.is_empty() && sets.iter().all(is_majority))
+        {
             return true;
         }
         let members = self.directory.members();
-        if answers.asked.iter().any(|id| !members.contains_key(id)) {
+        if answers.asked.keys().any(|id| !members.contains_key(id)) {
             // The others have changed their membership while this node was away.
-            return 1 + current.len() > answers.asked.len().div_ceil(2);
+            return 1 + current.len() > BTreeSet::from_iter(answers.asked.values()).len().div_ceil(2);
         }
-        !voters.contains(&self.id) && (!current.is_empty() || answers.asked.is_empty())
+        !voters.iter().flatten().any(|voters| voters.contains(&self.id))
+            && (!current.is_empty() || answers.asked.is_empty())
     }
 
     /// Marks the journal, so that the next start replaces it.
