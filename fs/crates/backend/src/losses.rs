@@ -21,7 +21,7 @@ const COMMON_SUBJECTS: usize = 3;
 const UNNOTICED: Option<u64> = Some(u64::MAX);
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LossMark(pub u64);
 
 #[derive(Debug, Clone)]
@@ -184,6 +184,11 @@ impl Losses {
         } else {
             LossMark::default()
         }
+    }
+
+    #[must_use]
+    pub fn newest(&self) -> LossMark {
+        LossMark(self.lock().newest)
     }
 
     /// Why changes of this inode were lost after `since`. The loss still counts as unreported, because

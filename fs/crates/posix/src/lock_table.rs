@@ -295,10 +295,8 @@ impl LockTable {
         self.lock().open.of_inode(ino).any(|open| open.writes)
     }
 
-    /// The losses that an fsync through `handle` has reported. `None` if the handle is unknown.
-    pub(super) fn reported(&self, ino: Ino, handle: Option<u64>) -> Option<LossMark> {
-        let inner = self.lock();
-        inner.open.get(ino, handle?).map(|open| open.reported)
+    pub(super) fn open_handle(&self, ino: Ino, handle: Option<u64>) -> Option<OpenHandle> {
+        self.lock().open.get(ino, handle?).copied()
     }
 
     /// An fsync through `handle` has reported all losses up to `upto`.

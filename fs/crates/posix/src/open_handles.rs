@@ -14,6 +14,8 @@ pub(super) struct OpenHandle {
     pub(super) opened_after: SessionId,
     /// The losses that an fsync through it has reported, or need not report.
     pub(super) reported: LossMark,
+    /// The losses before it was opened. Its close does not report them.
+    pub(super) earlier_losses: LossMark,
 }
 
 #[derive(Debug, Default)]

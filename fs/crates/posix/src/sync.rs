@@ -32,10 +32,15 @@ impl Vfs {
         self.locks.check(ino, Changer::through(handle))
     }
 
-    /// For close: fails if changes of this file were lost that `handle` has not reported. Fails each time,
-    /// because several processes may close the same open file, and most ignore the error.
+    /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.
+    /// Fails each time, because several processes may close the same open file, and most ignore the error.
     pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        let since = self.reported(ino, handle);
+        // Logs and lock files never get an fsync, so an earlier loss would fail their close for ever.
+        let open = self.locks.open_handle(ino, handle);
+        let since = open.map_or_else(
+            || self.mark_for_open(ino),
+            |open| open.reported.max(open.earlier_losses),
+        );
         let lost = self.backend.losses();
         let cause = lost.and_then(|losses| losses.of_inode(ino, since));
         cause.map_or(Ok(()), |cause| Err(FsError::Lost(cause)))
@@ -48,7 +53,7 @@ impl Vfs {
     }
 
     fn reported(&self, ino: Ino, handle: Option<u64>) -> LossMark {
-        let reported = self.locks.reported(ino, handle);
+        let reported = self.locks.open_handle(ino, handle).map(|open| open.reported);
         reported.unwrap_or_else(|| self.mark_for_open(ino))
     }
 }

@@ -191,6 +191,8 @@ impl Vfs {
             let open = OpenHandle {
                 writes: open.writes,
                 opened_after: open.opened_after,
+                // The mount log lacks this mark, so the close may report too much.
+                earlier_losses: LossMark::default(),
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
@@ -356,6 +358,11 @@ impl Vfs {
             writes,
             opened_after,
             reported: self.mark_for_open(ino),
+            earlier_losses: self
+                .backend
+                .losses()
+                .map(|losses| losses.newest())
+                .unwrap_or_default(),
         };
         self.locks.opened(ino, handle, open);
         handle

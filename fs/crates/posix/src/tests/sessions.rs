@@ -110,6 +110,20 @@ async fn each_open_file_reports_what_was_lost_with_the_session() {
 }
 
 #[tokio::test]
+async fn a_later_open_reports_a_loss_at_its_first_fsync_and_not_at_close() {
+    let (cluster, _, one, _) = leased_pair();
+    let (log, _) = opened(&one, "log").await;
+    commit_all(&one).await;
+    write(&one, log, 0, b"unsynced").await;
+    expire(&cluster, &one);
+    settle().await;
+    let later = Some(one.open(log, READ_WRITE).await.unwrap().handle);
+    one.check_written(log, later).unwrap();
+    refused(one.sync(log, later).await, libc::EIO);
+    one.sync(log, later).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_name_that_the_cluster_refuses_counts_as_lost() {
     let (cluster, _, one, _) = leased_pair();
     let (ino, handle) = opened(&one, "f").await;
