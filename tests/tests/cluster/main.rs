@@ -38,6 +38,7 @@ mod hardware;
 mod import;
 mod inodes;
 mod kernel_cache;
+mod leftovers;
 mod limits;
 mod links;
 mod local_users;

@@ -63,6 +63,15 @@ impl Vfs {
         used
     }
 
+    /// The open inodes, and the orphans that only the kernel keeps, such as that of a bind mount.
+    #[must_use]
+    pub fn held_inodes(&self) -> Vec<Ino> {
+        let mut held = BTreeSet::from_iter(self.orphans.questions.lock().keys().copied());
+        held.retain(|ino| self.kernel_has(*ino));
+        held.extend(self.open.list());
+        held.into_iter().collect()
+    }
+
     /// Bytes that nobody can read any more need not be committed.
     pub fn forget_unreadable(&self, ino: Ino) {
         self.backend.forget_unreadable(ino, &|| self.is_used(ino));

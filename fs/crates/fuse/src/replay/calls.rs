@@ -133,6 +133,7 @@ fn call(replay: &Replay) -> Result<()> {
             fs::open(path_of(&file), OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty()).map(drop)
         }
         Replay::Evict(ino) => evict(*ino),
+        Replay::Prune(ino) => prune(*ino),
     }
 }
 
@@ -151,11 +152,40 @@ fn evict(ino: Ino) -> Result<()> {
         StatxFlags::NLINK,
     )?;
     let path = fs::readlink(path_of(&orphan), Vec::new())?;
+    // If the kernel drops a directory of the path, it keeps the names below it that are in use.
+    drop(orphan);
     let mut names = path
         .to_bytes()
         .split(|byte| *byte == b'/')
         .filter(|name| !name.is_empty());
     let _ = names.try_fold(reach(ROOT_INO)?, |directory, name| open_name(&directory, name));
+    Ok(())
+}
+
+/// The kernel drops unused names below a directory only when that loses its own name. Names that were in use at that
+/// moment stay cached, and no path leads to them. So the directory gets a name again for one lookup.
+fn prune(ino: Ino) -> Result<()> {
+    let directory = reach(ino)?;
+    let path = fs::readlink(path_of(&directory), Vec::new())?;
+    // With a name, it is below another removed directory. That one's turn covers it.
+    let Some(path) = path.to_bytes().strip_suffix(b" (deleted)") else {
+        return Ok(());
+    };
+    // A working directory keeps its parent, and also its name in /proc unless another file has taken that.
+    let parent = open_name(&directory, b"..")?;
+    for name in path
+        .rsplit(|byte| *byte == b'/')
+        .take(1)
+        .chain([SCRATCH_NAME.as_bytes()])
+    {
+        if open_name(&parent, name)
+            .and_then(fs::fstat)
+            .is_ok_and(|found| found.st_ino == ino)
+        {
+            drop(open_name(&parent, name));
+            break;
+        }
+    }
     Ok(())
 }
 

@@ -42,7 +42,7 @@ impl MountHost for Arc<FakeKernel> {
             Replay::Modify(path) => ("modify", path),
             Replay::Attrib(path) => ("attrib", path),
             Replay::CloseWrite(path) => ("close", path),
-            Replay::Revalidate(_) | Replay::Evict(_) => return Ok(()),
+            Replay::Revalidate(_) | Replay::Evict(_) | Replay::Prune(_) => return Ok(()),
         };
         self.calls
             .lock()

@@ -117,6 +117,16 @@ impl Announcer {
             if is_done || !self.maker.index.is_watched(ino) {
                 self.follow_moves()?;
                 self.maker.update_cache(ino, &Replay::Evict(ino))?;
+                if self.vfs.kernel_has(ino)
+                    && self
+                        .vfs
+                        .backend
+                        .reader()
+                        .inode(ino)?
+                        .is_some_and(|inode| inode.kind == FileKind::Directory)
+                {
+                    self.maker.update_cache(ino, &Replay::Prune(ino))?;
+                }
             } else {
                 self.changes.request_eviction(ino);
             }

@@ -67,6 +67,8 @@ pub enum Replay {
     Revalidate(EntryPath),
     /// Makes the kernel drop a cached name of an orphan. The orphan's watchers get IN_DELETE_SELF.
     Evict(Ino),
+    /// Makes the kernel drop the unused names below a removed directory that has no name there any more.
+    Prune(Ino),
 }
 
 #[derive(Debug, thiserror::Error)]

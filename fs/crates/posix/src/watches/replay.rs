@@ -112,6 +112,10 @@ impl Vfs {
         let cached = entry.map(|entry| entry.ino).filter(|ino| self.kernel_has(*ino));
         let mut stage = self.replay.stage.lock();
         let stage = stage.as_mut().ok_or(Refusal::Busy)?;
+        if matches!(stage.replay, Replay::Prune(_)) && entry.is_none() && stage.invented.is_empty() {
+            stage.invented.push(path);
+            return Ok(Some(stage.subject));
+        }
         let [is_removed, is_added] = stage.replay.changed_paths().map(|changed| changed == Some(&path));
         if is_removed || is_added {
             // An invented answer makes the kernel drop the real name, with all mounts below it.

@@ -189,7 +189,7 @@ impl SpaceMeter {
             ..
         } = &self.sources;
         let store_bytes = layout.disk().tree_bytes(layout.root())?;
-        let open = self.vfs().map(|vfs| vfs.open_inodes().list());
+        let open = self.vfs().map(|vfs| vfs.held_inodes());
         Ok(StoreReading {
             rest_bytes: store_bytes.saturating_sub(self.pack_bytes() + journal.stats().total_bytes),
             snapshots_bytes_max: self.snapshots_bytes_max()?,
