@@ -1019,6 +1019,9 @@ pub struct NodeStats {
     /// Size of the packs, with their garbage.
     #[prost(uint64, optional, tag = "13")]
     pub pack_bytes: ::core::option::Option<u64>,
+    /// Whether other programs use the device.
+    #[prost(bool, tag = "14")]
+    pub is_shared: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

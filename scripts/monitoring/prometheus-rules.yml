@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: "The device of {{ $labels.node }} is 95 % full"
           description: "It will soon take no more data. `bramble df` shows what fills it."
+      - alert: BrambleNoSpace
+        expr: max by (job) (bramble_finding{name="no_space"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Programs cannot write"
+          description: "Files have reserved the free space. `bramble df` shows their sizes."
       - alert: BrambleVolumeFull
         expr: max by (job, subject) (bramble_finding{name="volume_full"})
         for: 10m
@@ -248,7 +255,7 @@ groups:
             name!~"alerts_failing|backup_failing|backup_overdue|backup_unproven|chunks_damaged|clock_differs",
             name!~"containers_cut_off|damage_repeated|data_unreachable|device_failed|device_full|device_slow",
             name!~"device_worn|files_damaged|files_not_saved|filesystem_errors|low_voltage|no_quorum|node_away",
-            name!~"node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
+            name!~"no_space|node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
             name!~"volume_shadowed",
             name!~"address_down|blackouts|docker_down|keepalived_down|service_down|swarm_degraded|swarm_down",
           })

@@ -146,6 +146,26 @@ zabbix_export:
               priority: HIGH
               description: '`bramble status` says how to keep one cluster.'
               manual_close: 'YES'
+        - uuid: '2af15c9d49f24ef6bcdc55f7355a196e'
+          name: 'Bramble: Finding no_space'
+          type: DEPENDENT
+          key: bramble.finding.no_space
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="no_space"}', function, count]
+          triggers:
+            - uuid: 'cc7a05e50a9a480fae630fc19e5bba84'
+              name: 'Bramble: Programs cannot write'
+              expression: 'min(/Bramble by HTTP/bramble.finding.no_space,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.no_space,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: HIGH
+              description: 'Files have reserved the free space. `bramble df` shows their sizes.'
+              manual_close: 'YES'
         - uuid: '4c1a4b16207d470bad35327b24709dce'
           name: 'Bramble: Finding swarm_down'
           type: DEPENDENT
@@ -1415,7 +1435,7 @@ zabbix_export:
                     'clock_differs', 'containers_cut_off', 'damage_repeated', 'data_unreachable', 'device_failed',
                     'device_full', 'device_slow', 'device_worn', 'files_damaged', 'files_not_saved',
                     'filesystem_errors', 'low_voltage', 'no_quorum', 'node_away', 'node_unstable', 'not_mounted',
-                    'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed',
+                    'no_space', 'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed',
                     'address_down', 'blackouts', 'docker_down', 'keepalived_down', 'service_down',
                     'swarm_degraded', 'swarm_down'
                   ];

@@ -38,6 +38,7 @@ const TROUBLES: &str = r#"
 1/leaving=true 2/role="joining" 3/chunks_complete=false
 1/draining=true 2/without_data=true 3/without_data=true
 /cluster/nodes=[]
+/cluster/free_bytes=0
 1/available_bytes=1
 1/available_bytes=1 1/capacity_bytes=1000
 1v/store_in_memory=true 1v/files_damaged=1 2v/covering_mount="/it's"

@@ -140,6 +140,38 @@ impl Reader {
         tables::reserved_bytes_of(self.kv(), ino)
     }
 
+    /// The part of [`Reader::reserved_bytes`] that belongs to these projects. Too low if very many files reserve.
+    pub fn reserved_bytes_in(&self, projects: &[ProjectId]) -> Result<u64, KvError> {
+        const FILES_MAX: usize = 4096;
+        let mut bytes = 0_u64;
+        for ino in tables::reserving_files(self.kv(), FILES_MAX)? {
+            if self
+                .inode(ino)?
+                .is_some_and(|file| projects.contains(&file.project))
+            {
+                bytes = bytes.saturating_add(self.reserved_bytes_of(ino)?);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// The reserved bytes that nodes keep free. Unfinished copies and removed volumes get none, so a restore reserves once.
+    pub fn claimed_bytes(&self) -> Result<u64, KvError> {
+        let bytes = self.reserved_bytes()?;
+        if bytes == 0 {
+            return Ok(0);
+        }
+        let passing = self.projects()?.into_iter().filter(|project| {
+            matches!(project.kind, ProjectKind::Copy | ProjectKind::Removed)
+                && project.usage.allocated_bytes > 0
+        });
+        let passing = Vec::from_iter(passing.map(|project| project.id));
+        if passing.is_empty() {
+            return Ok(bytes);
+        }
+        Ok(bytes.saturating_sub(self.reserved_bytes_in(&passing)?))
+    }
+
     /// Properties that were fixed when the cluster was created. `None` until this entry is applied.
     pub fn cluster(&self) -> Result<Option<ClusterInfo>, KvError> {
         tables::cluster(self.kv.as_ref())

@@ -67,6 +67,14 @@ pub(crate) fn reserved_bytes_of(kv: &dyn Read, ino: Ino) -> Result<u64, KvError>
     Ok(get(kv, "a reservation", &keys::reservation(ino))?.unwrap_or(0))
 }
 
+/// The first files that have reserved bytes.
+pub(crate) fn reserving_files(kv: &dyn Read, files_max: usize) -> Result<Vec<Ino>, KvError> {
+    kv.scan(prefix_range(&keys::table(Table::Reservation)), false)
+        .take(files_max)
+        .map(|pair| number("a reservation", &pair?.0, 1))
+        .collect()
+}
+
 pub(crate) fn cluster(kv: &dyn Read) -> Result<Option<ClusterInfo>, KvError> {
     get(kv, "the cluster's record", &keys::cluster())
 }

@@ -42,7 +42,7 @@ fn overwrites_never_fill_the_devices_and_their_garbage_gives_way() {
             .map(|space| space.f_bavail * space.f_frsize)
             .unwrap()
     };
-    let wanted_bytes = free_bytes(&cluster.node(0).mount) - (72 << 20);
+    let wanted_bytes = free_bytes(&cluster.node(0).mount) - (16 << 20);
     for bytes in (1..=4).map(|part| wanted_bytes / 4 * part) {
         for node in cluster.nodes() {
             sh(&node.store, &format!("fallocate -l {bytes} ../other"));

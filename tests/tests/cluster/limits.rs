@@ -375,6 +375,32 @@ fn one_device_that_others_fill_stops_neither_writes_nor_the_address() {
 }
 
 #[test]
+fn copies_that_share_chunks_count_once_for_a_join() {
+    let cluster = Cluster::own("shared_join", Options::one_node());
+    let first = cluster.node(0);
+    sh(
+        &first.mount,
+        "head -c 20M /dev/urandom >0; for n in $(seq 15); do cp 0 $n; done; sync .",
+    );
+    let small = cluster.prepare();
+    let device_dir = small.store.parent().unwrap();
+    cluster.janitor().add_mount(device_dir);
+    bramble_tests::run(
+        "mount",
+        [
+            "-t",
+            "tmpfs",
+            "-o",
+            "size=200m",
+            "small",
+            device_dir.to_str().unwrap(),
+        ],
+    );
+    let output = small.join(&first.listen, &first.token(&[]));
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
 fn a_device_that_is_too_small_for_the_data_is_refused() {
     let options = Options {
         nodes: 1,

@@ -8,6 +8,7 @@ mod kernel_cache;
 pub mod lease;
 mod losses;
 pub mod mount_log;
+mod space;
 mod unflushed;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Re
 
 pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
 pub use self::losses::{LossMark, Losses};
+pub use self::space::{ClusterSpace, SpacePressure};
 pub use self::unflushed::Unflushed;
 pub use self::unflushed::{LayerView, index};
 
@@ -344,13 +346,4 @@ impl Drop for ChunkGuard {
             release();
         }
     }
-}
-
-/// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ClusterSpace {
-    /// Bytes of file data that fit in total.
-    pub capacity_bytes: u64,
-    /// Bytes of file data that still fit.
-    pub available_bytes: u64,
 }

@@ -15,6 +15,7 @@ mod ids;
 mod local_reads;
 mod maintenance;
 mod merger;
+mod mover;
 mod options;
 mod payload;
 mod promises;

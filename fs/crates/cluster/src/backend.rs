@@ -1,6 +1,5 @@
 //! Gives the POSIX layer access to the cluster.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,9 +19,8 @@ use super::client::wire::WireError;
 use super::coalesce::Coalescer;
 use super::pacer::WritePacer;
 use super::proposer::Proposer;
-use super::room::ClusterRoom;
 use super::session::{SessionKeeper, SessionState};
-use super::view::{ClusterView, space_of, space_with_stand_ins, space_with_witness};
+use super::space::SpaceModel;
 
 /// A chunk waits for the cleaner for at most this time. Older nodes give the cleaner no room on a full device.
 const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -41,7 +39,6 @@ pub struct NodeBackend {
     maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pacer: WritePacer,
     reads: Coalescer<Result<u64, WireError>>,
-    reserve_percent: u8,
 }
 
 pub struct NodeBackendParts {
@@ -54,7 +51,6 @@ pub struct NodeBackendParts {
     pub meta: Arc<MetaStore>,
     pub chunks: Arc<ChunkReplicator>,
     pub journal_poison: watch::Receiver<Option<JournalError>>,
-    pub reserve_percent: u8,
 }
 
 impl NodeBackend {
@@ -75,7 +71,6 @@ impl NodeBackend {
             maintenance: parts.maintenance,
             pacer: WritePacer::default(),
             reads,
-            reserve_percent: parts.reserve_percent,
         }
     }
 
@@ -85,30 +80,47 @@ impl NodeBackend {
     }
 
     /// The room of the devices, as their nodes have reported it.
-    pub fn room(&self) -> Result<ClusterRoom, KvError> {
+    pub fn space_model(&self) -> Result<SpaceModel, KvError> {
+        let (reader, store) = (self.meta.reader(), self.chunks.store());
         let reported = Arc::clone(&self.session.view().borrow());
-        let (storing, replicas) = self.storing_nodes()?;
-        let device = |node: &NodeId| {
-            let (store, stats) = (self.chunks.store(), reported.stats_of(*node)?);
-            let space = Space {
-                capacity_bytes: stats.capacity_bytes,
-                available_bytes: stats.available_bytes,
-            };
-            let freed_bytes = store.bytes_freed_after(stats.garbage_log_index);
-            Some(
-                store
-                    .options()
-                    .room(space, stats.garbage_bytes.saturating_add(freed_bytes)),
-            )
+        // Reports are seconds old, and a program that deletes a file asks at once. So this adds the chunks that have died here
+        // since each report, in proportion to the placement groups of the two nodes.
+        let table = if store.bytes_freed_after(0) > 0 {
+            reader.placement_table()?
+        } else {
+            Vec::new()
         };
-        let needed_copies = self.chunks.durable_copies(replicas as usize)?;
-        if reported.answering(&storing) < needed_copies
-            && !roles::nodes_without_data(&self.meta.reader())?.is_empty()
-        {
-            return Ok(ClusterRoom::without_cleaner());
-        }
-        let devices: Vec<_> = storing.iter().map(device).collect();
-        Ok(ClusterRoom::new(&devices, needed_copies))
+        let groups = |node| table.iter().filter(|homes| homes.contains(&node)).count() as u64;
+        let device = |node| {
+            reported.device_of(node, |stats| {
+                let freed_bytes = (store.bytes_freed_after(stats.garbage_log_index) * groups(node))
+                    .checked_div(groups(self.node));
+                let space = Space {
+                    capacity_bytes: stats.capacity_bytes,
+                    available_bytes: stats.available_bytes,
+                };
+                store.options().room(
+                    space,
+                    stats.garbage_bytes.saturating_add(freed_bytes.unwrap_or(0)),
+                    stats.is_shared,
+                )
+            })
+        };
+        let witnesses = roles::nodes_without_data(&reader)?;
+        let staying = reader
+            .nodes()?
+            .into_iter()
+            .filter(|node| !node.leaving && !node.is_temporary());
+        let (without_data, homes) = staying
+            .map(|node| (node.id, device(node.id)))
+            .partition(|(node, _)| witnesses.contains(node));
+        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
+        Ok(SpaceModel {
+            homes,
+            without_data,
+            copies: self.chunks.durable_copies(replicas)?..=replicas,
+            feature_level: reader.feature_level()?,
+        })
     }
 
     /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
@@ -119,40 +131,10 @@ impl NodeBackend {
             .and_then(|maintenance| maintenance.shrunk_at());
         let has_new_garbage = shrunk_at.is_some_and(|at| at.elapsed().max(waited) < GARBAGE_REPORT_DELAY);
         let has_garbage = self
-            .room()?
+            .space_model()?
             .deciding()
             .is_some_and(|device| device.is_worth_waiting());
         Ok(has_new_garbage || (has_garbage && waited < CLEANER_WAIT_MAX))
-    }
-
-    /// The nodes that are homes of new chunks, and the number of homes of a chunk.
-    fn storing_nodes(&self) -> Result<(Vec<NodeId>, u32), KvError> {
-        let reader = self.meta.reader();
-        let without_data = roles::nodes_without_data(&reader)?;
-        let nodes = reader
-            .nodes()?
-            .into_iter()
-            .filter(|node| !node.leaving && !node.is_temporary() && !without_data.contains(&node.id));
-        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        Ok((nodes.map(|node| node.id).collect(), replicas))
-    }
-
-    /// Reports are seconds old, and a program that deletes a file asks at once. So this adds the chunks that have died
-    /// since each report. `held` says how many placement groups each node holds.
-    fn add_recent_garbage(&self, view: &mut ClusterView, held: &BTreeMap<NodeId, u32>) {
-        // The chunks of a stand-in say nothing about those of the homes.
-        if !held.is_empty() && !held.contains_key(&self.node) {
-            return;
-        }
-        let groups = |node| held.get(&node).map_or(1, |groups| u64::from(*groups));
-        for report in &mut view.nodes {
-            if let Some(stats) = &mut report.stats {
-                let here = self.chunks.store().bytes_freed_after(stats.garbage_log_index);
-                stats.garbage_bytes = stats
-                    .garbage_bytes
-                    .saturating_add(here * groups(report.node_id) / groups(self.node));
-            }
-        }
     }
 
     async fn caught_up(&self) -> Result<(), BackendError> {
@@ -230,7 +212,7 @@ impl Backend for NodeBackend {
     }
 
     async fn pace(&self, bytes: u64) {
-        let rate = || self.room().ok()?.deciding()?.write_bytes_per_s_max();
+        let rate = || self.space_model().ok()?.deciding()?.write_bytes_per_s_max();
         self.pacer.admit(bytes, rate).await;
     }
 
@@ -263,33 +245,11 @@ impl Backend for NodeBackend {
         // A node that has just started knows no device yet. That does not mean that the cluster is full.
         let mut views = self.session.view();
         let reporting = views.wait_for(|view| view.nodes.iter().any(|node| node.stats.is_some()));
-        let view = reporting.await.map(|view| ClusterView::clone(&view));
-        let mut view = view.map_err(|_| BackendError::stopped("shutting down"))?;
-        let mut held = BTreeMap::new();
-        for node in self.meta.reader().placement_table()?.into_iter().flatten() {
-            *held.entry(node).or_default() += 1;
-        }
-        self.add_recent_garbage(&mut view, &held);
-        let (storing, replicas) = self.storing_nodes()?;
-        let homes = replicas as usize;
-        let witnesses = Vec::from_iter(roles::nodes_without_data(&self.meta.reader())?);
-        if !witnesses.is_empty() && storing.len() <= roles::DATA_NODES_MIN {
-            return Ok(space_with_witness(
-                &view,
-                &storing,
-                &witnesses,
-                self.reserve_percent,
-            ));
-        }
-        if self.chunks.allows_stand_ins()? && storing.len() > homes {
-            let copies = self.chunks.durable_copies(homes)?..=homes;
-            return Ok(space_with_stand_ins(
-                &view,
-                &storing,
-                copies,
-                self.reserve_percent,
-            ));
-        }
-        Ok(space_of(&view, &held, replicas, self.reserve_percent))
+        drop(
+            reporting
+                .await
+                .map_err(|_| BackendError::stopped("shutting down"))?,
+        );
+        Ok(self.space_model()?.space())
     }
 }

@@ -4,12 +4,13 @@ use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
 use bramble_chunk::store::StoreOptions;
 use bramble_data_dir::config::ResourceLimits;
+use raftstore::disk::Space;
 use raftstore::kv::KvError;
 use raftstore::meta::{PLACEMENT_GROUPS, Reader};
 
 use crate::leader::liveness::Liveness;
 use crate::leader::membership::voters_wanted;
-use crate::view::fitting_bytes;
+use crate::space::fitting_bytes;
 
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedNode {
@@ -27,6 +28,7 @@ pub(crate) struct ClusterPlan {
     replicas: usize,
     /// One copy of all chunks.
     data_bytes: u64,
+    reserved_bytes: u64,
 }
 
 /// Of exactly three devices with data: the one that is less than half as large as each other. Every chunk belongs on it,
@@ -45,36 +47,45 @@ impl ClusterPlan {
     pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
         let (table, without_data) = (reader.placement_table()?, roles::names_without_data(reader)?);
         let mut reports = Vec::new();
-        let (mut counted_bytes, mut counted_groups) = (0, 0);
+        // The live bytes and the groups of the nodes that may lack chunks, and of those that have all.
+        let mut counted = [(0, 0); 2];
         for node in reader.nodes()?.into_iter().filter(|node| !node.is_temporary()) {
             let stats = liveness
                 .last_keep_alive(node.id)
                 .map(|last| last.stats)
                 .filter(|stats| stats.capacity_bytes > 0);
             let groups = table.iter().filter(|homes| homes.contains(&node.id)).count() as u64;
-            if let Some(stats) = stats.filter(|stats| groups > 0 && stats.chunks_complete)
+            if let Some(stats) = stats.filter(|_| groups > 0 && liveness.may_be_live(node.id))
                 && let Some(pack_bytes) = stats.pack_bytes
             {
-                counted_bytes += pack_bytes.saturating_sub(stats.garbage_bytes);
-                counted_groups += groups;
+                let (counted_bytes, counted_groups) = &mut counted[usize::from(stats.chunks_complete)];
+                *counted_bytes += pack_bytes.saturating_sub(stats.garbage_bytes);
+                *counted_groups += groups;
             }
             reports.push((node, stats, groups));
         }
         // The sum of the files lacks snapshots, and counts clones twice. But older nodes do not report their packs.
         let all_groups = u64::from(PLACEMENT_GROUPS);
-        let data_bytes = (counted_bytes * all_groups)
-            .checked_div(counted_groups)
+        let data_bytes = counted
+            .iter()
+            .rev()
+            .find_map(|(bytes, groups)| (bytes * all_groups).checked_div(*groups))
             .unwrap_or(reader.usage()?.allocated_bytes);
-        let reserve_percent = u64::from(ResourceLimits::default().reserve_percent);
+        let options = StoreOptions {
+            reserve_percent: ResourceLimits::default().reserve_percent,
+            ..StoreOptions::default()
+        };
         reports.retain(|(node, ..)| !node.leaving || node.name == subject);
         let nodes = reports.into_iter().map(|(node, stats, groups)| PlannedNode {
             keeps_data: !without_data.contains(&node.name),
             is_live: liveness.may_be_live(node.id),
             room_bytes: stats.map(|stats| {
                 let pack_bytes = stats.pack_bytes.unwrap_or(data_bytes / all_groups * groups);
-                let reserve_bytes =
-                    (stats.capacity_bytes / 100 * reserve_percent).max(StoreOptions::default().reserve_bytes);
-                (stats.available_bytes + pack_bytes).saturating_sub(reserve_bytes)
+                let space = Space {
+                    capacity_bytes: stats.capacity_bytes,
+                    available_bytes: stats.available_bytes,
+                };
+                options.room(space, pack_bytes, false).free_bytes()
             }),
             name: node.name,
         });
@@ -82,6 +93,7 @@ impl ClusterPlan {
             nodes: nodes.collect(),
             replicas: reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize),
             data_bytes,
+            reserved_bytes: reader.claimed_bytes()?,
         })
     }
 
@@ -122,8 +134,29 @@ impl ClusterPlan {
 
     /// How much of the data finds no room with all its copies.
     pub(crate) fn missing_bytes(&self) -> u64 {
-        self.space_bytes()
-            .map_or(0, |space| self.data_bytes.saturating_sub(space))
+        self.space_bytes().map_or(0, |space| {
+            self.data_bytes
+                .saturating_add(self.reserved_bytes)
+                .saturating_sub(space)
+        })
+    }
+
+    /// How much more room a joining node needs for its share. A shortage of the other devices does not count.
+    pub(crate) fn lacking_bytes(mut self, newcomer: PlannedNode) -> u64 {
+        if self.node(&newcomer.name).is_some() {
+            // Bytes that nobody has written must not keep a dead node from being replaced.
+            self.reserved_bytes = 0;
+        }
+        let ample = self.with(PlannedNode {
+            room_bytes: Some(u64::MAX),
+            ..newcomer.clone()
+        });
+        let unavoidable_bytes = ample
+            .missing_bytes()
+            .max(self.without(&newcomer.name).missing_bytes());
+        self.with(newcomer)
+            .missing_bytes()
+            .saturating_sub(unavoidable_bytes)
     }
 
     fn failures_max(&self) -> usize {
@@ -196,6 +229,7 @@ mod tests {
             nodes: sizes_gib.iter().enumerate().map(node).collect(),
             replicas: 3,
             data_bytes: 70 << 30,
+            reserved_bytes: 0,
         }
     }
 
@@ -219,6 +253,24 @@ mod tests {
                 alone.failures_max()
             );
             assert!(manual.contains(&row), "{row}");
+        }
+    }
+
+    #[test]
+    fn a_newcomer_needs_room_only_for_data_that_the_others_cannot_take() {
+        let lacking_gib = |sizes: &[u64]| {
+            let plan = plan(sizes);
+            plan.clone().lacking_bytes(plan.nodes[0].clone()) >> 30
+        };
+        assert_eq!(lacking_gib(&[60, 100, 100]), 10);
+        for sizes in [
+            &[70, 100, 100][..],
+            &[1, 100, 100, 100],
+            &[100, 60, 100],
+            &[1, 60, 60, 60],
+            &[0, 100, 100],
+        ] {
+            assert_eq!(lacking_gib(sizes), 0, "{sizes:?}");
         }
     }
 

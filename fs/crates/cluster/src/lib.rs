@@ -16,12 +16,12 @@ pub mod lease_client;
 mod pacer;
 pub mod proposer;
 pub mod raft;
-pub mod room;
 mod sequence;
 pub mod server;
 pub mod session;
 pub mod shared_records;
 mod silent_peers;
+pub mod space;
 pub mod system_changes;
 mod view;
 

@@ -33,6 +33,8 @@ pub(super) struct SpaceAccount {
     measured_at: Option<Duration>,
     devices: ClusterSpace,
     reserved_bytes: u64,
+    /// As `reserved_bytes`, with the files of unfinished copies and of removed volumes.
+    unwritten_bytes: u64,
     /// The total of all [`PendingReservation`]s.
     pending_bytes: u64,
 }
@@ -40,8 +42,7 @@ pub(super) struct SpaceAccount {
 impl SpaceAccount {
     fn free_bytes(&self) -> u64 {
         self.devices
-            .available_bytes
-            .saturating_sub(self.reserved_bytes.saturating_add(self.pending_bytes))
+            .free_bytes(self.reserved_bytes.saturating_add(self.pending_bytes))
     }
 
     /// Whether a write of `len` bytes fits, if `reserved` of them go into allocated ranges.
@@ -214,11 +215,13 @@ impl Vfs {
 
     async fn measure_space(&self) -> Result<SpaceAccount, FsError> {
         let devices = self.backend.space().await?;
-        let reserved_bytes = self.backend.reader().reserved_bytes()?;
+        let reader = self.backend.reader();
+        let (unwritten_bytes, reserved_bytes) = (reader.reserved_bytes()?, reader.claimed_bytes()?);
         let mut space = self.space.lock();
         *space = SpaceAccount {
             measured_at: Some(self.clock.monotonic()),
             devices,
+            unwritten_bytes,
             reserved_bytes,
             ..*space
         };
@@ -229,7 +232,7 @@ impl Vfs {
     fn notice_reservations(&self) {
         let reserved = self.backend.reader().reserved_bytes();
         let mut space = self.space.lock();
-        if !reserved.is_ok_and(|bytes| bytes <= space.reserved_bytes) {
+        if !reserved.is_ok_and(|bytes| bytes <= space.unwritten_bytes) {
             space.measured_at = None;
         }
     }

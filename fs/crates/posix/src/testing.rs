@@ -49,10 +49,7 @@ impl LocalCluster {
             meta: LocalMeta::new()?,
             chunks: Mutex::default(),
             clock: Arc::new(SystemClock),
-            space: Mutex::new(ClusterSpace {
-                capacity_bytes,
-                available_bytes: capacity_bytes,
-            }),
+            space: Mutex::new(ClusterSpace::of_device(capacity_bytes, capacity_bytes)),
             quorum: watch::Sender::new(true),
             chunks_flow: watch::Sender::new(true),
             is_full: AtomicBool::new(false),

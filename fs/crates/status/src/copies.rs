@@ -18,10 +18,6 @@ impl MemberStatus {
     pub(super) fn is_full_without_data(&self) -> bool {
         self.without_data && self.lacks_room()
     }
-
-    fn takes_chunks(&self) -> bool {
-        self.reachable && !self.leaving && !self.lacks_room()
-    }
 }
 
 /// Corrects the figures of the keep-alives with what the nodes have answered just now.
@@ -102,12 +98,9 @@ impl ClusterStatus {
     /// Whether enough devices have room for the log and for chunks.
     pub(super) fn has_room(&self) -> bool {
         let majority = self.count_nodes(MemberStatus::votes) / 2 + 1;
-        let synced = self.copies.as_ref().map_or(majority, |copies| copies.synced);
-        let homes = self.data_nodes().filter(|node| node.takes_chunks()).count();
-        // A witness stands in for an absent node, but not for a full one.
-        let witnesses = self.count_nodes(|node| node.without_data && node.takes_chunks());
+
         self.count_nodes(|node| node.votes() && node.reachable && !node.lacks_space) >= majority
-            && homes + witnesses.min(self.copies_for_witnesses()) >= synced
+            && self.free_bytes != Some(0)
     }
 }
 
@@ -196,15 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn the_filesystem_is_writable_while_any_three_devices_have_room() {
-        let mut status = eight(&[], CopiesReport::default());
-        for full in 1..=6 {
-            vitals_of(&mut status, full - 1)
-                .copies
-                .as_mut()
-                .unwrap()
-                .lacks_room = true;
-            assert_eq!(status.headline().contains("writable"), full <= 5);
-        }
+    fn the_filesystem_is_writable_while_df_offers_room() {
+        let mut status = three();
+        (status.cluster.free_bytes, status.cluster.reserved_bytes) = (Some(1), 40 << 30);
+        assert!(status.headline().contains("writable") && status.urgency() == Urgency::Ok);
+        status.cluster.free_bytes = Some(0);
+        assert!(!status.headline().contains("writable") && status.urgency() == Urgency::Act);
+        assert!(status.headline().contains("reserved 40 GiB"));
     }
 }

@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_witness_replaces_an_absent_device_while_it_has_room() {
-        let full_home = cluster("DDW", |status| report(status, 0).lacks_room = true);
+        let full_home = cluster("DDW", |status| status.cluster.free_bytes = Some(0));
         assert!(full_home.headline().contains("no space for new data"));
         let full_witness = cluster("DDW", |status| report(status, 2).lacks_room = true);
         assert_shows(&full_witness, Urgency::Act, 0, "pi-3 keeps no data");

@@ -179,6 +179,9 @@ pub struct ClusterStatus {
     /// Bytes that programs can still write. `null` without a quorum or a mount.
     #[serde(default)]
     pub free_bytes: Option<u64>,
+    /// Bytes that files have allocated and not written. `free_bytes` does not include them.
+    #[serde(default)]
+    pub reserved_bytes: u64,
     /// A line for each device that is nearly full.
     #[serde(default)]
     pub full_devices: Vec<String>,

@@ -422,6 +422,7 @@ impl Inspector {
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),
             free_bytes: parts.space.free_bytes().filter(|_| waiting_for.is_none()),
+            reserved_bytes: reader.claimed_bytes().unwrap_or(0),
             waiting_for,
             full_devices: full_devices(&nodes),
             copies: synced

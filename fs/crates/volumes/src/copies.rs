@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bramble_base::human::human_bytes;
 use bramble_base::task;
 use parking_lot::Mutex;
-use raftstore::meta::{ProjectId, Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeOp};
+use raftstore::meta::{ProjectId, Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeError, VolumeOp};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::service::{Volumes, VolumesError, known, unexpected};
@@ -91,10 +92,12 @@ impl Volumes {
         self.copies.steps.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// `replaced` is the project whose place the copy will take.
     pub(super) async fn prepare_copy(
         &self,
         reader: &Reader,
         mut source: TreeSource,
+        replaced: Option<ProjectId>,
     ) -> Result<PreparedCopy<'_>, VolumesError> {
         self.drop_abandoned_copies().await?;
         let _turn = self.copies.turns.read().await;
@@ -105,7 +108,35 @@ impl Volumes {
         if has_steps {
             source = self.copy_in_steps(source).await?;
         }
+        if let TreeSource::Copy(copy) = source {
+            self.check_reservations(copy, replaced).await?;
+        }
         Ok(PreparedCopy { source, _turn })
+    }
+
+    /// Drops a copy whose allocated ranges do not fit. As a volume, it would stop all writers.
+    async fn check_reservations(
+        &self,
+        copy: ProjectId,
+        replaced: Option<ProjectId>,
+    ) -> Result<(), VolumesError> {
+        let reader = self.parts.cluster.reader();
+        let bytes = reader
+            .reserved_bytes_in(&[copy])?
+            .saturating_sub(reader.reserved_bytes_in(replaced.as_slice())?);
+        let free_bytes = self
+            .parts
+            .cluster
+            .space()
+            .await?
+            .lasting_bytes
+            .saturating_sub(reader.claimed_bytes()?);
+        if bytes <= free_bytes {
+            return Ok(());
+        }
+        self.submit_without_result(VolumeOp::DropCopy { copy }).await?;
+        let [bytes, free] = [bytes, free_bytes].map(human_bytes);
+        Err(VolumeError::BadOption(format!("the files would reserve {bytes} more for their allocated ranges, and only {free} are free: make room first")).into())
     }
 
     async fn copy_in_steps(&self, source: TreeSource) -> Result<TreeSource, VolumesError> {

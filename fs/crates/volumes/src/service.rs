@@ -220,7 +220,7 @@ impl Volumes {
         // Docker repeats the request for each container.
         let is_new = reader.volume(name)?.is_none();
         let copy = match source.clone().filter(|_| is_free) {
-            Some(source) => Some(self.prepare_copy(&reader, source).await?),
+            Some(source) => Some(self.prepare_copy(&reader, source, None).await?),
             None => None,
         };
         let source = copy.as_ref().map(|copy| copy.source.clone()).or(source);
@@ -431,7 +431,9 @@ impl Volumes {
         }
         self.check_may_restore(&reader, volume, force).await?;
         let steps = self.copy_steps();
-        let copy = self.prepare_copy(&reader, source).await?;
+        let copy = self
+            .prepare_copy(&reader, source, Some(known(&reader, volume)?.project))
+            .await?;
         if self.copy_steps() > steps + 1 {
             // A program may have begun to use the volume during a long copy.
             self.check_may_restore(&reader, volume, force).await?;

@@ -376,7 +376,7 @@ async fn the_list_shows_the_bytes_of_a_running_copy() {
     ] {
         let _copy = bench
             .volumes
-            .prepare_copy(&bench.cluster.reader(), source)
+            .prepare_copy(&bench.cluster.reader(), source, None)
             .await
             .unwrap();
         let [copy] = bench

@@ -581,6 +581,7 @@ impl Backend for LeasedBackend {
         let pending = self.shared.unreserved_dirty_bytes()?;
         Ok(ClusterSpace {
             available_bytes: space.available_bytes.saturating_sub(pending),
+            lasting_bytes: space.lasting_bytes.saturating_sub(pending),
             ..space
         })
     }

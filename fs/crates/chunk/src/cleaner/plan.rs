@@ -1,42 +1,27 @@
 //! Finds the live bytes of the packs that are worth emptying, and arranges them into new chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use raftstore::kv::KvError;
-use raftstore::meta::{
-    CHUNK_BYTES_MAX, ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation, SHARED_CHUNKS_LEVEL,
-};
+use raftstore::meta::{ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation};
 
 use super::CleaningNeed;
+use crate::mover::{PLAN_EXTENTS_MAX, Survivor, into_chunks};
 use crate::replicator::ChunkReplicator;
+use crate::store::Shortage;
 
 /// A plan reads all extents of its files. So it moves one part in this many of the store, and a large file is read as
 /// seldom as a small one.
 const PLAN_PARTS: u64 = 32;
 const PLAN_BYTES_MAX: u64 = 512 << 20;
-/// These two limit the memory of a plan.
+/// Limits the memory of a plan.
 const PLAN_CHUNKS_MAX: usize = 8192;
-const PLAN_EXTENTS_MAX: usize = 32_768;
 /// Packs are emptied together until they have so many live bytes. Each such stage frees room for the next.
 const STAGE_BYTES: u64 = 4 << 20;
-/// Extents that one log entry moves.
-pub(super) const OP_EXTENTS_MAX: usize = 1024;
-
-/// Contiguous live bytes of an old chunk.
-pub(super) struct Survivor {
-    pub(super) chunk: ChunkId,
-    pub(super) range: Range<u32>,
-    /// The extents that show these bytes, with their offsets in the old chunk.
-    pub(super) extents: Vec<Relocation>,
-}
 
 /// The contents of the new chunks, in the order in which to write them. Blocks.
-pub(super) fn plan(
-    replicator: &ChunkReplicator,
-    need: CleaningNeed,
-    level: u32,
-) -> Result<Vec<Vec<Survivor>>, KvError> {
+pub(super) fn plan(replicator: &ChunkReplicator, need: &CleaningNeed) -> Result<Vec<Vec<Survivor>>, KvError> {
+    let level = replicator.view.feature_level()?;
     let stages = choose_chunks(replicator, need)?;
     let mut survivors = find_survivors(replicator, &stages, level)?;
     // The order of the file makes its sequential reads faster.
@@ -48,38 +33,16 @@ pub(super) fn plan(
             .min();
         (stages[&survivor.chunk], first)
     });
-    let mut chunks: Vec<Vec<Survivor>> = Vec::new();
-    let (mut bytes, mut extents) = (0, 0);
-    for survivor in survivors {
-        bytes += survivor.range.len();
-        extents += survivor.extents.len();
-        let fits = |chunk: &&mut Vec<Survivor>| {
-            bytes <= CHUNK_BYTES_MAX as usize
-                && extents <= OP_EXTENTS_MAX
-                && (level >= SHARED_CHUNKS_LEVEL
-                    || follows(&chunk[chunk.len() - 1].extents[0], &survivor.extents[0]))
-        };
-        if let Some(chunk) = chunks.last_mut().filter(fits) {
-            chunk.push(survivor);
-        } else {
-            (bytes, extents) = (survivor.range.len(), survivor.extents.len());
-            chunks.push(vec![survivor]);
-        }
-    }
-    Ok(chunks)
-}
-
-fn follows(first: &Relocation, second: &Relocation) -> bool {
-    first.ino == second.ino && first.expected.end() <= second.expected.offset
+    Ok(into_chunks(survivors, level))
 }
 
 /// The sparse chunks to empty, each with its stage.
 fn choose_chunks(
     replicator: &ChunkReplicator,
-    need: CleaningNeed,
+    need: &CleaningNeed,
 ) -> Result<BTreeMap<ChunkId, u64>, KvError> {
     let (mut stages, mut bytes) = (BTreeMap::new(), 0);
-    let groups = groups_to_clean(replicator, need.leader)?;
+    let groups = groups_to_clean(replicator, &need.earlier_cleaners)?;
     if groups.is_empty() {
         return Ok(stages);
     }
@@ -89,7 +52,15 @@ fn choose_chunks(
         let stage = bytes / STAGE_BYTES;
         for (id, used_bytes) in pack {
             if groups.contains(&id.placement_group()) {
-                stages.insert(id, stage);
+                // The room may not last for a whole stage. Then each chunk must become empty before the next begins.
+                stages.insert(
+                    id,
+                    if need.shortage == Shortage::Exhausted {
+                        bytes
+                    } else {
+                        stage
+                    },
+                );
                 bytes += used_bytes;
             }
         }
@@ -100,15 +71,16 @@ fn choose_chunks(
     Ok(stages)
 }
 
-/// Only a node that stores a chunk knows its garbage. So the leader cleans the placement groups that it stores, and the
-/// first home cleans each other group.
-fn groups_to_clean(replicator: &ChunkReplicator, leader: NodeId) -> Result<BTreeSet<u32>, KvError> {
+/// Only a node that stores a chunk knows its garbage. So it cleans the groups that no earlier cleaner stores.
+fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<BTreeSet<u32>, KvError> {
     let mut groups = BTreeSet::new();
     for group in 0..PLACEMENT_GROUPS {
-        let nodes = replicator.view.group_nodes(group)?;
-        let answering = replicator.transport.nearest(&nodes);
-        let first = || nodes.iter().find(|node| answering.contains(node));
-        if nodes.iter().find(|node| **node == leader).or_else(first) == Some(&replicator.node) {
+        if !replicator
+            .view
+            .group_nodes(group)?
+            .iter()
+            .any(|home| earlier.contains(home))
+        {
             groups.insert(group);
         }
     }
@@ -164,11 +136,7 @@ fn find_survivors(
                     last.range.end = last.range.end.max(range.end);
                     last.extents.push(moved);
                 }
-                _ => survivors.push(Survivor {
-                    chunk,
-                    range,
-                    extents: vec![moved],
-                }),
+                _ => survivors.push(Survivor::new(chunk, moved)),
             }
         }
     }

@@ -3,6 +3,7 @@
 //! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never allow a deletion.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftstore::meta::ChunkId;
@@ -156,15 +157,25 @@ impl ChunkStore {
 
     #[must_use]
     pub fn room(&self) -> DeviceRoom {
-        self.shared
-            .options
-            .room(self.shared.space(), self.garbage_bytes())
+        self.shared.options.room(
+            self.shared.space(),
+            self.garbage_bytes(),
+            self.shared.has_neighbours.load(Ordering::Relaxed),
+        )
+    }
+
+    /// Says whether other programs use the device.
+    pub fn set_shared(&self, is_shared: bool) {
+        self.shared.has_neighbours.store(is_shared, Ordering::Relaxed);
     }
 
     /// Bytes that programs can still write on this device before any garbage is freed.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
-        self.shared.options.room(self.shared.space(), 0).spare_bytes
+        self.shared
+            .options
+            .room(self.shared.space(), 0, false)
+            .spare_bytes
     }
 
     /// Whether programs cannot write any more since this device is full.

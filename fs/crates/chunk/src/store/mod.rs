@@ -116,6 +116,8 @@ struct StoreInner {
     bad_blocks: AtomicU64,
     /// Damage was found that the list on the device lacks.
     damage_changed: AtomicBool,
+    /// Other programs use the device.
+    has_neighbours: AtomicBool,
 }
 
 impl StoreInner {
@@ -205,6 +207,7 @@ impl ChunkStore {
             written_bytes: AtomicU64::new(0),
             bad_blocks: AtomicU64::new(recovered.bad_blocks),
             damage_changed: AtomicBool::new(false),
+            has_neighbours: AtomicBool::new(false),
         });
         let dead = shared.index().take_dead_packs();
         shared.queue.remove_packs(dead);

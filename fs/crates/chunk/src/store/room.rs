@@ -20,6 +20,11 @@ const PACED_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// No writer waits for less garbage than this.
 const AWAITED_BYTES_MIN: u64 = 1 << 20;
 
+/// On a device that other programs use, garbage leaves one part in this many to them.
+const COURTESY_PARTS: u64 = 5;
+/// But garbage may always take one part in this many. With less, the cleaner would wear the device out.
+const WORKING_PARTS: u64 = 10;
+
 /// The writer of a new chunk. The origin decides how much space the device must keep free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
@@ -40,25 +45,38 @@ pub enum Shortage {
 /// The room of one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceRoom {
+    /// Without the reserve.
     pub capacity_bytes: u64,
     /// Bytes that programs can write before any garbage is freed.
     pub spare_bytes: u64,
     /// Bytes that programs can write in addition once all garbage is freed.
     pub garbage_bytes: u64,
+    /// The spare bytes that garbage may take.
+    slack_bytes: u64,
     pack_bytes: u64,
 }
 
 impl StoreOptions {
-    /// The room of a device whose store has these options.
+    /// The room of a device whose store has these options. `is_shared` says that other programs use it, too.
     #[must_use]
-    pub fn room(&self, space: Space, garbage_bytes: u64) -> DeviceRoom {
+    pub fn room(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceRoom {
         let share = space.capacity_bytes / 100 * u64::from(self.reserve_percent);
         let spare = |bytes: u64| bytes.saturating_sub(share.max(self.reserve_bytes));
         let spare_bytes = spare(space.available_bytes);
+        let free_bytes = spare(
+            space
+                .available_bytes
+                .saturating_add(garbage_bytes)
+                .min(space.capacity_bytes),
+        )
+        .max(spare_bytes);
+        let courtesy_bytes = spare(space.capacity_bytes / COURTESY_PARTS)
+            .min(free_bytes.saturating_sub(space.capacity_bytes / WORKING_PARTS));
         DeviceRoom {
-            capacity_bytes: space.capacity_bytes,
+            capacity_bytes: spare(space.capacity_bytes),
             spare_bytes,
-            garbage_bytes: spare(space.available_bytes.saturating_add(garbage_bytes)) - spare_bytes,
+            garbage_bytes: free_bytes - spare_bytes,
+            slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }
     }
@@ -75,20 +93,26 @@ impl StoreOptions {
         let kept_bytes = share.max(self.reserve_bytes);
         match origin {
             ChunkOrigin::Program => kept_bytes,
-            // The rest is for the journal and for compaction.
-            ChunkOrigin::Cleaner => kept_bytes / 4,
+            // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
+            ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(kept_bytes / 4, kept_bytes / 2),
         }
     }
 }
 
 impl DeviceRoom {
+    /// Bytes that programs can write. Garbage counts as free.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.spare_bytes + self.garbage_bytes
+    }
+
     /// 0 while the device is not short of room. Rises to 1, where cleaning has no rate limit.
     #[must_use]
     pub fn urgency(&self) -> f64 {
         if self.spare_bytes < SHORT_PACKS * self.pack_bytes {
             return 1.0;
         }
-        let factor = self.garbage_bytes as f64 / self.spare_bytes as f64;
+        let factor = self.garbage_bytes as f64 / self.slack_bytes.max(1) as f64;
         ((factor - SHORT_GARBAGE_FACTOR) / (PACED_GARBAGE_FACTOR - SHORT_GARBAGE_FACTOR)).clamp(0.0, 1.0)
     }
 
@@ -113,7 +137,7 @@ impl DeviceRoom {
     /// writers settle at the rate at which the cleaner frees room.
     #[must_use]
     pub fn write_bytes_per_s_max(&self) -> Option<u64> {
-        let spare = self.spare_bytes as f64;
+        let spare = self.slack_bytes as f64;
         let lag = 1.0 - spare * PACED_GARBAGE_FACTOR / self.garbage_bytes as f64;
         (self.is_worth_waiting() && lag > 0.0)
             .then(|| ((spare / PACING_HORIZON_S / lag) as u64).max(PACED_BYTES_PER_S_MIN))
@@ -129,7 +153,7 @@ mod tests {
             capacity_bytes: 2 << 30,
             available_bytes: available_mib << 20,
         };
-        StoreOptions::default().room(space, garbage_mib << 20)
+        StoreOptions::default().room(space, garbage_mib << 20, false)
     }
 
     #[test]
@@ -146,6 +170,24 @@ mod tests {
             }
         }
         assert_eq!(last, PACED_BYTES_PER_S_MIN);
+    }
+
+    #[test]
+    fn garbage_leaves_the_last_fifth_of_a_shared_device() {
+        let rate = |available_gib: u64, garbage_gib: u64, is_shared| {
+            let space = Space {
+                capacity_bytes: 100 << 30,
+                available_bytes: available_gib << 30,
+            };
+            StoreOptions::default()
+                .room(space, garbage_gib << 30, is_shared)
+                .write_bytes_per_s_max()
+        };
+        for garbage_gib in 11..60 {
+            assert_eq!(rate(20, garbage_gib, true), Some(PACED_BYTES_PER_S_MIN));
+            assert_eq!(rate(20, garbage_gib, false), None);
+        }
+        assert_eq!(rate(10, 5, true), None, "live data has taken that room");
     }
 
     #[test]

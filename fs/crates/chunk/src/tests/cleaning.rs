@@ -9,14 +9,15 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::support::*;
-use crate::cleaner::CleaningError;
+use crate::mover::RelocationError;
 use crate::store::Shortage;
 use crate::{ChunkMaintenance, CleaningNeed, MaintenanceOptions, ReplicatorOptions};
 
 const RESTING: CleaningNeed = CleaningNeed {
     shortage: Shortage::None,
     is_resting: true,
-    ..EXHAUSTED
+    urgency: 1.0,
+    earlier_cleaners: Vec::new(),
 };
 
 #[tokio::test]
@@ -172,7 +173,10 @@ async fn a_node_that_has_a_sparse_chunk_empties_it_if_the_leader_has_not() {
             .clean(
                 node,
                 CleaningNeed {
-                    leader: LEADER,
+                    earlier_cleaners: [LEADER, 1, 2]
+                        .into_iter()
+                        .take_while(|other| *other != node)
+                        .collect(),
                     ..EXHAUSTED
                 },
             )
@@ -242,7 +246,7 @@ async fn only_a_shortage_justifies_fewer_copies() {
     cluster.node(3).disk.set_capacity_bytes(MIB);
     assert!(matches!(
         cluster.clean(1, RESTING).await,
-        Err(CleaningError::MissingCopy)
+        Err(RelocationError::MissingCopy)
     ));
     assert_eq!(cluster.sources(1, ino), before);
     assert_eq!(cluster.clean(1, EXHAUSTED).await.expect("clean"), MIB / 4 * 3);
@@ -325,7 +329,7 @@ async fn a_file_of_half_the_device_can_be_overwritten_for_ever() {
             let cleaned = cluster.clean(1, EXHAUSTED).await;
             assert!(matches!(
                 cleaned,
-                Ok(_) | Err(CleaningError::Backend(BackendError::NoSpace))
+                Ok(_) | Err(RelocationError::Backend(BackendError::NoSpace))
             ));
             node.reclaim().await;
             drop(node.maintainer.compact().await);

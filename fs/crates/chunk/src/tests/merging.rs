@@ -8,6 +8,12 @@ use raftstore::meta::{AttrChange, Op, Reply};
 use super::support::*;
 use crate::{Merger, MergerOptions};
 
+/// The index of the oldest payload that is in use.
+fn oldest(cluster: &ChunkCluster) -> Option<u64> {
+    let payloads = cluster.node(1).meta.reader().live_payloads(0, 1).expect("read");
+    payloads.first().map(|payload| payload.log_index)
+}
+
 #[tokio::test]
 async fn payloads_move_into_full_chunks_and_the_floor_moves() {
     let cluster = ChunkCluster::new(3);
@@ -28,18 +34,18 @@ async fn payloads_move_into_full_chunks_and_the_floor_moves() {
     let merger = cluster.merger(1);
     let first = merger.merge_once(target, 1 << 20).await.expect("merge");
     assert!(
-        first.merged_bytes >= 1 << 20 && first.oldest.is_some_and(|oldest| oldest < target),
+        first.bytes >= 1 << 20 && oldest(&cluster).is_some_and(|oldest| oldest < target),
         "{first:?}"
     );
     let mut rounds = 1;
     loop {
         let progress = merger.merge_once(target, 1 << 20).await.expect("merge");
-        assert_eq!(progress.lost, []);
+        assert_eq!(progress.lost, [].into());
         rounds += 1;
-        if progress.oldest == Some(target) {
+        if oldest(&cluster) == Some(target) {
             break;
         }
-        assert!(progress.merged_bytes > 0 && rounds < 50, "{progress:?}");
+        assert!(progress.bytes > 0 && rounds < 50, "{progress:?}");
     }
     let chunks: std::collections::BTreeSet<_> = cluster.sources(1, a).into_iter().collect();
     assert!(chunks.iter().all(|id| id.payload_index().is_none()));
@@ -53,7 +59,7 @@ async fn payloads_move_into_full_chunks_and_the_floor_moves() {
         expected_b.slice(10..)
     );
     let idle = merger.merge_once(target, 1 << 20).await.expect("merge");
-    assert_eq!((idle.files, idle.merged_bytes), (0, 0));
+    assert_eq!(idle.bytes, 0);
 }
 
 /// Proposes, but changes the files before each merge.
@@ -105,7 +111,7 @@ async fn what_is_written_meanwhile_stays() {
     content.extend_from_slice(&bytes(20, 1000));
     content[3500..5500].copy_from_slice(&bytes(77, 2000));
     let progress = merger.merge_once(end, 1 << 20).await.expect("merge");
-    assert!(progress.oldest >= Some(end), "{progress:?}");
+    assert!(oldest(&cluster) >= Some(end), "{progress:?}");
     for node in 1..=3 {
         assert_eq!(cluster.read_file(node, ino).await.expect("read"), content);
     }
@@ -135,8 +141,8 @@ async fn files_that_vanish_or_shrink_meanwhile_do_no_harm() {
             );
         });
     });
-    let progress = merger.merge_once(u64::MAX, 1 << 20).await.expect("merge");
-    assert_eq!(progress.oldest, None);
+    merger.merge_once(u64::MAX, 1 << 20).await.expect("merge");
+    assert_eq!(oldest(&cluster), None);
     let content = cluster.read_file(3, cut).await.expect("read");
     assert_eq!((content.len(), content.slice(..1000)), (1500, bytes(0, 1000)));
     // The merged chunk of the deleted file is garbage, and is dropped.
@@ -174,7 +180,7 @@ async fn clones_are_merged_too() {
         .merge_once(u64::MAX, 1 << 20)
         .await
         .expect("merge");
-    assert_eq!((progress.files, progress.oldest), (2, None));
+    assert_eq!((progress.bytes, oldest(&cluster)), (60_000, None));
     assert_eq!(cluster.read_file(1, a).await.expect("read"), data);
     assert_eq!(cluster.read_file(1, b).await.expect("read").slice(7..), data);
 }
@@ -188,20 +194,20 @@ async fn a_payload_that_is_lost_is_told_and_does_not_stop_the_rest() {
     for node in &cluster.nodes {
         node.journal.damaged.lock().insert(lost.seq);
     }
-    let progress = cluster
-        .merger(1)
-        .merge_once(u64::MAX, 1 << 20)
-        .await
-        .expect("merge");
-    assert_eq!((progress.lost, progress.oldest), (vec![lost], Some(lost.seq)));
-    assert_eq!(progress.damaged_files, [a].into());
-    assert_eq!(progress.merged_bytes, 1000);
+    // The lost payload alone fills a round.
+    let progress = cluster.merger(1).merge_once(u64::MAX, 500).await.expect("merge");
+    assert_eq!(
+        (progress.lost, oldest(&cluster)),
+        ([(lost, a)].into(), Some(lost.seq))
+    );
+
+    assert_eq!(progress.bytes, 1000);
     cluster.node(3).journal.damaged.lock().clear();
     let progress = cluster
         .merger(1)
         .merge_once(u64::MAX, 1 << 20)
         .await
         .expect("merge");
-    assert_eq!((progress.lost, progress.oldest), (vec![], None));
+    assert_eq!((progress.lost, oldest(&cluster)), ([].into(), None));
     assert_eq!(cluster.read_file(2, a).await.expect("read"), bytes(1, 1000));
 }

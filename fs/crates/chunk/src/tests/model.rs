@@ -167,11 +167,7 @@ impl Run {
                 {}
             }
             21 => {
-                let need = crate::CleaningNeed {
-                    leader: node,
-                    ..EXHAUSTED
-                };
-                self.cluster.clean(node, need).await.expect(what);
+                self.cluster.clean(node, EXHAUSTED).await.expect(what);
             }
             _ => {
                 let Some((name, ino)) = self.model.pick(&mut self.rng) else {

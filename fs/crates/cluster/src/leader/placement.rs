@@ -80,26 +80,6 @@ pub fn changes(
         .collect()
 }
 
-/// Returns the part of all data, in thousandths, that a new node with such a device would hold beside
-/// `others`.
-#[must_use]
-pub fn newcomer_share(others: &[StorageNode], capacity_bytes: Option<u64>, replicas: usize) -> u64 {
-    const NEWCOMER: NodeId = 0;
-    // A device of unknown size counts as one like the newcomer's.
-    let of_other = |other: &StorageNode| StorageNode {
-        capacity_bytes: capacity_bytes.map(|own| other.capacity_bytes.unwrap_or(own)),
-        ..*other
-    };
-    let newcomer = StorageNode {
-        node: NEWCOMER,
-        capacity_bytes,
-    };
-    let candidates: Vec<StorageNode> = others.iter().map(of_other).chain([newcomer]).collect();
-    let copies = count(replicas.min(candidates.len()));
-    let share = shares(&candidates, &BTreeMap::new(), GROUP, copies).remove(&NEWCOMER);
-    share.and_then(|share| u64::try_from(share).ok()).unwrap_or(0)
-}
-
 struct PlacementPlan {
     groups: Vec<Vec<NodeId>>,
     /// How much more each node holds than its share; negative if it holds less.
@@ -425,15 +405,6 @@ mod tests {
         assert!((1..=5).all(|node| !is_needed(&table, node, 3)));
         table[9] = vec![1, 3];
         assert!(!is_needed(&table, 3, 3) && is_needed(&table, 2, 3));
-    }
-
-    #[test]
-    fn a_newcomer_holds_a_share_by_its_device() {
-        let gb = |gb: u64| Some(gb * 1_000_000_000);
-        assert_eq!(newcomer_share(&[], gb(16), 3), 1000);
-        assert_eq!(newcomer_share(&candidates(&[64, 64]), gb(16), 3), 1000);
-        assert_eq!(newcomer_share(&candidates(&[64, 64, 64]), gb(16), 3), 231);
-        assert_eq!(newcomer_share(&candidates(&[64, 64, 64]), None, 3), 750);
     }
 
     #[test]

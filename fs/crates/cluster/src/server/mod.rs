@@ -7,7 +7,6 @@ mod caller_places;
 pub mod chunk;
 pub mod cluster;
 mod frame_callers;
-mod join_room;
 pub mod listen;
 pub mod local_docker;
 pub mod meta;

@@ -139,7 +139,10 @@ fn start_merger(
         let (cleaner, rest) = (Cleaner::new(&merger), IdleDetector::default());
         let need = || {
             let is_resting = rest.idle_time(maintenance.get()?.written_at(), clock.monotonic()) >= REST_TIME;
-            backend.room().ok()?.cleaning_need(leader()?, is_resting)
+            backend
+                .space_model()
+                .ok()?
+                .cleaning_need(id, leader()?, is_resting)
         };
         tokio::join!(payloads, cleaner.run(need), merger.run_floor());
     });

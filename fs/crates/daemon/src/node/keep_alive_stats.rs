@@ -35,6 +35,11 @@ pub struct ProcessStats {
     pub weight: Mutex<DeviceWeight>,
 }
 
+/// What is neither free nor data on a device without other programs: root's twentieth of an ext4, and the metadata.
+fn overhead_bytes_max(capacity_bytes: u64) -> u64 {
+    capacity_bytes / 18 + (capacity_bytes / 18).min(1 << 30)
+}
+
 impl StatsSource for ProcessStats {
     fn stats(&self) -> NodeStats {
         let Space {
@@ -47,7 +52,10 @@ impl StatsSource for ProcessStats {
         let chunks = self.chunks.stats();
         let usable_bytes =
             available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
+        let is_shared = capacity_bytes.saturating_sub(usable_bytes) > overhead_bytes_max(capacity_bytes);
+        self.chunks.set_shared(is_shared);
         NodeStats {
+            is_shared,
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,
             capacity_bytes,

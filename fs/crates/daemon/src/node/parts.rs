@@ -301,6 +301,5 @@ pub(crate) fn backend(
         meta: Arc::clone(&shared.meta),
         chunks: Arc::clone(&shared.chunks),
         journal_poison: storage.journal.poisoned(),
-        reserve_percent: limits.reserve_percent,
     }))
 }

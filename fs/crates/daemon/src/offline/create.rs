@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::human::{human_bytes, human_time};
+use bramble_chunk::store::StoreOptions;
 use bramble_cluster::client::joiner;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::leader::join_timers::CONFIRM_WITHIN;
@@ -308,8 +309,13 @@ fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateErro
 /// Space for chunks, for the join request. There 0 means unknown, so a full device reports one byte.
 fn room_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
     space.map_or(0, |space| {
-        let reserve = space.capacity_bytes / 100 * u64::from(reserve_percent);
-        space.available_bytes.saturating_sub(reserve).max(1)
+        StoreOptions {
+            reserve_percent,
+            ..StoreOptions::default()
+        }
+        .room(space, 0, false)
+        .free_bytes()
+        .max(1)
     })
 }
 

@@ -158,10 +158,7 @@ async fn holes_and_data_are_told_apart() {
 #[tokio::test]
 async fn nothing_is_allocated_on_a_full_cluster() {
     let (cluster, _, _) = two_nodes();
-    cluster.set_space(ClusterSpace {
-        capacity_bytes: 1000,
-        available_bytes: 5,
-    });
+    cluster.set_space(ClusterSpace::of_device(1000, 5));
     let vfs = cluster.vfs(small_limits()).unwrap();
     let ino = file(&vfs, "f").await;
     write(&vfs, ino, 0, b"12345").await;
@@ -175,10 +172,7 @@ async fn nothing_is_allocated_on_a_full_cluster() {
 
     // Names and attributes need room, too; removing needs none.
     let full = cluster.vfs(small_limits()).unwrap();
-    cluster.set_space(ClusterSpace {
-        capacity_bytes: 1000,
-        available_bytes: 0,
-    });
+    cluster.set_space(ClusterSpace::of_device(1000, 0));
     refused(full.link(ino, ROOT_INO, b"g").await, libc::ENOSPC);
     let set = full.set_xattr(
         ino,

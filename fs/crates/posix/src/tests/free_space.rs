@@ -45,10 +45,7 @@ async fn allocated_space_is_only_for_its_range() {
     write(&one, first, 1024 * MIB - 1, b"x").await;
 
     // Other programs fill the devices.
-    cluster.set_space(ClusterSpace {
-        capacity_bytes: CAPACITY_BYTES,
-        available_bytes: 0,
-    });
+    cluster.set_space(ClusterSpace::of_device(CAPACITY_BYTES, 0));
     assert_eq!(free_mib(&one).await, 0);
     refused(one.write(at(first, 0, b"x")).await, libc::ENOSPC);
     one.fallocate(first, Fallocate::PunchHole, MIB, 1023 * MIB, ROOT)

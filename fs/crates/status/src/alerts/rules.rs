@@ -32,6 +32,7 @@ const fn rule(kind: FindingKind, delay_s: u64, over: &'static str) -> AlertRule 
 pub(super) const RULES: &[AlertRule] = &[
     rule(FindingKind::NoQuorum,       60,    "The files can be used again on {}."),
     rule(FindingKind::SecondCluster,  60,    "The second cluster has stopped."),
+    rule(FindingKind::NoSpace,        60,    "Reservations no longer prevent writes."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),

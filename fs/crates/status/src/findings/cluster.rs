@@ -1,5 +1,7 @@
 //! Findings about the cluster as a whole.
 
+use bramble_base::human::human_bytes;
+
 use super::finding::{Finding, FindingKind};
 use crate::document::{Status, TargetStatus};
 
@@ -127,4 +129,22 @@ pub(super) fn failing_target(target: &TargetStatus) -> Option<Finding> {
     let advice = "Bramble keeps trying. `bramble alert test` tries now";
     let finding = Finding::new(FindingKind::AlertsFailing, label, format!("{text}: {error}"));
     Some(finding.in_public(text).advise(advice).run("bramble alert test"))
+}
+
+/// For the causes that no full device explains.
+pub(super) fn no_space(status: &Status) -> Option<Finding> {
+    let text = match (status.cluster.free_bytes?, status.cluster.reserved_bytes) {
+        (1.., _) => return None,
+        (0, 0) => "Programs cannot write".to_owned(),
+        (0, bytes) => format!(
+            "Programs cannot write, and files have reserved {} with fallocate",
+            human_bytes(bytes)
+        ),
+    };
+    Some(
+        Finding::new(FindingKind::NoSpace, "", text)
+            .urgent_if(true)
+            .advise("Delete files or volumes. `bramble df` shows their sizes")
+            .run("bramble df"),
+    )
 }

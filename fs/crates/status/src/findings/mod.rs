@@ -46,6 +46,12 @@ impl Status {
             findings.extend(devices::slower_than_others(self, node));
             findings.extend(devices::aging(node));
         }
+        if !findings
+            .iter()
+            .any(|finding| (finding.kind, finding.urgency) == (FindingKind::DeviceFull, Urgency::Act))
+        {
+            findings.extend(cluster::no_space(self));
+        }
         findings.extend(self.machine_findings());
         if has_quorum {
             findings.extend(swarm::all(&self.cluster));

@@ -102,7 +102,7 @@ impl Status {
             }
         }
         let mut findings = status.findings();
-        findings.retain(|finding| finding.kind == FindingKind::DeviceFull);
+        findings.retain(|finding| matches!(finding.kind, FindingKind::DeviceFull | FindingKind::NoSpace));
         findings.sort_by_key(|finding| {
             let node = status
                 .cluster

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bramble_backend::ClusterSpace;
+use bramble_backend::SpacePressure;
 use bramble_base::human::{DAY_S, HOUR_S};
 use raftstore::meta::SNAPSHOTS_MAX;
 
@@ -11,8 +11,6 @@ use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger, SnapshotSho
 use super::period::SnapshotPeriod;
 use super::value::SnapshotSchedule;
 
-/// Space is short if less than a tenth is free, and less than this.
-const SHORT_BYTES_MAX: u64 = 8 << 30;
 /// The least time between two snapshots of one period, whatever the wall clock does.
 const GAP_MIN_S: u64 = HOUR_S / 2;
 /// A restart of all nodes loses at most this much running time.
@@ -23,26 +21,6 @@ const UNUSED_ENTRY_S: u64 = HOUR_S;
 const SHARED_ENTRY_S: u64 = 60;
 /// The status reports an early removal for this long.
 const REPORT_S: u64 = 2 * DAY_S;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SpacePressure {
-    Low,
-    /// The schedules give up their snapshots that hold space, except the newest of each volume.
-    Short,
-    /// The schedules give up the newest ones too, and take none.
-    Critical,
-}
-
-impl SpacePressure {
-    pub(super) fn of(space: ClusterSpace) -> Self {
-        let short_bytes = (space.capacity_bytes / 10).min(SHORT_BYTES_MAX);
-        match space.available_bytes {
-            bytes if bytes < short_bytes / 4 => Self::Critical,
-            bytes if bytes < short_bytes => Self::Short,
-            _ => Self::Low,
-        }
-    }
-}
 
 /// A volume, or the snapshots that a removed volume has left.
 #[derive(Debug, Clone, Default)]

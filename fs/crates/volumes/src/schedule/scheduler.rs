@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_backend::SpacePressure;
 use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
@@ -11,9 +12,7 @@ use raftstore::clock::Clock;
 use raftstore::meta::{Reader, VolumeError};
 
 use super::ledger::{RunningClock, SnapshotLedger};
-use super::plan::{
-    PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, SpacePressure, plan,
-};
+use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
 use super::records::{ScheduleRecord as _, ScheduleTable};
 use crate::{Volumes, VolumesError};
 
@@ -103,7 +102,7 @@ impl SnapshotScheduler {
             // A follower counts the running time too, so that a change of the leader loses none.
             return self.read_ledger(&cluster.reader()).map(drop);
         }
-        let pressure = SpacePressure::of(cluster.space().await?);
+        let pressure = cluster.space().await?.pressure;
         // Most checks find nothing to do, and need no message to other nodes for that.
         if self.plan(&cluster.reader(), pressure)?.0 == SnapshotPlan::default() {
             return Ok(());

@@ -84,10 +84,10 @@ impl ScheduleBench {
     }
 
     fn set_free_percent(&self, percent: u64) {
-        self.cluster.set_space(ClusterSpace {
-            capacity_bytes: CAPACITY_BYTES,
-            available_bytes: CAPACITY_BYTES / 100 * percent,
-        });
+        self.cluster.set_space(ClusterSpace::of_device(
+            CAPACITY_BYTES,
+            CAPACITY_BYTES / 100 * percent,
+        ));
     }
 
     fn shortage(&self) -> (bool, bool) {

@@ -24,15 +24,15 @@ use raftstore::raft::{Entry, LogId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::cleaner::CleaningError;
 use crate::maintenance::Maintainer;
+use crate::mover::RelocationError;
 use crate::store::{ChunkStore, Shortage, StoreIdentity, StoreOptions};
 use crate::*;
 pub use net::{Fault, Net};
 
 pub const DIR: &str = "/chunks";
 pub const EXHAUSTED: CleaningNeed = CleaningNeed {
-    leader: 1,
+    earlier_cleaners: Vec::new(),
     shortage: Shortage::Exhausted,
     urgency: 1.0,
     is_resting: false,
@@ -371,10 +371,10 @@ impl ChunkCluster {
     }
 
     /// Lets a node count its garbage and follow one plan. Returns the bytes that it has moved.
-    pub async fn clean(self: &Arc<Self>, node: NodeId, need: CleaningNeed) -> Result<u64, CleaningError> {
+    pub async fn clean(self: &Arc<Self>, node: NodeId, need: CleaningNeed) -> Result<u64, RelocationError> {
         self.node(node).maintainer.count_usage().await;
         Ok(Cleaner::new(&self.merger(node))
-            .clean_once(&|| Some(need))
+            .clean_once(&|| Some(need.clone()))
             .await?
             .moved_bytes)
     }

@@ -28,6 +28,26 @@ impl ClusterService {
         Ok(wish.unwrap_or(inherited))
     }
 
+    pub(super) fn check_newcomer(
+        &self,
+        name: &str,
+        keeps_data: bool,
+        room_bytes: u64,
+    ) -> Result<(), WireError> {
+        match self
+            .plan(name)?
+            .lacking_bytes(newcomer(name, keeps_data, room_bytes))
+        {
+            0 => Ok(()),
+            lacking_bytes => Err(WireError::Refused(format!(
+                "{name} cannot join: its device has room for {}, and its share of the data would be {}: use a larger device, \
+                 free space on this one, or delete files first. Beside two nodes with data, it can join with --data none",
+                human_bytes(room_bytes),
+                human_bytes(room_bytes + lacking_bytes)
+            ))),
+        }
+    }
+
     fn check_gives_data_up(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
         if self.meta.reader().feature_level()? < DATA_ROLES_LEVEL {
             return Err(WireError::needs_upgrade("--data none"));
@@ -73,12 +93,11 @@ impl ClusterService {
         };
         let now = self.plan(name)?;
         let after = match (request.change(), now.node(name).cloned()) {
-            (NodeChange::Join, _) => now.with(PlannedNode {
-                name: name.clone(),
-                keeps_data: self.joins_with_data(name, request.keeps_data)?,
-                is_live: true,
-                room_bytes: Some(request.room_bytes).filter(|bytes| *bytes > 0),
-            }),
+            (NodeChange::Join, _) => now.with(newcomer(
+                name,
+                self.joins_with_data(name, request.keeps_data)?,
+                request.room_bytes,
+            )),
             (NodeChange::SetData, Some(node)) => now.with(PlannedNode {
                 keeps_data: request.keeps_data(),
                 ..node
@@ -134,6 +153,16 @@ impl ClusterService {
             tracing::info!(name, keeps_data, "the role of a node has changed");
         }
         Ok(())
+    }
+}
+
+/// `room_bytes` is 0 if the node has not reported it.
+fn newcomer(name: &str, keeps_data: bool, room_bytes: u64) -> PlannedNode {
+    PlannedNode {
+        name: name.to_owned(),
+        keeps_data,
+        is_live: true,
+        room_bytes: Some(room_bytes).filter(|bytes| *bytes > 0),
     }
 }
 

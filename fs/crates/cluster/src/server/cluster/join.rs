@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bramble_chunk::roles;
 use bramble_data_dir::token::{CARD_VALID_S, hash_secret};
 use bramble_proto::{JoinRequest, JoinResponse, Member, RejoinRequest, RejoinResponse};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -12,11 +11,10 @@ use super::ClusterService;
 use crate::client::wire::WireError;
 use crate::leader::fence::LeaseFence;
 use crate::leader::liveness::SILENT_AFTER;
-use crate::leader::placement::StorageNode;
 use crate::leader::reconcile::membership_view;
 use crate::server::rejoins::RejoinRecord;
 use crate::server::removal::may_remove;
-use crate::server::{join_room, spare_cards};
+use crate::server::spare_cards;
 
 /// How long a node that does not lead waits for a token that it does not know. The leader may have created it
 /// just now.
@@ -102,18 +100,7 @@ impl ClusterService {
             )));
         }
         let keeps_data = self.joins_with_data(&request.name, request.keeps_data)?;
-        let without_data = roles::nodes_without_data(&self.meta.reader())?;
-        let others = nodes.iter().filter(|node| {
-            node.name != request.name && !node.is_temporary() && !without_data.contains(&node.id)
-        });
-        let others: Vec<StorageNode> = others
-            .map(|node| self.leadership.liveness().storage_node(node.id))
-            .collect();
-        let device = (request.room_bytes, request.capacity_bytes);
-        let too_small = join_room::too_small(&self.meta.reader(), device, &others)?;
-        if let Some(why) = too_small.filter(|_| keeps_data) {
-            return Err(WireError::Refused(format!("{} cannot join: {why}", request.name)));
-        }
+        self.check_newcomer(&request.name, keeps_data, request.room_bytes)?;
         if let Some(node) = nodes.iter().find(|node| node.name == request.name) {
             self.may_replace(node).await?;
         }

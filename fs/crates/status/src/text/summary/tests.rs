@@ -59,7 +59,7 @@ pi-3   up          32 % of 58 GiB used
     // New data needs a majority of the devices.
     status.cluster.nodes[1].full = true;
     assert!(status.headline().contains("available and writable"));
-    status.cluster.nodes[2].full = true;
+    (status.cluster.nodes[2].full, status.cluster.free_bytes) = (true, Some(0));
     assert!(status.headline().contains("no space for new data"));
 }
 

@@ -303,10 +303,7 @@ fn short_space_costs_the_oldest_snapshots_one_by_one() {
 #[test]
 fn unknown_and_large_devices_are_not_short_of_space() {
     let pressure = |capacity_gib: u64, available_gib: u64| {
-        SpacePressure::of(ClusterSpace {
-            capacity_bytes: capacity_gib << 30,
-            available_bytes: available_gib << 30,
-        })
+        SpacePressure::of_device(capacity_gib << 30, available_gib << 30)
     };
     assert_eq!(
         [pressure(0, 0), pressure(60, 6), pressure(4000, 9)],

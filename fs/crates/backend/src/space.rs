@@ -1,0 +1,59 @@
+//! The cluster's space, as the layers above a backend see it.
+
+/// Space is short if less than a tenth is free, and less than this.
+const SHORT_BYTES_MAX: u64 = 8 << 30;
+
+/// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ClusterSpace {
+    /// Bytes of file data that fit in total.
+    pub capacity_bytes: u64,
+    /// Bytes of file data that fit on the nodes that answer.
+    pub available_bytes: u64,
+    /// The most that fits when all nodes are back. An absence never reduces it.
+    pub lasting_bytes: u64,
+    /// An absence never raises it.
+    pub pressure: SpacePressure,
+}
+
+impl ClusterSpace {
+    /// The space of a cluster with one node.
+    #[must_use]
+    pub fn of_device(capacity_bytes: u64, available_bytes: u64) -> Self {
+        Self {
+            capacity_bytes,
+            available_bytes,
+            lasting_bytes: available_bytes,
+            pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
+        }
+    }
+
+    /// What `df` offers. Reservations outlast an absence, so they do not count against the room of a stand-in.
+    #[must_use]
+    pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
+        self.available_bytes
+            .min(self.lasting_bytes.saturating_sub(reserved_bytes))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SpacePressure {
+    #[default]
+    Low,
+    /// The schedules give up their snapshots that hold space, except the newest of each volume.
+    Short,
+    /// The schedules give up the newest ones too, and take none.
+    Critical,
+}
+
+impl SpacePressure {
+    #[must_use]
+    pub fn of_device(capacity_bytes: u64, free_bytes: u64) -> Self {
+        let short_bytes = (capacity_bytes / 10).min(SHORT_BYTES_MAX);
+        match free_bytes {
+            bytes if bytes < short_bytes / 4 => Self::Critical,
+            bytes if bytes < short_bytes => Self::Short,
+            _ => Self::Low,
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Copies live bytes into new chunks, and proposes to use those. The merger and the cleaner only choose the bytes.
+//!
+//! A write that comes in between wins.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bramble_backend::BackendError;
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt, stream};
+use raftstore::kv::KvError;
+use raftstore::meta::{
+    CHUNK_BYTES_MAX, ChunkId, FileMerge, Ino, Merge, MetaError, Op, RELOCATIONS_LEVEL, Relocation,
+    SHARED_CHUNKS_LEVEL,
+};
+
+use crate::merger::Merger;
+use crate::rate_limit::Budget;
+use crate::store::ChunkOrigin;
+
+/// The rate limit counts at least this many bytes for a chunk, since even a small one costs a sync on three
+/// nodes and a log entry.
+pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
+/// Limits the memory of a plan.
+pub(super) const PLAN_EXTENTS_MAX: usize = 32_768;
+/// Extents that one log entry moves.
+const OP_EXTENTS_MAX: usize = 1024;
+/// One chunk is read while the other is written. With more, the syncs of programs would wait longer.
+const CHUNKS_AT_A_TIME: usize = 2;
+const READS_AT_A_TIME: usize = 2;
+
+/// Contiguous live bytes of an old chunk.
+pub(super) struct Survivor {
+    pub(super) chunk: ChunkId,
+    pub(super) range: Range<u32>,
+    /// The extents that show these bytes, with their offsets in the old chunk.
+    pub(super) extents: Vec<Relocation>,
+}
+
+impl Survivor {
+    pub(super) fn new(chunk: ChunkId, moved: Relocation) -> Self {
+        Self {
+            chunk,
+            range: moved.offset..moved.offset + moved.expected.len as u32,
+            extents: vec![moved],
+        }
+    }
+}
+
+/// How the next chunk is written.
+#[derive(Clone, Copy)]
+pub(super) struct MoveTerms {
+    pub(super) origin: ChunkOrigin,
+    pub(super) needs_all_homes: bool,
+    /// The rate limit counts each byte this many times.
+    pub(super) cost_factor: f64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct MovedData {
+    pub(crate) bytes: u64,
+    /// Chunks of which no reachable node has a good copy, each with a file that uses it.
+    pub(crate) lost: BTreeSet<(ChunkId, Ino)>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RelocationError {
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    #[error(transparent)]
+    Metadata(#[from] KvError),
+    #[error("a node did not store its copy of the new chunk")]
+    MissingCopy,
+}
+
+/// Divides `survivors` among new chunks, and keeps their order.
+pub(super) fn into_chunks(survivors: Vec<Survivor>, level: u32) -> Vec<Vec<Survivor>> {
+    let mut chunks: Vec<Vec<Survivor>> = Vec::new();
+    let (mut bytes, mut extents) = (0, 0);
+    for survivor in survivors {
+        bytes += survivor.range.len();
+        extents += survivor.extents.len();
+        let fits = |chunk: &&mut Vec<Survivor>| {
+            bytes <= CHUNK_BYTES_MAX as usize
+                && extents <= OP_EXTENTS_MAX
+                && (level >= SHARED_CHUNKS_LEVEL
+                    || follows(&chunk[chunk.len() - 1].extents[0], &survivor.extents[0]))
+        };
+        if let Some(chunk) = chunks.last_mut().filter(fits) {
+            chunk.push(survivor);
+        } else {
+            (bytes, extents) = (survivor.range.len(), survivor.extents.len());
+            chunks.push(vec![survivor]);
+        }
+    }
+    chunks
+}
+
+fn follows(first: &Relocation, second: &Relocation) -> bool {
+    first.ino == second.ino && first.expected.end() <= second.expected.offset
+}
+
+impl Merger {
+    /// Writes `chunks` while `terms` returns any. After an error, what was moved before stays moved.
+    pub(super) async fn move_chunks(
+        &self,
+        chunks: Vec<Vec<Survivor>>,
+        budget: &Budget,
+        terms: impl Fn() -> Option<MoveTerms> + Sync,
+    ) -> Result<MovedData, RelocationError> {
+        let has_failed = AtomicBool::new(false);
+        let moves = chunks.into_iter().map_while(|survivors| {
+            let terms = terms().filter(|_| !has_failed.load(Ordering::Relaxed))?;
+            Some(self.move_survivors(survivors, budget, terms))
+        });
+        let mut moves = stream::iter(moves).buffer_unordered(CHUNKS_AT_A_TIME);
+        let (mut all, mut failure) = (MovedData::default(), None);
+        // A move that has begun must finish. Otherwise its chunk would take room, and free none.
+        while let Some(moved) = moves.next().await {
+            match moved {
+                Ok(moved) => {
+                    all.bytes += moved.bytes;
+                    all.lost.extend(moved.lost);
+                }
+                Err(error) => {
+                    has_failed.store(true, Ordering::Relaxed);
+                    failure = Some(error);
+                }
+            }
+        }
+        match failure {
+            // The next plan uses the new session.
+            None | Some(RelocationError::Backend(BackendError::Meta(MetaError::SessionExpired(_)))) => {
+                Ok(all)
+            }
+            Some(error) => Err(error),
+        }
+    }
+
+    async fn move_survivors(
+        &self,
+        survivors: Vec<Survivor>,
+        budget: &Budget,
+        terms: MoveTerms,
+    ) -> Result<MovedData, RelocationError> {
+        let bytes: usize = survivors.iter().map(|survivor| survivor.range.len()).sum();
+        budget
+            .take(((bytes as u64).max(CHUNK_COST_BYTES) as f64 * terms.cost_factor) as u64)
+            .await;
+        let mut lost = BTreeSet::new();
+        let (data, extents) = self.read(survivors, bytes, &mut lost).await?;
+        let bytes = data.len() as u64;
+        if bytes > 0 {
+            let (guard, is_on_all_homes) = self
+                .replicator
+                .replicate(&(self.namer)(), data, terms.origin)
+                .await?;
+            if !is_on_all_homes && terms.needs_all_homes {
+                // The old chunks have more copies, so they stay.
+                return Err(RelocationError::MissingCopy);
+            }
+            let level = self.replicator.view.feature_level()?;
+            for extents in extents.chunks(OP_EXTENTS_MAX) {
+                self.propose
+                    .submit(move_op(guard.id, extents, level), Bytes::new())
+                    .await?;
+            }
+        }
+        Ok(MovedData { bytes, lost })
+    }
+
+    /// The bytes of a new chunk, and the extents with their offsets in it.
+    async fn read(
+        &self,
+        survivors: Vec<Survivor>,
+        bytes: usize,
+        lost: &mut BTreeSet<(ChunkId, Ino)>,
+    ) -> Result<(Bytes, Vec<Relocation>), BackendError> {
+        let (mut data, mut extents) = (BytesMut::with_capacity(bytes), Vec::new());
+        let mut reads = stream::iter(survivors)
+            .map(async |survivor| {
+                let (start, len) = (survivor.range.start, survivor.range.len() as u32);
+                (self.replicator.read(survivor.chunk, start, len).await, survivor)
+            })
+            .buffered(READS_AT_A_TIME);
+        while let Some((read, survivor)) = reads.next().await {
+            let bytes = match read {
+                // Programs have overwritten these bytes meanwhile.
+                Err(BackendError::ChunkGone(_)) => continue,
+                Err(BackendError::ChunkLost(_)) => {
+                    lost.extend(survivor.extents.iter().map(|moved| (survivor.chunk, moved.ino)));
+                    continue;
+                }
+                read => read?,
+            };
+            assert_eq!(
+                bytes.len(),
+                survivor.range.len(),
+                "a read of chunk {} is short",
+                survivor.chunk
+            );
+            for mut moved in survivor.extents {
+                moved.offset = data.len() as u32 + (moved.offset - survivor.range.start);
+                extents.push(moved);
+            }
+            data.extend_from_slice(&bytes);
+        }
+        Ok((data.freeze(), extents))
+    }
+}
+
+/// The op that all nodes of this feature level know.
+fn move_op(chunk: ChunkId, extents: &[Relocation], level: u32) -> Op {
+    if level >= RELOCATIONS_LEVEL {
+        return Op::Relocate {
+            chunk,
+            extents: extents.to_vec(),
+        };
+    }
+    // The older ops have no offsets.
+    let end = extents.iter().try_fold(0, |at, moved| {
+        (at == u64::from(moved.offset)).then_some(at + moved.expected.len)
+    });
+    assert!(
+        end.is_some(),
+        "the extents do not follow each other in chunk {chunk}"
+    );
+    if level >= SHARED_CHUNKS_LEVEL {
+        let file = |moved: &Relocation| FileMerge {
+            ino: moved.ino,
+            expected: vec![moved.expected],
+        };
+        return Op::MergeFiles {
+            chunk,
+            files: extents.iter().map(file).collect(),
+        };
+    }
+    let expected = extents.iter().map(|moved| moved.expected).collect();
+    Op::Merge {
+        ino: extents[0].ino,
+        runs: vec![Merge { expected, chunk }],
+    }
+}
