@@ -23,12 +23,9 @@ use crate::{Error, Result};
 
 /// Measures one filesystem after the other. If one fails, the table still has its figures up to the failure.
 pub fn run(options: &AgedOptions) -> Result<()> {
-    let (systems, programs): (&[_], &[_]) = if options.mariadb {
-        (&[System::Bramble], &super::mariadb::PROGRAMS)
-    } else {
-        (&options.systems, &[])
-    };
-    super::check_tools(programs)?;
+    if options.mariadb {
+        super::check_tools(&super::mariadb::PROGRAMS)?;
+    }
     if let Some(dir) = &options.logs {
         crate::files::open(dir)?;
     }
@@ -36,7 +33,7 @@ pub fn run(options: &AgedOptions) -> Result<()> {
     let (mut columns, mut failures) = (Vec::new(), Vec::new());
     // All filesystems get files of the same size.
     let mut fill_bytes = None;
-    for system in systems {
+    for system in &options.systems {
         let mut figures = Figures::new(system.name());
         let done = Rig::start(*system, options).and_then(|rig| {
             let available = rig.available_bytes()?;

@@ -69,7 +69,7 @@ pub struct AgedOptions {
     /// Repeats the reads beside a writer on host 2, and measures its syncs.
     #[arg(long, requires = "reads")]
     pub(super) neighbour: bool,
-    /// Runs MariaDB on Bramble instead, with snapshots, and checks its tables. A cold file completes --fill.
+    /// Runs MariaDB instead, on Bramble with snapshots, and checks its tables. A cold file completes --fill.
     #[arg(long, requires = "seconds", conflicts_with_all = [
         "systems", "page_bytes", "pages_per_sync", "rate", "passes", "ext4_seconds", "rest", "idle", "reads",
     ])]

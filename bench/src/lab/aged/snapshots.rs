@@ -30,8 +30,14 @@ pub fn measure(rig: &Rig, fill_bytes: u64, figures: &mut Figures) -> Result<()> 
         };
         (database, host.mount.join("volumes/db/data"))
     };
-    volume(rig, &["create", "db"])?;
     let (database, data) = on_host(0);
+    if rig.nodes.is_some() {
+        volume(rig, &["create", "db"])?;
+    } else {
+        database
+            .host
+            .sh(&format!("mkdir -p {}/volumes/db", database.host.mount.display()))?;
+    }
     database.start(&data)?;
     // The devices' use would include the garbage of loading the tables, which goes away.
     let usage = database
@@ -55,6 +61,9 @@ pub fn measure(rig: &Rig, fill_bytes: u64, figures: &mut Figures) -> Result<()> 
     let snapshots = update(rig, &database, figures)?;
     let checksums = check_tables(&database)?;
     database.kill()?;
+    if rig.nodes.is_none() {
+        return Ok(());
+    }
 
     let (database, data) = on_host(1);
     database.run_server(&data)?;
@@ -80,7 +89,12 @@ fn update(rig: &Rig, database: &Database, figures: &mut Figures) -> Result<u64> 
     let mut samples = vec![stopwatch.sample(0)?];
     let (mut transactions, mut snapshots, mut longest_ns) = (0, 0, 0);
     let distribution = if options.skewed { "pareto" } else { "uniform" };
-    for round in 0..options.seconds.unwrap_or(0).div_ceil(PROGRESS.as_secs()).max(1) {
+    let seconds = if rig.nodes.is_some() {
+        options.seconds.unwrap_or(0)
+    } else {
+        options.ext4_seconds
+    };
+    for round in 0..seconds.div_ceil(PROGRESS.as_secs()).max(1) {
         // sysbench takes 31 bits, and 0 means the time.
         let choice = format!(
             "--rand-type={distribution} --rand-seed={}",
@@ -88,7 +102,7 @@ fn update(rig: &Rig, database: &Database, figures: &mut Figures) -> Result<u64> 
         );
         let outcome = std::thread::scope(|scope| {
             let load = scope.spawn(|| database.transact(mariadb::job(options.writers, PROGRESS), &choice));
-            if round.is_multiple_of(ROUNDS_PER_SNAPSHOT) {
+            if rig.nodes.is_some() && round.is_multiple_of(ROUNDS_PER_SNAPSHOT) {
                 SystemClock.sleep(PROGRESS / 2);
                 snapshots += 1;
                 if snapshots > SNAPSHOTS_MAX {
