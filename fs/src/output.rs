@@ -25,19 +25,25 @@ macro_rules! eprintln {
     ($($text:tt)+) => { eprint!("{}\n", format_args!($($text)+)) };
 }
 
+/// Catches the names that lack [`bramble_base::human::printable`]. JSON has none of these characters, so it stays as it is.
+pub(crate) fn without_codes(text: impl ToString) -> String {
+    text.to_string()
+        .replace(|found| found < ' ' && !matches!(found, '\n' | '\t'), "?")
+}
+
 pub(crate) fn to_stdout(text: Arguments<'_>) {
     if cfg!(test) {
         // The test harness captures only this macro.
         std::print!("{text}");
     } else if !is_closed()
-        && let Err(error) = io::stdout().write_fmt(text)
+        && let Err(error) = io::stdout().write_all(without_codes(text).as_bytes())
     {
         let _ = FIRST_ERROR.set(error);
     }
 }
 
 pub(crate) fn to_stderr(text: Arguments<'_>) {
-    let _ = io::stderr().write_fmt(text);
+    let _ = io::stderr().write_all(without_codes(text).as_bytes());
 }
 
 pub(crate) fn is_closed() -> bool {

@@ -678,7 +678,10 @@ pub struct Member {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeRequest {
-    #[prost(oneof = "volume_request::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "volume_request::Action",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
 /// Nested message and enum types in `VolumeRequest`.
@@ -705,6 +708,8 @@ pub mod volume_request {
         Survey(super::DirectorySurvey),
         #[prost(message, tag = "10")]
         TopDirectories(super::TopDirectoryList),
+        #[prost(message, tag = "11")]
+        PathClaims(super::PathClaimList),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1022,6 +1027,12 @@ pub struct NodeStats {
     /// Whether other programs use the device.
     #[prost(bool, tag = "14")]
     pub is_shared: bool,
+}
+/// Asks who uses a path below the mount point, and which directories in it have a quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PathClaimList {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub path: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bramble_base::human::printable;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list};
 use bramble_proto::admin_client::AdminClient;
@@ -73,7 +74,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         return Ok(());
     }
     let plan = AdoptionPlan::new(paths, |path| {
-        eprintln!("reading {}", mount.join(path).to_string_lossy().escape_debug());
+        eprintln!("reading {}", printable(mount.join(path)));
         ask_volumes(
             store,
             Action::Survey(DirectorySurvey {
@@ -138,7 +139,7 @@ fn carry_out(args: &AdoptArgs, plan: &AdoptionPlan, mut names: BTreeSet<String>)
     for volume in &plan.volumes {
         let (name, path) = (
             plan::take_name(&volume.used.path, &mut names),
-            volume.used.path.escape_debug(),
+            printable(&volume.used.path),
         );
         let size = format!(
             "files and directories: {}, size: {}",

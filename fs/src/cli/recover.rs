@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
+use bramble_base::human::printable;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_daemon::offline::recovery::{self, ClosedStore, RecoveryError, Survey};
 use bramble_data_dir::layout::{Store, load_members};
@@ -153,10 +154,9 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
         );
     }
     print!("{}", describe(&closed, &survey));
-    let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", path.display());
+    let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", printable(path));
     let meter = ProgressMeter::new(Arc::new(SystemClock), "export");
-    let report =
-        recovery::export(&closed, (&*disk, target), snapshots, meter, &mut report_problem).map_err(text)?;
+    let report = recovery::export(&closed, target, snapshots, meter, &mut report_problem).map_err(text)?;
     drop(closed);
     drop(scratch);
     println!(

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bramble_backup::BackupCall;
-use bramble_backup::client::{BackupDaemon as _, ResticRepository, VersionStamp};
+use bramble_backup::client::{BackupDaemon as _, MountedTree, ResticRepository, VersionStamp};
 use bramble_base::human::calendar::{parse_end_of_day, shown_time};
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_table};
@@ -85,7 +85,6 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
         shown_time(stamp.mtime.sec)
     );
     args.restore(&search, &source, stamp.size_bytes, &target)?;
-    daemon.flush()?;
     println!("Restored {}, with its owner and mode.", target.display());
     if is_taken {
         println!("If a running container has a bind mount of this single file, restart it.");
@@ -231,11 +230,12 @@ impl UndeleteArgs {
             return copy(&source.path);
         };
         let meter = Mutex::new(meter("download"));
-        let fetched = search
-            .repository
-            .fetch_path(backup, &source.path, &download, &|bytes| {
-                meter.lock().update(bytes, size_bytes)
-            });
+        let fetched = search.repository.fetch_path(
+            backup,
+            &source.path,
+            (&MountedTree::open(search.mount)?, &download),
+            &|bytes| meter.lock().update(bytes, size_bytes),
+        );
         drop(meter);
         fetched
             .map_err(text)

@@ -302,7 +302,7 @@ fn warn_of_plain_directories(store: &Path) {
             "WARNING: only volumes have snapshots. These directories have files outside of volumes: {}.\n`bramble volume adopt` \
              makes volumes of the directories that your stacks use, and `bramble volume adopt DIR` of any other. The files \
              stay where they are.",
-            human_list(listed.iter().map(|used| used.path.escape_debug()))
+            human_list(listed.iter().map(|used| &used.path))
         );
     }
 }

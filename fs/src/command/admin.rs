@@ -49,6 +49,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::Restore(_)
         | Action::Quota(_)
         | Action::Survey(_)
+        | Action::PathClaims(_)
         | Action::TopDirectories(_) => TREE_TIMEOUT,
         Action::Remove(_)
         | Action::List(_)

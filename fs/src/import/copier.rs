@@ -5,13 +5,14 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use bramble_base::tree::{FileAttributes, OpenTree, stat_of};
+use rustix::fs::{AtFlags, FileType, OFlags};
 use rustix::io::Errno;
 
-use super::attributes::{FileAttributes, XattrSet};
+use super::attributes::copied_xattrs;
 use super::contents::{self, ContentsError, ContentsUpdate};
 use super::error::{ImportError, ImportResult};
-use super::listing::{OpenTree, open_for_reading, stat_of};
+use super::listing::{FileStamp, find_listed, open_for_reading};
 use super::plan::CopyJob;
 use super::writers;
 
@@ -39,29 +40,36 @@ impl FileCopier<'_> {
 
     /// Removes a file or an empty directory of the target, if it exists.
     pub(super) fn remove(&self, path: &Path) -> ImportResult<()> {
-        let (dir, name) = self.writing(path, self.target.parent(path))?;
-        let removed = match rustix::fs::unlinkat(&dir, name, AtFlags::empty()) {
-            Err(Errno::ISDIR) => rustix::fs::unlinkat(&dir, name, AtFlags::REMOVEDIR),
+        let removed = match self.target.remove(path, AtFlags::empty()) {
+            Err(Errno::ISDIR) => self.target.remove(path, AtFlags::REMOVEDIR),
             Err(Errno::NOENT) => Ok(()),
             removed => removed,
         };
         removed.map_err(|error| ImportError::io("remove", &self.target.show(path), error))
     }
 
-    /// Only root can enter the new directory until it gets its attributes.
     pub(super) fn make_directory(&self, path: &Path) -> ImportResult<()> {
-        let (dir, name) = self.writing(path, self.target.parent(path))?;
-        self.writing(path, rustix::fs::mkdirat(dir, name, Mode::RWXU))
+        self.writing(path, self.target.make_directory(path))
     }
 
     pub(super) fn copy(&self, job: &CopyJob) -> ImportResult<CopyOutcome> {
         let path = job.path;
-        let (original, stat) = self.source.find(path, &job.stamp)?;
+        let (original, stat) = find_listed(self.source, path, &job.stamp)?;
+        // The record has the listed stamp, so the next pass notices a later change.
+        let FileStamp {
+            uid,
+            gid,
+            mode,
+            mtime,
+            ..
+        } = job.stamp;
         let mut outcome = CopyOutcome {
             attributes: FileAttributes {
-                stamp: job.stamp,
-                atime: stat.stx_atime,
-                xattrs: self.reading(path, XattrSet::read(&original))?,
+                uid,
+                gid,
+                mode: mode & 0o7777,
+                mtime,
+                ..FileAttributes::of(&stat, self.reading(path, copied_xattrs(&original))?)
             },
             contents: ContentsUpdate::default(),
             has_changed: !job.exists || !job.unlinked.is_empty(),
@@ -76,12 +84,7 @@ impl FileCopier<'_> {
         outcome.has_changed |= self.writing(path, outcome.attributes.write(&copy))?;
         for link in &job.unlinked {
             self.remove(link)?;
-            let (from, name) = self.writing(path, self.target.parent(path))?;
-            let (to, link_name) = self.writing(link, self.target.parent(link))?;
-            self.writing(
-                link,
-                rustix::fs::linkat(from, name, to, link_name, AtFlags::empty()),
-            )?;
+            self.writing(link, self.target.link(path, link))?;
         }
         Ok(outcome)
     }
@@ -112,14 +115,14 @@ impl FileCopier<'_> {
 
     fn make_special(&self, job: &CopyJob, original: &OwnedFd) -> ImportResult<()> {
         let (path, stamp) = (job.path, &job.stamp);
-        let (dir, name) = self.writing(path, self.target.parent(path))?;
-        let made = if stamp.kind() == FileType::Symlink {
-            let text = self.reading(path, rustix::fs::readlinkat(original, "", Vec::new()))?;
-            rustix::fs::symlinkat(text, dir, name)
-        } else {
-            rustix::fs::mknodat(dir, name, stamp.kind(), Mode::empty(), stamp.rdev)
-        };
-        self.writing(path, made)
+        let text =
+            (stamp.kind() == FileType::Symlink).then(|| rustix::fs::readlinkat(original, "", Vec::new()));
+        let text = self.reading(path, text.transpose())?.unwrap_or_default();
+        self.writing(
+            path,
+            self.target
+                .make_special(path, stamp.kind(), stamp.rdev, text.as_bytes()),
+        )
     }
 
     /// Reads back what [`Self::copy`] has written. False if the copy differs.
@@ -132,7 +135,8 @@ impl FileCopier<'_> {
                     return Ok(false);
                 }
             }
-            Ok(outcome.attributes.are_those_of(&copy)?
+            Ok(FileStamp::of(&stat_of(&copy)?).looks_like(&job.stamp)
+                && copied_xattrs(&copy)? == outcome.attributes.xattrs
                 && (!outcome.contents.has_changed || outcome.contents.is_in(&open_for_reading(&copy)?)?))
         };
         compare().map_err(|error| ImportError::io("read", &self.target.show(job.path), error))

@@ -10,11 +10,11 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bramble_base::mount::mount_table;
+use bramble_base::tree::{OpenTree, path_of};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::UnmountFlags;
 
 use super::error::{ImportError, ImportResult};
-use super::listing::{OpenTree, path_of};
 
 const GLUSTER_TYPE: &str = "fuse.glusterfs";
 /// A mount serves one pass, so the kernel may keep what the listing has fetched.
@@ -93,10 +93,7 @@ impl GlusterDirectory {
         let _ = rustix::mount::unmount(&point, UnmountFlags::DETACH);
         let _ = fs::remove_file(&log);
         let _ = fs::remove_dir(&point).and_then(|()| fs::remove_dir(&dir));
-        let mut tree = OpenTree {
-            root: root?,
-            name: name.to_owned(),
-        };
+        let mut tree = OpenTree::new(root?, name);
         if may_lack_files(&Path::new(&path_of(&tree.root)).join(".meta/graphs/active")) {
             return Err(ImportError::BrickOffline(self.volume.clone()));
         }

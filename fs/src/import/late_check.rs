@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use super::attributes::XattrSet;
+use super::attributes::{copied_xattrs, xattrs_digest};
 use super::error::{ImportError, ImportResult};
 use super::listing::FileStamp;
 use super::parallel;
@@ -51,9 +51,9 @@ pub(super) fn copy_xattrs(
     copies: &CopyStates,
 ) -> ImportResult<usize> {
     let copy_one = |path: &Path, recorded: u64| {
-        let original = view.tree.open(path, OFlags::PATH).and_then(XattrSet::read);
+        let original = view.tree.open(path, OFlags::PATH).and_then(copied_xattrs);
         let wanted = original.map_err(|error| ImportError::io("read", &view.tree.show(path), error))?;
-        if wanted.digest() == recorded {
+        if xattrs_digest(&wanted) == recorded {
             return Ok(false);
         }
         // What the stack has done to the copy since its start is newer.
@@ -61,7 +61,7 @@ pub(super) fn copy_xattrs(
             return Ok(false);
         };
         let failed = |error| ImportError::io("write", &target.tree.show(path), error);
-        Ok(XattrSet::read(&copy).map_err(failed)?.digest() == recorded
+        Ok(xattrs_digest(&copied_xattrs(&copy).map_err(failed)?) == recorded
             && wanted.write(&copy).map_err(failed)?)
     };
     let names: Vec<_> = copies

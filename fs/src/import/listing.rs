@@ -1,15 +1,16 @@
-//! Opens and lists the files of a directory tree, without following any symbolic link.
+//! Lists the files of a directory tree, without following any symbolic link.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bramble_base::tree::{OpenTree, path_of, stat_of};
 use raftstore::clock::Timestamp;
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, StatxTimestamp};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags, StatxTimestamp};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -90,18 +91,8 @@ impl FileStamp {
     }
 }
 
-pub(super) fn stat_of(file: impl AsFd) -> rustix::io::Result<Statx> {
-    rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)
-}
-
 pub(super) fn device_of(stat: &Statx) -> u64 {
     rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor)
-}
-
-/// A path of an open file, for calls that do not accept a descriptor with O_PATH. If the file is a symbolic link, the
-/// path leads to the link itself.
-pub(super) fn path_of(file: impl AsFd) -> String {
-    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())
 }
 
 /// Opens a regular file that is open with O_PATH. Opening it by name could open a device that has taken its place.
@@ -110,142 +101,109 @@ pub(super) fn open_for_reading(file: &OwnedFd) -> rustix::io::Result<File> {
     rustix::fs::open(path_of(file), flags, Mode::empty()).map(File::from)
 }
 
-/// An open directory tree. Containers own its files and can replace any of them with a symbolic link, so no call
-/// follows one.
-pub(super) struct OpenTree {
-    pub(super) root: OwnedFd,
-    /// The name of the root in messages.
-    pub(super) name: PathBuf,
+/// Opens the file that a listing has shown as `listed`, with O_PATH.
+pub(super) fn find_listed(
+    tree: &OpenTree,
+    path: &Path,
+    listed: &FileStamp,
+) -> ImportResult<(OwnedFd, Statx)> {
+    let failed = |error| ImportError::reading(&tree.show(path), error);
+    let file = tree.open(path, OFlags::PATH).map_err(failed)?;
+    let stat = stat_of(&file).map_err(failed)?;
+    let found = FileStamp::of(&stat);
+    if (found.ino, found.kind()) != (listed.ino, listed.kind()) {
+        return Err(ImportError::Vanished(tree.show(path)));
+    }
+    Ok((file, stat))
 }
 
-impl OpenTree {
-    /// The name of `path` in messages.
-    pub(super) fn show(&self, path: &Path) -> PathBuf {
-        self.name.join(path).components().collect()
-    }
+/// Asks the filesystem for a stamp, also if the kernel has one in its cache.
+pub(super) fn present_stamp(tree: &OpenTree, path: &Path) -> Option<FileStamp> {
+    let (file, flags) = (
+        tree.open(path, OFlags::PATH).ok()?,
+        AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC,
+    );
+    Some(FileStamp::of(
+        &rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).ok()?,
+    ))
+}
 
-    pub(super) fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-        let path = if path.as_os_str().is_empty() {
-            Path::new(".")
-        } else {
-            path
-        };
-        let mode = if flags.contains(OFlags::CREATE) { 0o600 } else { 0 };
-        rustix::fs::openat2(
-            &self.root,
-            path,
-            flags | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            Mode::from_raw_mode(mode),
-            ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
-        )
-    }
-
-    /// Returns the directory of `path`, and the name in it.
-    pub(super) fn parent<'a>(&self, path: &'a Path) -> rustix::io::Result<(OwnedFd, &'a OsStr)> {
-        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-        Ok((self.open(parent, OFlags::PATH | OFlags::DIRECTORY)?, name))
-    }
-
-    /// Opens the file that a listing has shown as `listed`, with O_PATH.
-    pub(super) fn find(&self, path: &Path, listed: &FileStamp) -> ImportResult<(OwnedFd, Statx)> {
-        let failed = |error| ImportError::reading(&self.show(path), error);
-        let file = self.open(path, OFlags::PATH).map_err(failed)?;
-        let stat = stat_of(&file).map_err(failed)?;
-        let found = FileStamp::of(&stat);
-        if (found.ino, found.kind()) != (listed.ino, listed.kind()) {
-            return Err(ImportError::Vanished(self.show(path)));
-        }
-        Ok((file, stat))
-    }
-
-    /// Asks the filesystem for a stamp, also if the kernel has one in its cache.
-    pub(super) fn present_stamp(&self, path: &Path) -> Option<FileStamp> {
-        let (file, flags) = (
-            self.open(path, OFlags::PATH).ok()?,
-            AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC,
-        );
-        Some(FileStamp::of(
-            &rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).ok()?,
-        ))
-    }
-
-    /// Lists the tree. Enters a directory below the root only if `enters` is true for it.
-    pub(super) fn list(&self, enters: impl Fn(&Path) -> bool) -> ImportResult<TreeListing> {
-        let root = stat_of(&self.root).map_err(|error| ImportError::io("read", &self.name, error))?;
-        let mut listing = TreeListing::from([(PathBuf::new(), FileStamp::of(&root))]);
-        let (mut level, count) = (vec![PathBuf::new()], AtomicUsize::new(0));
-        while !level.is_empty() {
-            let found = parallel::map(&level, |dir| {
-                unless_vanished(self.list_directory(dir, device_of(&root), &count))
-            })?;
-            let (mut next, mut missed) = (Vec::new(), Vec::new());
-            for (dir, entries) in level.iter().zip(found) {
-                let Some(entries) = entries else {
-                    // An import must not take an unreadable tree for an empty one.
-                    if dir.as_os_str().is_empty() {
-                        return Err(ImportError::io("list", &self.name, Errno::NOENT));
-                    }
-                    listing.remove(dir);
-                    missed.push(dir.clone());
-                    continue;
-                };
-                for (name, stamp) in entries {
-                    let path = dir.join(name);
-                    let Some(stamp) = stamp else {
-                        missed.push(path);
-                        continue;
-                    };
-                    if stamp.is_dir() && enters(&path) {
-                        next.push(path.clone());
-                    }
-                    listing.insert(path, stamp);
+/// Lists the tree. Enters a directory below the root only if `enters` is true for it.
+pub(super) fn list_tree(tree: &OpenTree, enters: impl Fn(&Path) -> bool) -> ImportResult<TreeListing> {
+    let root = stat_of(&tree.root).map_err(|error| ImportError::io("read", &tree.name, error))?;
+    let mut listing = TreeListing::from([(PathBuf::new(), FileStamp::of(&root))]);
+    let (mut level, count) = (vec![PathBuf::new()], AtomicUsize::new(0));
+    while !level.is_empty() {
+        let found = parallel::map(&level, |dir| {
+            unless_vanished(list_directory(tree, dir, device_of(&root), &count))
+        })?;
+        let (mut next, mut missed) = (Vec::new(), Vec::new());
+        for (dir, entries) in level.iter().zip(found) {
+            let Some(entries) = entries else {
+                // An import must not take an unreadable tree for an empty one.
+                if dir.as_os_str().is_empty() {
+                    return Err(ImportError::io("list", &tree.name, Errno::NOENT));
                 }
-            }
-            vanished::confirm(self, missed)?;
-            level = next;
-        }
-        Ok(listing)
-    }
-
-    /// A name has no stamp if it seems to have vanished.
-    fn list_directory(
-        &self,
-        dir: &Path,
-        device: u64,
-        count: &AtomicUsize,
-    ) -> ImportResult<Vec<(OsString, Option<FileStamp>)>> {
-        let failed = |error| ImportError::reading(&self.show(dir), error);
-        let opened = self.open(dir, OFlags::DIRECTORY | OFlags::NOATIME);
-        let mut entries = Dir::new(opened.map_err(failed)?).map_err(failed)?;
-        let mut found = Vec::new();
-        while let Some(entry) = entries.read() {
-            let entry = entry.map_err(failed)?;
-            let name = OsStr::from_bytes(entry.file_name().to_bytes());
-            if name == "." || name == ".." {
-                continue;
-            }
-            let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
-            let stat = rustix::fs::statx(
-                entries.fd().map_err(failed)?,
-                name,
-                flags,
-                StatxFlags::BASIC_STATS,
-            )
-            .map_err(|error| ImportError::reading(&self.show(&dir.join(name)), error));
-            let Some(stat) = unless_vanished(stat)? else {
-                found.push((name.to_owned(), None));
+                listing.remove(dir);
+                missed.push(dir.clone());
                 continue;
             };
-            let stamp = FileStamp::of(&stat);
-            // Inode numbers identify hard links only within one filesystem.
-            if stamp.is_dir() && device_of(&stat) != device {
-                return Err(ImportError::OtherFilesystem(self.show(&dir.join(name))));
+            for (name, stamp) in entries {
+                let path = dir.join(name);
+                let Some(stamp) = stamp else {
+                    missed.push(path);
+                    continue;
+                };
+                if stamp.is_dir() && enters(&path) {
+                    next.push(path.clone());
+                }
+                listing.insert(path, stamp);
             }
-            if count.fetch_add(1, Ordering::Relaxed) >= NAMES_MAX {
-                return Err(ImportError::TooManyNames(self.name.clone()));
-            }
-            found.push((name.to_owned(), Some(stamp)));
         }
-        Ok(found)
+        vanished::confirm(tree, missed)?;
+        level = next;
     }
+    Ok(listing)
+}
+
+/// A name has no stamp if it seems to have vanished.
+fn list_directory(
+    tree: &OpenTree,
+    dir: &Path,
+    device: u64,
+    count: &AtomicUsize,
+) -> ImportResult<Vec<(OsString, Option<FileStamp>)>> {
+    let failed = |error| ImportError::reading(&tree.show(dir), error);
+    let opened = tree.open(dir, OFlags::DIRECTORY | OFlags::NOATIME);
+    let mut entries = Dir::new(opened.map_err(failed)?).map_err(failed)?;
+    let mut found = Vec::new();
+    while let Some(entry) = entries.read() {
+        let entry = entry.map_err(failed)?;
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        if name == "." || name == ".." {
+            continue;
+        }
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+        let stat = rustix::fs::statx(
+            entries.fd().map_err(failed)?,
+            name,
+            flags,
+            StatxFlags::BASIC_STATS,
+        )
+        .map_err(|error| ImportError::reading(&tree.show(&dir.join(name)), error));
+        let Some(stat) = unless_vanished(stat)? else {
+            found.push((name.to_owned(), None));
+            continue;
+        };
+        let stamp = FileStamp::of(&stat);
+        // Inode numbers identify hard links only within one filesystem.
+        if stamp.is_dir() && device_of(&stat) != device {
+            return Err(ImportError::OtherFilesystem(tree.show(&dir.join(name))));
+        }
+        if count.fetch_add(1, Ordering::Relaxed) >= NAMES_MAX {
+            return Err(ImportError::TooManyNames(tree.name.clone()));
+        }
+        found.push((name.to_owned(), Some(stamp)));
+    }
+    Ok(found)
 }

@@ -27,11 +27,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::human::{human_bytes, parse};
+use bramble_base::tree::OpenTree;
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use clap::{ArgGroup, Args};
 use error::{ImportError, ImportResult};
-use listing::OpenTree;
 use pass::{CopyPass, PassReport};
 use plan::Reread;
 use raftstore::clock::{Clock, SystemClock};
@@ -181,10 +181,7 @@ impl<'a> RunningImport<'a> {
         let source = ImportSource::find(&args.source, &mount, &args.store)?;
         // A source that cannot be read must not leave a new volume behind.
         let view = source.view()?;
-        let filesystem = OpenTree {
-            root: tree::open(&mount).map_err(ImportError::Daemon)?,
-            name: mount.clone(),
-        };
+        let filesystem = OpenTree::new(tree::open(&mount).map_err(ImportError::Daemon)?, &mount);
         let path = match &args.volume {
             Some(name) => {
                 source.check_apart(&mount, &Path::new(VOLUMES_DIRECTORY).join(name))?;

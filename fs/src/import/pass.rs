@@ -7,9 +7,11 @@ use std::time::Duration;
 use bramble_base::human::progress::progress_text;
 use raftstore::clock::{Clock, Timestamp};
 
+use super::attributes::xattrs_digest;
 use super::copier::{CopyOutcome, FileCopier};
 use super::error::{ImportError, ImportResult, unless_vanished};
 use super::listing::FileStamp;
+use super::listing::{list_tree, present_stamp};
 use super::output::say;
 use super::plan::{CopyJob, PassPlan, Planner, Reread};
 use super::record::{CopyState, ImportRecord};
@@ -78,7 +80,7 @@ impl<'a> CopyPass<'a> {
         let (source, target, copies) = (&self.view.listing, self.target, &self.record.copies);
         target.check_names(source)?;
         let is_copied = |path: &Path| copies.contains_key(path) || source.contains_key(path);
-        let present = target.tree.list(is_copied)?;
+        let present = list_tree(&target.tree, is_copied)?;
         let planner = Planner {
             source,
             target: &present,
@@ -235,7 +237,7 @@ impl<'a> CopyPass<'a> {
 
     /// After a chmod, the listed mode contradicts the ACL that the pass has read. No copy can have both.
     fn has_changed_since_listing(&self, job: &CopyJob) -> bool {
-        self.view.tree.present_stamp(job.path) != Some(job.stamp)
+        present_stamp(&self.view.tree, job.path) != Some(job.stamp)
     }
 
     fn completed(&self, stamp: &FileStamp, outcome: &CopyOutcome) -> CopyState {
@@ -245,7 +247,7 @@ impl<'a> CopyPass<'a> {
             is_complete: true,
             is_unsettled: is_young || self.mapped.contains(&stamp.ino),
             was_locked: outcome.was_locked,
-            xattrs_digest: outcome.attributes.xattrs.digest(),
+            xattrs_digest: xattrs_digest(&outcome.attributes.xattrs),
         }
     }
 }

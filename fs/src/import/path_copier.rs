@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bramble_base::human::progress::ProgressMeter;
-use rustix::fs::{Mode, OFlags, RenameFlags};
+use bramble_base::tree::{OpenTree, path_of, stat_of};
+use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::attributes::{FileAttributes, XattrSet};
 use super::copier::FileCopier;
 use super::error::{ImportError, ImportResult};
-use super::listing::{FileStamp, OpenTree, TreeListing, path_of, stat_of};
+use super::listing::{FileStamp, TreeListing, list_tree};
 use super::plan::CopyJob;
 
 /// The directory for an unfinished copy. It is beside the target, because a rename cannot enter a volume.
@@ -22,10 +22,12 @@ pub(crate) struct PathCopier(OpenTree);
 
 impl PathCopier {
     pub(crate) fn new() -> ImportResult<Self> {
-        let name = PathBuf::from("/");
-        let root = rustix::fs::open(&name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-        let root = root.map_err(|error| ImportError::io("open", &name, error))?;
-        Ok(Self(OpenTree { root, name }))
+        let root = Path::new("/");
+        Ok(Self(
+            OpenTree::at(root)
+                .map_err(|error| ImportError::io("open", root, error))?
+                .entering_mounts(),
+        ))
     }
 
     /// `None` if the path does not exist.
@@ -43,12 +45,10 @@ impl PathCopier {
         let pairs: Vec<_> = from.ancestors().zip(to.ancestors()).skip(1).collect();
         for (from, to) in pairs.into_iter().rev() {
             if self.metadata(to)?.is_none() {
-                FileCopier {
-                    source: &self.0,
-                    target: &self.0,
-                }
-                .make_directory(relative(to))?;
-                copy_attributes(&subtree(&self.0, from)?, &subtree(&self.0, to)?)?;
+                self.0
+                    .make_directory(relative(to))
+                    .map_err(|error| ImportError::io("write", to, error))?;
+                copy_attributes((&self.0, relative(from)), (&self.0, relative(to)))?;
             }
         }
         Ok(())
@@ -70,7 +70,7 @@ impl PathCopier {
         };
         // An interrupted command can have left one.
         remove_draft();
-        rustix::fs::mkdirat(&parent.root, DRAFT_NAME, Mode::RWXU).map_err(failed)?;
+        parent.make_directory(Path::new(DRAFT_NAME)).map_err(failed)?;
         let copied = subtree(&parent, Path::new(DRAFT_NAME)).and_then(|draft| {
             copy_all(
                 &FileCopier {
@@ -88,7 +88,7 @@ impl PathCopier {
             rustix::fs::renameat_with(&draft.root, name, &parent.root, new_name, flags).map_err(failed)
         });
         remove_draft();
-        copied
+        copied.and_then(|()| parent.sync().map_err(failed))
     }
 
     /// Returns the directory of `path`, and the name in it.
@@ -104,9 +104,8 @@ fn relative(path: &Path) -> &Path {
 }
 
 fn subtree(tree: &OpenTree, path: &Path) -> ImportResult<OpenTree> {
-    let (name, root) = (tree.show(path), tree.open(relative(path), OFlags::DIRECTORY));
-    let root = root.map_err(|error| ImportError::io("open", &name, error))?;
-    Ok(OpenTree { root, name })
+    tree.subtree(relative(path))
+        .map_err(|error| ImportError::io("open", &tree.show(path), error))
 }
 
 /// Lists `name` with all that is below it.
@@ -116,7 +115,7 @@ fn list(tree: &OpenTree, name: &Path) -> ImportResult<TreeListing> {
     if !stamp.is_dir() {
         return Ok([(name.to_owned(), stamp)].into());
     }
-    let below = subtree(tree, name)?.list(|_| true)?.into_iter();
+    let below = list_tree(&subtree(tree, name)?, |_| true)?.into_iter();
     Ok(below
         .map(|(path, stamp)| (name.iter().chain(&path).collect(), stamp))
         .collect())
@@ -150,17 +149,14 @@ fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, mut meter: ProgressM
     }
     // New entries would change the times of a directory.
     for (path, _) in listing.iter().filter(|(_, stamp)| stamp.is_dir()) {
-        copy_attributes(&subtree(copier.source, path)?, &subtree(copier.target, path)?)?;
+        copy_attributes((copier.source, path), (copier.target, path))?;
     }
     Ok(())
 }
 
-fn copy_attributes(from: &OpenTree, to: &OpenTree) -> ImportResult<()> {
-    let copied = stat_of(&from.root).and_then(|stat| {
-        let (stamp, atime, xattrs) = (FileStamp::of(&stat), stat.stx_atime, XattrSet::read(&from.root)?);
-        FileAttributes { stamp, atime, xattrs }.write(&to.root)
-    });
-    copied
-        .map(drop)
-        .map_err(|error| ImportError::io("set the attributes of", &to.name, error))
+fn copy_attributes((source, from): (&OpenTree, &Path), (target, to): (&OpenTree, &Path)) -> ImportResult<()> {
+    source
+        .attributes(from)
+        .and_then(|attributes| target.set_attributes(to, &attributes))
+        .map_err(|error| ImportError::io("set the attributes of", &target.show(to), error))
 }

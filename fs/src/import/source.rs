@@ -6,11 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bramble_base::mount::mount_table;
-use rustix::fs::{Mode, OFlags};
+use bramble_base::tree::OpenTree;
 
 use super::error::{ImportError, ImportResult};
 use super::gluster::GlusterDirectory;
-use super::listing::{OpenTree, TreeListing};
+use super::listing::{TreeListing, list_tree};
 
 /// GlusterFS sets this attribute on the root of each brick.
 const BRICK_XATTR: &str = "trusted.glusterfs.volume-id";
@@ -128,20 +128,15 @@ impl ImportSource {
     pub(super) fn open(&self) -> ImportResult<OpenTree> {
         match self {
             Self::Gluster { name, directory } => directory.mount(name),
-            Self::Directory { path, .. } => {
-                let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                let root = rustix::fs::open(path, flags, Mode::empty());
-                Ok(OpenTree {
-                    root: root.map_err(|error| ImportError::io("open", path, error))?,
-                    name: path.clone(),
-                })
-            }
+            Self::Directory { path, .. } => OpenTree::at(path)
+                .map(OpenTree::entering_mounts)
+                .map_err(|error| ImportError::io("open", path, error)),
         }
     }
 
     pub(super) fn view(&self) -> ImportResult<SourceView> {
         let tree = self.open()?;
-        let listing = tree.list(|_| true)?;
+        let listing = list_tree(&tree, |_| true)?;
         // A mount point without its filesystem is empty. A pass would remove all copies.
         if listing.len() == 1 {
             return Err(ImportError::EmptySource(tree.name));

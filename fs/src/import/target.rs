@@ -2,16 +2,17 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use bramble_base::tree::OpenTree;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeList as ListRequest};
 use bramble_volumes::{VolumeList, VolumeStatus};
 use raftstore::meta::{HIDDEN_MODE, VOLUMES_DIRECTORY};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::Mode;
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 
 use super::error::{ImportError, ImportResult};
-use super::listing::{OpenTree, TreeListing};
+use super::listing::TreeListing;
 use crate::command::{admin, tree};
 
 /// Names in the root of the filesystem that Bramble itself uses.
@@ -40,10 +41,11 @@ impl ImportTarget {
                 Err(error) => return Err(ImportError::io("create", &name, error)),
             }
         }
-        let root = filesystem.open(&path, OFlags::DIRECTORY);
-        let root = root.map_err(|error| ImportError::io("open", &name, error))?;
+
         Ok(Self {
-            tree: OpenTree { root, name },
+            tree: filesystem
+                .subtree(&path)
+                .map_err(|error| ImportError::io("open", &name, error))?,
             filesystem,
             path,
         })
@@ -71,7 +73,8 @@ impl ImportTarget {
 
     /// Puts all changes of this node on the devices of a majority.
     pub(super) fn sync(&self) -> ImportResult<()> {
-        rustix::fs::fsync(&self.filesystem.root)
+        self.filesystem
+            .sync()
             .map_err(|error| ImportError::io("sync", &self.tree.name, error))
     }
 

@@ -9,10 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_base::tree::OpenTree;
 use rustix::fs::{Dir, OFlags};
 
 use super::error::{ImportError, ImportResult, unless_vanished};
-use super::listing::OpenTree;
+use super::listing::present_stamp;
 
 /// A program can create and remove a name again and again, and a client caches directories for a second.
 const CHECKS_MAX: u32 = 30;
@@ -41,8 +42,7 @@ pub(super) fn confirm(tree: &OpenTree, mut missed: Vec<PathBuf>) -> ImportResult
 }
 
 fn is_readable(tree: &OpenTree, path: &Path) -> bool {
-    tree.present_stamp(path)
-        .is_some_and(|stamp| !stamp.is_dir() || paths_in(tree, path).is_ok())
+    present_stamp(tree, path).is_some_and(|stamp| !stamp.is_dir() || paths_in(tree, path).is_ok())
 }
 
 fn paths_in(tree: &OpenTree, dir: &Path) -> ImportResult<Vec<PathBuf>> {

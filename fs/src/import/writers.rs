@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use bramble_base::tree::OpenTree;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{Flock, FlockType};
 
 use super::error::{ImportError, ImportResult, unless_vanished};
-use super::listing::{OpenTree, device_of, open_for_reading};
+use super::listing::{device_of, find_listed, open_for_reading};
 use super::parallel;
 use super::record::CopyStates;
 use super::source::ImportSource;
@@ -106,7 +107,7 @@ pub(super) fn find_local(source: &ImportSource, copies: &CopyStates) -> Option<S
 pub(super) fn find_lock(source: &OpenTree, copies: &CopyStates) -> ImportResult<Option<String>> {
     let locked: Vec<_> = copies.iter().filter(|(_, state)| state.was_locked).collect();
     let still_locked = parallel::map(&locked, |(path, state)| {
-        let opened = source.find(path, &state.source).and_then(|(file, _)| {
+        let opened = find_listed(source, path, &state.source).and_then(|(file, _)| {
             open_for_reading(&file).map_err(|error| ImportError::reading(&source.show(path), error))
         });
         Ok(unless_vanished(opened)?

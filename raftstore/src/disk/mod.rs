@@ -18,6 +18,30 @@ pub use fault::{is_full, is_unreadable};
 pub use real::RealDisk;
 pub use sim::{CrashMode, SimCounters, SimDisk};
 
+/// Replaces the file `path` through `draft`, which is in the same directory. After a power cut, the file has either the
+/// old or the new contents.
+pub fn replace_through(
+    disk: &dyn Disk,
+    draft: &Path,
+    path: &Path,
+    bytes: &[u8],
+    mode: Option<u32>,
+) -> io::Result<()> {
+    let file = disk.open(draft, Open::Any)?;
+    // The mode comes first: other users must never be able to read a key.
+    mode.map_or(Ok(()), |mode| disk.set_mode(draft, mode))?;
+    file.set_len(0)?;
+    file.write_all_at(bytes, 0)?;
+    file.sync_data()?;
+    drop(file);
+    disk.rename(draft, path)?;
+    disk.sync_dir(
+        path.parent()
+            .filter(|dir| !dir.as_os_str().is_empty())
+            .unwrap_or(Path::new(".")),
+    )
+}
+
 /// How [`Disk::open`] treats a missing file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Open {

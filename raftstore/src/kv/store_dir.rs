@@ -356,13 +356,7 @@ impl StoreLocation {
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let draft = path.with_extension("tmp");
-        let file = self.disk.open(&draft, Open::Any)?;
-        file.set_len(0)?;
-        file.write_all_at(bytes, 0)?;
-        file.sync_data()?;
-        self.disk.rename(&draft, path)?;
-        self.disk.sync_dir(&self.options.root)
+        crate::disk::replace_through(&*self.disk, &path.with_extension("tmp"), path, bytes, None)
     }
 
     fn read_current(&self) -> Result<Option<CurrentFile>, KvError> {

@@ -4,6 +4,7 @@ mod damage;
 mod expiry;
 mod faults;
 mod matrix;
+mod odd_trees;
 mod setup;
 mod site;
 mod undelete;

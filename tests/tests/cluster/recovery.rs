@@ -220,3 +220,27 @@ fn an_older_copy_of_a_store_loses_nothing() {
         );
     }
 }
+
+#[test]
+fn an_export_survives_a_power_cut_of_its_target() {
+    let source = Cluster::own("exported", Options::one_node());
+    sh(&source.node(0).mount, "seq 100000 >numbers");
+    source.node(0).stop();
+    let target = bramble_tests::cluster::second(
+        "export_target",
+        Options {
+            device_mib: Some(512),
+            ..Options::one_node()
+        },
+    );
+    let node = target.node(0);
+    for place in [node.store.with_file_name("on-ext4"), node.path("on-bramble")] {
+        let _ = source
+            .node(0)
+            .cli_ok(&["export", "--to", place.to_str().unwrap()]);
+        target.cut_power();
+        target.start(0);
+        target.wait_healthy();
+        sh(&place, "seq 100000 | cmp numbers");
+    }
+}

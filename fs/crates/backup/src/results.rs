@@ -342,6 +342,14 @@ impl BackupResults {
     }
 }
 
+/// Cuts the middle out, because the cause follows a long path.
 fn shortened(error: &str) -> String {
-    error.chars().take(ERROR_CHARS_MAX).collect()
+    let mut letters = Vec::from_iter(error.chars());
+    if letters.len() > ERROR_CHARS_MAX {
+        letters.splice(
+            ERROR_CHARS_MAX / 2 - 3..letters.len() - ERROR_CHARS_MAX / 2,
+            ['.'; 3],
+        );
+    }
+    letters.into_iter().collect()
 }

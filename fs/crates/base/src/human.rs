@@ -4,6 +4,7 @@ pub mod calendar;
 pub mod parse;
 pub mod progress;
 
+use std::ffi::OsStr;
 use std::fmt::Write as _;
 
 pub const HOUR_S: u64 = 3600;
@@ -52,7 +53,7 @@ pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) 
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
-        for (cell, width) in row.iter().zip(widths) {
+        for (cell, width) in row.iter().map(printable).zip(widths) {
             let _ = write!(line, "{cell:<width$}{gap}");
         }
         let _ = writeln!(text, "{}", line.trim_end());
@@ -60,10 +61,19 @@ pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) 
     text
 }
 
+/// Makes a name or a foreign text safe for a terminal. Any user can put escape codes and line ends into a name.
+#[must_use]
+pub fn printable(text: impl AsRef<OsStr>) -> String {
+    text.as_ref().to_string_lossy().replace(char::is_control, "?")
+}
+
 /// Joins names for a sentence: `a, b and c`.
 #[must_use]
 pub fn human_list(names: impl IntoIterator<Item = impl ToString>) -> String {
-    let names: Vec<_> = names.into_iter().map(|name| name.to_string()).collect();
+    let names: Vec<_> = names
+        .into_iter()
+        .map(|name| printable(name.to_string()))
+        .collect();
     match names.as_slice() {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => names.concat(),

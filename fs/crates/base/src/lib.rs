@@ -6,3 +6,4 @@ pub mod human;
 pub mod manual_clock;
 pub mod mount;
 pub mod task;
+pub mod tree;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bramble_base::human::human_bytes;
-use raftstore::disk::{Disk, DiskFile, Open};
+use raftstore::disk::{Disk, DiskFile, Open, replace_through};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -46,16 +46,7 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> io::Result<String> {
 
 /// Replaces the contents of `path`. After a power cut, the file has either the old or the new contents.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let draft = path.with_extension("new");
-    let file = disk.open(&draft, Open::Any)?;
-    // Set the mode before writing: other users must never be able to read a key.
-    disk.set_mode(&draft, mode)?;
-    file.set_len(0)?;
-    file.write_all_at(bytes, 0)?;
-    file.sync_data()?;
-    drop(file);
-    disk.rename(&draft, path)?;
-    sync_parent(disk, path)
+    replace_through(disk, &path.with_extension("new"), path, bytes, Some(mode))
 }
 
 /// Reads a JSON file. `None` if it is missing or damaged.

@@ -6,6 +6,7 @@
 mod adoption;
 mod copies;
 mod options;
+mod path_claims;
 mod request;
 mod schedule;
 mod service;
@@ -16,6 +17,7 @@ mod tests;
 mod users;
 
 pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
+pub use path_claims::PathClaims;
 pub use request::NewVolume;
 pub use schedule::is_scheduled_name;
 pub use schedule::{ScheduleChoice, SnapshotScheduler, SnapshotShortage};

@@ -25,7 +25,7 @@ use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
 use super::users::{VolumeContainers, VolumeDisruption};
 
 /// How many directory entries or inodes are checked at a time.
-const PAGE: usize = 1024;
+pub(super) const PAGE: usize = 1024;
 /// The kernel reports a closed file in the background. So a file counts as open only after this many more checks.
 const OPEN_RECHECKS_MAX: u32 = 5;
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -521,21 +521,33 @@ impl Volumes {
     /// Fails if any file in the volume is open on any node. This protects against mistakes only: a program
     /// can open a file right after the check.
     async fn check_not_open(&self, reader: &Reader, volume: &Volume) -> Result<(), VolumesError> {
-        let inodes = self.inodes_of(volume.root).await?;
+        match self.opener_below(reader, volume.root).await? {
+            Some(node) => Err(VolumesError::Open {
+                volume: volume.name.clone(),
+                node,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// The name of a node that has `top` open, or a file below it.
+    pub(super) async fn opener_below(
+        &self,
+        reader: &Reader,
+        top: Ino,
+    ) -> Result<Option<String>, VolumesError> {
+        let inodes = self.inodes_of(top).await?;
         let mut rechecks = 0;
         for some in inodes.chunks(PAGE) {
             while let Some(node) = self.parts.open.open_on(some).await {
                 if rechecks == OPEN_RECHECKS_MAX {
-                    return Err(VolumesError::Open {
-                        volume: volume.name.clone(),
-                        node: node_name(reader, node)?,
-                    });
+                    return Ok(Some(node_name(reader, node)?));
                 }
                 rechecks += 1;
                 tokio::time::sleep(OPEN_CHECK_INTERVAL).await;
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// The inodes below `root`, with those that other nodes have just created. Stops at [`TREE_ROWS_MAX`], so

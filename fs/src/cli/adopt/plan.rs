@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use bramble_base::human::printable;
 use bramble_volumes::{DirectoryUse, PathSurvey};
 use raftstore::meta::{Ino, ProjectLimits};
 
@@ -98,7 +99,7 @@ fn outermost_volume<'a>(
 }
 
 fn shown(path: &Path) -> String {
-    format!("/{}", path.to_string_lossy().escape_debug())
+    format!("/{}", printable(path))
 }
 
 /// Derives a free name from a path, and adds it to `taken`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bramble_backup::client::{
-    BackupError, DownloadEvent, RestoreOptions, RestoreOutcome, RestoreSelection, StoredBackup,
+    BackupError, DownloadEvent, MountedTree, RestoreOptions, RestoreOutcome, RestoreSelection, StoredBackup,
     VolumeRestorer,
 };
 use bramble_backup::shown_backup_name;
@@ -85,6 +85,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         daemon: &LocalDaemon(&args.source.store),
         repository: &repository,
         mount: &overview.mount,
+        tree: &MountedTree::open(&overview.mount)?,
         catalog: &catalog,
         on_event: &|_| {},
         options: RestoreOptions {

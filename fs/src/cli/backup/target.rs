@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bramble_backup::client::{self, BackupDaemon as _, BackupError, FoundBackups, RepositoryOrigin};
 use bramble_backup::{BackupCall, BackupOverview, BackupRetention, BackupSettings, parse_time_of_day};
-use bramble_base::human::{DAY_S, calendar, parse};
+use bramble_base::human::{DAY_S, calendar, parse, printable};
 use clap::Args;
 use raftstore::meta::{VOLUMES_DIRECTORY, WHOLE_TREE_LEVEL};
 
@@ -214,7 +214,7 @@ pub(super) fn describe(settings: &BackupSettings) -> String {
 }
 
 pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
-    let paths = overview.outside.join(", ");
+    let paths = printable(overview.outside.join(", "));
     if paths.is_empty() {
         return;
     }
@@ -227,7 +227,17 @@ pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
     println!(
         "\nFiles outside of volumes are saved while they change, so they are not of one moment: {paths}."
     );
-    if let Some(directory) = overview.outside.iter().find(|path| Path::new(path).is_dir()) {
+    for point in client::inner_mounts(&overview.mount) {
+        println!(
+            "NOT SAVED, because it is another filesystem: {}.",
+            printable(point)
+        );
+    }
+    if let Some(directory) = overview
+        .outside
+        .iter()
+        .find(|path| Path::new(path).is_dir() && printable(path) == **path)
+    {
         println!(
             "Make each directory with a database a volume. Its files stay where they are. `bramble volume adopt` does \
              that for all directories that your stacks use. For a single one:\n\n    \

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use bramble_base::tree::{FileAttributes, XattrSet};
+use raftstore::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::attributes::FileAttributes;
 use crate::calls::VolumeDefinition;
 use crate::outside::OUTSIDE_NAME;
 use crate::settings::BackupPolicy;
@@ -27,7 +28,7 @@ pub(super) struct BackupDescription {
     /// Whether the cluster had files outside of volumes.
     pub(super) has_outside: Option<bool>,
     /// The directories above the volume, relative to the mount point. The mount point itself has the empty path.
-    pub(super) parents: BTreeMap<PathBuf, FileAttributes>,
+    pub(super) parents: BTreeMap<PathBuf, SavedAttributes>,
     pub(super) sparse_files: Vec<SparseFile>,
 }
 
@@ -36,7 +37,53 @@ pub(super) struct SparseFile {
     /// Relative to the volume.
     pub(super) path: PathBuf,
     pub(super) hole_bytes: u64,
-    pub(super) attributes: FileAttributes,
+    pub(super) attributes: SavedAttributes,
+}
+
+/// Repositories keep this form, so it never changes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct SavedAttributes {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    /// Seconds and nanoseconds.
+    mtime: (i64, u32),
+    xattrs: BTreeMap<String, Vec<u8>>,
+}
+
+impl From<FileAttributes> for SavedAttributes {
+    fn from(file: FileAttributes) -> Self {
+        let xattrs = file
+            .xattrs
+            .0
+            .into_iter()
+            .map(|(name, value)| (String::from_utf8_lossy(&name).into_owned(), value));
+        Self {
+            uid: file.uid,
+            gid: file.gid,
+            mode: file.mode,
+            mtime: (file.mtime.sec, file.mtime.nsec),
+            xattrs: xattrs.collect(),
+        }
+    }
+}
+
+impl From<&SavedAttributes> for FileAttributes {
+    fn from(saved: &SavedAttributes) -> Self {
+        let (sec, nsec) = saved.mtime;
+        let xattrs = saved
+            .xattrs
+            .iter()
+            .map(|(name, value)| (name.clone().into(), value.clone()));
+        Self {
+            uid: saved.uid,
+            gid: saved.gid,
+            mode: saved.mode,
+            atime: Timestamp { sec, nsec },
+            mtime: Timestamp { sec, nsec },
+            xattrs: XattrSet(xattrs.collect()),
+        }
+    }
 }
 
 impl BackupDescription {

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write as _};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use raftstore::clock::{Clock as _, SystemClock};
 
-use super::attributes::{FileAttributes, remove_acls};
 use super::catalog::StoredBackup;
 use super::description::SparseFile;
 use super::error::BackupError;
@@ -25,7 +24,7 @@ use super::missing::PathSet;
 use super::repository::ResticRepository;
 use super::restic::{ResticObserver, literal_pattern};
 use super::restore::VolumeRestorer;
-use super::survey::{TreeSurvey, is_directory, leads_down, names_in, unless_vanished, visit_files};
+use super::survey::{TreeSurvey, leads_down, unless_vanished, visit_files};
 use crate::results::ByteProgress;
 
 /// From this version on, restic can write holes.
@@ -119,9 +118,8 @@ impl BackupDownload<'_> {
 
     pub(super) fn run(&self) -> Result<Option<DownloadFailure>, BackupError> {
         let version = self.restorer.repository.version()?;
-        make_directory(&self.directory)?;
-        remove_acls(&self.directory);
-        make_directory(&self.top())?;
+        self.restorer.tree.make_private(&self.directory)?;
+        self.restorer.tree.make_directories(&self.top())?;
         let mut missing =
             fs::read(self.list()).map_or(PathSet::everything(), |lines| PathSet::from_lines(&lines));
         self.record(&missing)?;
@@ -169,7 +167,7 @@ impl BackupDownload<'_> {
         if version < RESUMING_VERSION {
             remove_tree(&target)?;
         }
-        make_directory(&target)?;
+        self.restorer.tree.make_directories(&target)?;
         let (mut failed, mut cause) = (PathSet::default(), None);
         let (mut asked, mut excluded) = (missing.clone(), self.unwanted.clone());
         for file in self
@@ -267,7 +265,9 @@ impl BackupDownload<'_> {
 
     fn fetch_sparse(&self, path: &Path, file: &SparseFile) -> Result<(), BackupError> {
         let (program, target) = (&self.restorer.repository.0, self.target().join(path));
-        target.parent().map_or(Ok(()), make_directory)?;
+        target
+            .parent()
+            .map_or(Ok(()), |parent| self.restorer.tree.make_directories(parent))?;
         let mut command = program.command(&["dump", "--no-lock", &self.backup.id]);
         command.arg(Path::new("/").join(path));
         let on_bytes = |done_bytes| {
@@ -279,7 +279,9 @@ impl BackupDownload<'_> {
         program.run(command, |bytes| {
             write_with_holes(bytes, &target, on_bytes).map_err(BackupError::at(&target))
         })?;
-        file.attributes.apply(&target)
+        self.restorer
+            .tree
+            .set_attributes(&target, &(&file.attributes).into())
     }
 
     /// restic reports only the first name of a damaged file.
@@ -295,7 +297,7 @@ impl BackupDownload<'_> {
             .collect();
         if !inodes.is_empty() {
             visit_files(&target, &BTreeSet::new(), |path, found| {
-                if inodes.contains(&found.ino()) {
+                if found.is_some_and(|found| inodes.contains(&found.ino())) {
                     failed.0.extend(path.strip_prefix(&target).map(Path::to_owned));
                 }
                 ControlFlow::Continue(())
@@ -313,26 +315,21 @@ impl BackupDownload<'_> {
         }
         if is_wanted && !failed.has_within(path) {
             // An interrupted command can have moved a part of it.
-            if is_directory(&to) {
+            if self.restorer.tree.is_directory(&to) {
                 remove_tree(&to)?;
             }
             return fs::rename(&from, &to).map_err(BackupError::at(&to));
         }
-        let attributes = FileAttributes::of(if is_wanted { &from } else { &to })?;
-        make_directory(&to)?;
-        for name in names_in(&from)? {
+        let attributes = self
+            .restorer
+            .tree
+            .attributes(if is_wanted { &from } else { &to })?;
+        self.restorer.tree.make_directories(&to)?;
+        for name in self.restorer.tree.names(&from)? {
             self.keep_whole(&path.join(name), missing, failed)?;
         }
-        attributes.apply(&to)
+        self.restorer.tree.set_attributes(&to, &attributes)
     }
-}
-
-pub(super) fn make_directory(path: &Path) -> Result<(), BackupError> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(BackupError::at(path))
 }
 
 pub(super) fn remove_tree(path: &Path) -> Result<(), BackupError> {

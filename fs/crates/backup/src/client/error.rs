@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bramble_base::human::{human_bytes, human_time};
+use bramble_base::human::{human_bytes, human_time, printable};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -34,7 +34,7 @@ pub enum BackupError {
     WrongKey,
     #[error("the backup differs from the snapshot: {0}")]
     Differs(String),
-    #[error("{0}: {1}")]
+    #[error("{}: {}", printable(.0), .1)]
     File(PathBuf, io::Error),
     /// The text says what the administrator can do.
     #[error("{0}")]

@@ -1,6 +1,5 @@
 //! The work that touches files or the repository. It blocks, and never runs in the daemon.
 
-mod attributes;
 mod catalog;
 mod daemon;
 mod description;
@@ -8,6 +7,7 @@ mod download;
 mod error;
 mod error_lines;
 mod missing;
+mod mounted_tree;
 mod repository;
 mod restic;
 mod restore;
@@ -27,8 +27,10 @@ pub use self::catalog::{BackupCatalog, StoredBackup};
 pub use self::daemon::BackupDaemon;
 pub use self::download::DownloadEvent;
 pub use self::error::BackupError;
+pub use self::mounted_tree::MountedTree;
 pub use self::repository::{ResticRepository, SNAPSHOT_NAME};
 pub use self::restore::{RestoreOptions, RestoreOutcome, VolumeRestorer};
+pub use self::restore_outside::inner_mounts;
 pub use self::selection::RestoreSelection;
 pub use self::setup::{
     FoundBackups, RepositoryOrigin, check_retention, own_disk_warning, prepare_repository,

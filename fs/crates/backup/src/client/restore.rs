@@ -16,16 +16,16 @@ use bramble_proto::{VolumeCheckUnused, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{VolumeStatus, is_scheduled_name};
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
 
-use super::attributes::FileAttributes;
 use super::catalog::{BackupCatalog, StoredBackup};
 use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
 use super::description::BackupDescription;
-use super::download::{BackupDownload, DownloadEvent, DownloadFailure, make_directory, remove_tree};
+use super::download::{BackupDownload, DownloadEvent, DownloadFailure, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
+use super::mounted_tree::MountedTree;
 use super::repository::ResticRepository;
 use super::selection::RestoreSelection;
-use super::survey::{has_files, leads_down, names_in};
+use super::survey::{has_files, leads_down};
 use crate::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::outside::OUTSIDE_NAME;
 
@@ -66,6 +66,7 @@ pub struct VolumeRestorer<'a> {
     pub daemon: &'a dyn BackupDaemon,
     pub repository: &'a ResticRepository,
     pub mount: &'a Path,
+    pub tree: &'a MountedTree,
     pub catalog: &'a BackupCatalog,
     pub options: RestoreOptions,
     pub on_event: &'a (dyn Fn(DownloadEvent<'_>) + Sync),
@@ -134,6 +135,7 @@ impl VolumeRestorer<'_> {
             Some(path) => self.mount.join(path),
             None => self.mount.join(VOLUMES_DIRECTORY).join(name),
         };
+        self.tree.check_way(&directory)?;
         if existing.is_none() && has_entries(&directory) {
             return Err(BackupError::Refused(format!(
                 "{} has files, and is no volume: move it away, or restore a copy with --as",
@@ -161,6 +163,7 @@ impl VolumeRestorer<'_> {
         }
         let had_directory = directory.exists();
         self.fetch(&download, &mut notes)?;
+        fs::remove_file(download.list()).map_err(BackupError::at(&source))?;
         self.move_up(&download, &source)?;
         if existing.is_none()
             && let Some(path) = volume.options.get("path")
@@ -329,7 +332,7 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
-    /// After a success, the caller takes the files out of the download.
+    /// The caller must remove the list of the download before it takes any file out of it.
     pub(super) fn fetch(
         &self,
         download: &BackupDownload<'_>,
@@ -359,18 +362,18 @@ impl VolumeRestorer<'_> {
             }
             notes.push(format!("WARNING: {heading}{}", lines.collect::<String>()));
         }
-        fs::remove_file(&list).map_err(BackupError::at(&list))
+        Ok(())
     }
 
     /// Makes the files of the download the only contents of `directory`.
     fn move_up(&self, download: &BackupDownload<'_>, directory: &Path) -> Result<(), BackupError> {
         let top = download.top();
-        let attributes = FileAttributes::of(&top)?;
-        for name in names_in(&top)? {
-            fs::rename(top.join(&name), directory.join(&name)).map_err(BackupError::at(&top))?;
+        let attributes = self.tree.attributes(&top)?;
+        for name in self.tree.names(&top)? {
+            self.tree.rename(&top.join(&name), &directory.join(&name))?;
         }
         remove_tree(&download.directory)?;
-        attributes.apply(directory)?;
+        self.tree.set_attributes(directory, &attributes)?;
         self.daemon.flush()
     }
 
@@ -379,8 +382,8 @@ impl VolumeRestorer<'_> {
         for (parent, attributes) in &description.parents {
             let directory = self.mount.join(parent);
             if leads_down(parent) && path.starts_with(parent) && !has_files(&directory, &BTreeSet::new())? {
-                make_directory(&directory)?;
-                attributes.apply(&directory)?;
+                self.tree.make_directories(&directory)?;
+                self.tree.set_attributes(&directory, &attributes.into())?;
             }
         }
         Ok(())
@@ -394,7 +397,7 @@ impl VolumeRestorer<'_> {
         mut volume: VolumeDefinition,
         directory: &Path,
     ) -> Result<Vec<String>, BackupError> {
-        let attributes = FileAttributes::of(source)?;
+        let attributes = self.tree.attributes(source)?;
         let (name, mut notes) = (volume.name, Vec::new());
         // The daemon refuses a small size without a unit.
         volume
@@ -411,7 +414,7 @@ impl VolumeRestorer<'_> {
             source_snapshot: String::new(),
         }))?;
         // The options have the owner at the volume's creation. A program may have changed it since.
-        attributes.apply(directory)?;
+        self.tree.set_attributes(directory, &attributes)?;
         for limit in limits.into_iter().flatten() {
             let (name, options) = (name.clone(), HashMap::from([limit]));
             let set = self.daemon.volume(Action::Set(VolumeSet { name, options }));
@@ -438,8 +441,7 @@ impl VolumeRestorer<'_> {
     fn clear_place(&self, name: &str, directory: &Path) -> Result<Option<EarlierVolume>, BackupError> {
         // restic may have taken hours, so the first look at the volume is out of date.
         let Some(existing) = self.find(name)? else {
-            // Docker creates the missing directory of a bind mount. This removes only an empty one.
-            let _ = fs::remove_dir(directory);
+            self.tree.remove_if_empty(directory);
             return Ok(None);
         };
         if !self.is_empty(&existing) && !self.options.may_replace {

@@ -8,24 +8,52 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::calendar::{format_time, shown_time};
-use bramble_volumes::VolumeStatus;
+use bramble_base::human::{human_list, printable};
+use bramble_base::mount::mount_table;
+use bramble_proto::volume_request::Action;
+use bramble_proto::{PathClaimList, QuotaSet};
+use bramble_volumes::{PathClaims, VolumeStatus};
+use raftstore::meta::ProjectLimits;
 
-use super::attributes::FileAttributes;
 use super::catalog::StoredBackup;
 use super::daemon::list_volumes;
-use super::download::{BackupDownload, make_directory, remove_tree};
+use super::download::{BackupDownload, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
 use super::restore::{RestoreOutcome, VolumeRestorer};
-use super::survey::{TreeSurvey, has_files, is_directory, leads_down, names_in};
+use super::survey::{TreeSurvey, has_files, leads_down};
 use crate::calls::BackupCall;
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES};
 use crate::settings::BackupSettings;
 
 /// No rename leaves a volume, so this download is in a plain directory.
 const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
+/// How an older daemon refuses a request that it does not know.
+const UNKNOWN_ACTION: &str = "a request for volumes is empty";
 /// Each is an argument of restic.
 const UNWANTED_MAX: usize = 256;
+
+/// The mount points of this machine below `mount`.
+#[must_use]
+pub fn inner_mounts(mount: &Path) -> BTreeSet<PathBuf> {
+    let (table, real) = (
+        mount_table::read_own().unwrap_or_default(),
+        mount.canonicalize().unwrap_or_else(|_| mount.to_owned()),
+    );
+    let below = |point: String| {
+        Some(
+            mount.join(
+                Path::new(&point)
+                    .strip_prefix(&real)
+                    .ok()
+                    .filter(|path| leads_down(path))?,
+            ),
+        )
+    };
+    mount_table::entries(&table)
+        .filter_map(|entry| below(entry.point()))
+        .collect()
+}
 
 /// The absolute paths that are no part of the tree outside of volumes.
 pub(super) fn skipped_paths(
@@ -41,6 +69,7 @@ pub(super) fn skipped_paths(
     paths
         .filter(|path| leads_down(path))
         .map(|path| mount.join(path))
+        .chain(inner_mounts(mount))
         .collect()
 }
 
@@ -50,6 +79,7 @@ impl VolumeRestorer<'_> {
         let description = self.describe(backup, &mut notes)?;
         let (unwanted, unwanted_bytes) = self.occupied_names()?;
         let scratch = self.mount.join(SCRATCH_DIRECTORY);
+        self.tree.check_way(&scratch)?;
         // A download that has left out other names cannot go on.
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((&backup.id, &unwanted.0));
         let download = BackupDownload {
@@ -66,12 +96,17 @@ impl VolumeRestorer<'_> {
         self.fetch(&download, &mut notes)?;
         let occupied = self.place(&download, &mut notes)?;
         if !occupied.is_empty() {
-            let names: Vec<_> = occupied.iter().map(|name| name.to_string_lossy()).collect();
+            let names: Vec<_> = occupied.iter().map(printable).collect();
             notes.push(format!("NOT restored, because they have files: {}. --replace replaces them, and `bramble backup restore / --as NAME` \
                  restores a copy.", names.join(", ")));
         } else if let Some(root) = description.parents.get(Path::new("")) {
-            root.apply(self.mount)?;
+            self.tree.set_attributes(self.mount, &root.into())?;
         }
+        notes.extend(
+            inner_mounts(self.mount)
+                .iter()
+                .map(|point| format!("{} is another filesystem, and stays as it is.", printable(point))),
+        );
         let mut all = self.catalog.volumes.get(OUTSIDE_NAME).into_iter().flatten();
         if let Some(other) =
             all.find(|other| other.cluster != backup.cluster && other.position() < backup.position())
@@ -97,7 +132,7 @@ impl VolumeRestorer<'_> {
     /// The names at the top of the mount that must stay as they are, and their size.
     fn occupied_names(&self) -> Result<(PathSet, u64), BackupError> {
         let (skipped, mut names, mut bytes) = (self.skipped()?, PathSet::default(), 0_u64);
-        for name in names_in(self.mount)? {
+        for name in self.tree.names(self.mount)? {
             let path = self.mount.join(&name);
             if !self.options.may_replace && names.0.len() < UNWANTED_MAX && has_files(&path, &skipped.0)? {
                 bytes = bytes.saturating_add(TreeSurvey::of(&path, &skipped.0)?.bytes);
@@ -119,21 +154,37 @@ impl VolumeRestorer<'_> {
             .join(format_time(now_s, ".bramble/before-restore-%Y-%m-%dT%H%M%SZ"));
         // restic may have taken hours, so the first look at the mount is out of date.
         let (skipped, mut occupied, mut errors) = (self.skipped()?, download.unwanted.0.clone(), Vec::new());
-        for name in names_in(&download.top())? {
-            let (from, to) = (download.top().join(&name), self.mount.join(&name));
-            let cleared = match (has_files(&to, &skipped.0)?, self.options.may_replace) {
-                (false, _) => Ok(()),
-                (true, true) => move_aside(&to, &earlier.join(&name), &skipped),
-                (true, false) => {
-                    occupied.insert(name);
-                    continue;
-                }
-            };
-            errors.extend(
-                cleared
-                    .and_then(|()| move_in(&from, &to, &skipped, notes))
-                    .err()
-                    .map(String::from),
+        let mut placements = Vec::new();
+        for name in self.tree.names(&download.top())? {
+            let to = self.mount.join(&name);
+            match has_files(&to, &skipped.0)? {
+                true if !self.options.may_replace => drop(occupied.insert(name)),
+                has_files => placements.push((name, self.obstacles(&to, has_files, &skipped)?)),
+            }
+        }
+        fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
+        for (name, obstacles) in placements {
+            let cleared = obstacles.iter().try_for_each(|(path, _)| {
+                let aside = earlier.join(self.tree.relative(path));
+                aside
+                    .parent()
+                    .map_or(Ok(()), |parent| self.tree.make_directories(parent))?;
+                self.tree.rename(path, &aside)
+            });
+            let placed = cleared.and_then(|()| {
+                self.move_in(
+                    &download.top().join(&name),
+                    &self.mount.join(&name),
+                    &skipped,
+                    notes,
+                )
+            });
+            errors.extend(placed.err().map(String::from));
+            let quotas = obstacles.into_iter().flat_map(|(_, claims)| claims.quotas);
+            notes.extend(
+                quotas
+                    .filter(|(_, limits)| limits.any())
+                    .map(|(path, limits)| self.renew_quota(path, limits)),
             );
         }
         if earlier.exists() {
@@ -152,42 +203,89 @@ impl VolumeRestorer<'_> {
             notes.join(" ")
         )))
     }
-}
 
-fn move_aside(from: &Path, to: &Path, skipped: &PathSet) -> Result<(), BackupError> {
-    if skipped.0.contains(from) {
-        return Ok(());
+    /// The paths that must move aside before `path` comes back. Fails if any of them is in use.
+    fn obstacles(
+        &self,
+        path: &Path,
+        has_files: bool,
+        skipped: &PathSet,
+    ) -> Result<Vec<(PathBuf, PathClaims)>, BackupError> {
+        let mut found = Vec::new();
+        if skipped.0.contains(path) || path.symlink_metadata().is_err() {
+            return Ok(found);
+        }
+        if skipped.has_within(path) && self.tree.is_directory(path) {
+            for name in self.tree.names(path)? {
+                found.extend(self.obstacles(&path.join(name), has_files, skipped)?);
+            }
+            return Ok(found);
+        }
+        let request = PathClaimList {
+            path: self
+                .tree
+                .relative(path)
+                .as_os_str()
+                .as_encoded_bytes()
+                .to_vec()
+                .into(),
+        };
+        let claims: PathClaims = match self.daemon.volume(Action::PathClaims(request)) {
+            Err(error) if error.to_string().contains(UNKNOWN_ACTION) => PathClaims::default(),
+            answer => serde_json::from_str(&answer?).map_err(BackupError::output)?,
+        };
+        // Empty directories stay for their bind mounts. But no rename enters one with a quota.
+        if !has_files && claims.quotas.is_empty() {
+            return Ok(found);
+        }
+        if !claims.users.is_empty() {
+            return Err(BackupError::Refused(format!(
+                "{} is in use by {}, and nothing was changed. End that and repeat the command, which keeps its download. Or \
+                 restore a copy with --as",
+                printable(path),
+                human_list(&claims.users)
+            )));
+        }
+        Ok(vec![(path.to_owned(), claims)])
     }
-    if skipped.has_within(from) && is_directory(from) {
-        return names_in(from)?
-            .iter()
-            .try_for_each(|name| move_aside(&from.join(name), &to.join(name), skipped));
-    }
-    to.parent().map_or(Ok(()), make_directory)?;
-    rename_new(from, to)
-}
 
-fn move_in(from: &Path, to: &Path, skipped: &PathSet, notes: &mut Vec<String>) -> Result<(), BackupError> {
-    if skipped.0.contains(to) && to.symlink_metadata().is_ok() {
-        notes.push(format!(
-            "{} is a volume or an ignored path, and stays as it is.",
-            to.display()
-        ));
-        return Ok(());
+    /// Gives a restored directory the quota of the one that it has replaced. Returns a note.
+    fn renew_quota(&self, path: String, limits: ProjectLimits) -> String {
+        let name = printable(&path);
+        let options = [("size", limits.bytes, "B"), ("inodes", limits.inodes, "")]
+            .into_iter()
+            .filter(|(_, limit, _)| *limit > 0);
+        let options = options
+            .map(|(option, limit, unit)| (option.to_owned(), format!("{limit}{unit}")))
+            .collect();
+        match self.daemon.volume(Action::Quota(QuotaSet { path, options })) {
+            Ok(_) => format!("{name} keeps its quota."),
+            Err(error) => format!("WARNING: the quota of {name} is gone: {error}."),
+        }
     }
-    if !(is_directory(from) && is_directory(to)) {
-        // Docker creates a directory in place of the missing file of a bind mount. This removes only an empty one.
-        let _ = fs::remove_dir(to);
-        return rename_new(from, to);
-    }
-    let attributes = FileAttributes::of(from)?;
-    for name in names_in(from)? {
-        move_in(&from.join(&name), &to.join(&name), skipped, notes)?;
-    }
-    attributes.apply(to)
-}
 
-fn rename_new(from: &Path, to: &Path) -> Result<(), BackupError> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE).map_err(BackupError::at(to))
+    fn move_in(
+        &self,
+        from: &Path,
+        to: &Path,
+        skipped: &PathSet,
+        notes: &mut Vec<String>,
+    ) -> Result<(), BackupError> {
+        if skipped.0.contains(to) && to.symlink_metadata().is_ok() {
+            notes.push(format!(
+                "{} is a volume or an ignored path, and stays as it is.",
+                printable(to)
+            ));
+            return Ok(());
+        }
+        if !(self.tree.is_directory(from) && self.tree.is_directory(to)) {
+            self.tree.remove_if_empty(to);
+            return self.tree.rename(from, to);
+        }
+        let attributes = self.tree.attributes(from)?;
+        for name in self.tree.names(from)? {
+            self.move_in(&from.join(&name), &to.join(&name), skipped, notes)?;
+        }
+        self.tree.set_attributes(to, &attributes)
+    }
 }

@@ -12,7 +12,7 @@ use bramble_base::human::calendar::parse_rfc3339;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::catalog::{CLOCK_SKEW_S_MAX, StoredBackup};
+use super::catalog::StoredBackup;
 use super::description::{BackupDescription, description_path};
 use super::error::BackupError;
 use super::repository::{HOST, ResticRepository, SNAPSHOT_NAME};
@@ -74,7 +74,7 @@ impl FileSaver<'_> {
                 Ok(false)
             )
         });
-        let mut command = self.command(name);
+        let mut command = self.command(name, &survey.long_paths);
         // Each snapshot has other inode numbers.
         command
             .args(["--ignore-inode", SNAPSHOT_NAME])
@@ -87,15 +87,11 @@ impl FileSaver<'_> {
         self,
         mount: &Path,
         skipped: &BTreeSet<PathBuf>,
-        began_at_s: i64,
+        survey: &TreeSurvey,
     ) -> Result<SaveSummary, BackupError> {
-        let mut command = self.command(OUTSIDE_NAME);
-        for path in skipped {
-            command
-                .arg("--exclude")
-                .arg(literal_pattern(path.as_os_str().as_bytes()));
-        }
-        command.arg(".").current_dir(mount);
+        let mut command = self.command(OUTSIDE_NAME, skipped.iter().chain(&survey.long_paths));
+        // For a mount that appears meanwhile. restic still enters one at the top, so `skipped` has the present ones.
+        command.args(["--one-file-system", "."]).current_dir(mount);
         let device = || {
             mount
                 .metadata()
@@ -104,7 +100,7 @@ impl FileSaver<'_> {
         };
         let before = device()?;
         let files = self.run(command, &|item| {
-            !item.contains(char::REPLACEMENT_CHARACTER) && was_removed(&mount.join(item), began_at_s)
+            !item.contains(char::REPLACEMENT_CHARACTER) && was_removed(&mount.join(item), survey)
         })?;
         if device()? != before {
             return Err(BackupError::Refused(
@@ -114,7 +110,7 @@ impl FileSaver<'_> {
         Ok(files)
     }
 
-    fn command(&self, name: &str) -> Command {
+    fn command<'a>(&self, name: &str, excluded: impl IntoIterator<Item = &'a PathBuf>) -> Command {
         let mut command = self
             .repository
             .0
@@ -123,6 +119,11 @@ impl FileSaver<'_> {
             .arg("--tag")
             .arg(format!("volume:{name}"))
             .env("RESTIC_PROGRESS_FPS", "1");
+        for path in excluded {
+            command
+                .arg("--exclude")
+                .arg(literal_pattern(path.as_os_str().as_bytes()));
+        }
         match self.parent {
             Some(parent) => command.args(["--parent", &parent.id]),
             None => command.arg("--force"),
@@ -173,15 +174,16 @@ impl FileSaver<'_> {
 }
 
 /// Whether restic has missed a file only because a program has removed it. restic 0.14 does not tell the cause.
-fn was_removed(path: &Path, since_s: i64) -> bool {
+fn was_removed(path: &Path, survey: &TreeSurvey) -> bool {
     let is_new_and_readable = || {
         let found = path.symlink_metadata()?;
-        if found.is_file() {
+        // The survey notes no directories.
+        let is_new = !found.is_dir() && survey.is_new(path, &found);
+        if is_new && found.is_file() {
             #[expect(clippy::disallowed_methods, reason = "a file of the mount, not of the store")]
             io::copy(&mut std::fs::File::open(path)?, &mut io::sink())?;
         }
-        // A directory changes with each of its names, so its ctime says too little.
-        Ok(!found.is_dir() && found.ctime() + CLOCK_SKEW_S_MAX >= since_s)
+        Ok(is_new)
     };
     matches!(
         unless_vanished(is_new_and_readable(), path),

@@ -7,11 +7,10 @@ use bramble_base::human::calendar::parse_rfc3339;
 use raftstore::clock::Timestamp;
 use serde::Deserialize;
 
-use super::attributes::remove_acls;
 use super::catalog::StoredBackup;
-use super::download::make_directory;
 use super::error::BackupError;
 use super::missing::PathSet;
+use super::mounted_tree::MountedTree;
 use super::repository::ResticRepository;
 use super::restic::ResticObserver;
 
@@ -68,12 +67,11 @@ impl ResticRepository {
         &self,
         backup: &StoredBackup,
         path: &Path,
-        target: &Path,
+        (tree, target): (&MountedTree, &Path),
         on_written: &(dyn Fn(u64) + Sync),
     ) -> Result<PathBuf, BackupError> {
         let path = saved_path(backup, path);
-        make_directory(target)?;
-        remove_acls(target);
+        tree.make_private(target)?;
         let command = self.restore_command(backup, &PathSet([path.clone()].into()), target, self.version()?);
         let observer = ResticObserver {
             on_written: Some(on_written),

@@ -2,18 +2,26 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use super::attributes::FileAttributes;
+use bramble_base::tree::OpenTree;
+
 use super::description::SparseFile;
 use super::error::BackupError;
 
 /// A restore with restic 0.14 starts one restic for each recorded file.
 const SPARSE_FILES_MAX: usize = 256;
 const HOLE_BYTES_MIN: u64 = 1 << 20;
+/// restic uses whole paths, which Linux limits to 4095 bytes. A restore puts them below a directory of its own.
+pub(super) const PATH_BYTES_MAX: usize = 3950;
+/// Each is an argument of restic. It reports further ones itself.
+const LONG_PATHS_MAX: usize = 128;
+/// 32 MB. In a larger tree, no file counts as new.
+const SEEN_FILES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct TreeSurvey {
@@ -22,12 +30,26 @@ pub(super) struct TreeSurvey {
     pub(super) sparse_files: Vec<SparseFile>,
     /// The sum of the ctimes of the files whose paths restic cannot list, because they are not UTF-8.
     pub(super) unlisted_ctimes_ns: i128,
+    /// The highest paths with more than [`PATH_BYTES_MAX`].
+    pub(super) long_paths: Vec<PathBuf>,
+    /// The [`fingerprint`] of each file, in order.
+    seen: Vec<u64>,
 }
 
 impl TreeSurvey {
     pub(super) fn of(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<Self, BackupError> {
         let (mut survey, mut sparse) = (Self::default(), BTreeSet::new());
         visit_files(top, skipped, |path, found| {
+            let Some(found) = found else {
+                if survey.long_paths.len() < LONG_PATHS_MAX {
+                    survey.long_paths.push(path.to_owned());
+                }
+                return ControlFlow::Continue(());
+            };
+            // A snapshot has no skipped paths, and gets no new files.
+            if !skipped.is_empty() && survey.seen.len() < SEEN_FILES_MAX {
+                survey.seen.push(fingerprint(path, found));
+            }
             if let (true, Ok(path)) = (found.is_file(), path.strip_prefix(top)) {
                 survey.bytes = survey.bytes.saturating_add(found.len());
                 let hole_bytes = found.len().saturating_sub(found.blocks() * 512);
@@ -45,33 +67,53 @@ impl TreeSurvey {
         survey
             .sparse_files
             .extend(sparse.into_iter().filter_map(|(hole_bytes, path)| {
-                let attributes = FileAttributes::of(&top.join(&path)).ok()?;
+                let attributes = OpenTree::at(top)
+                    .and_then(|tree| tree.attributes(&path))
+                    .ok()?
+                    .into();
                 Some(SparseFile {
                     path,
                     hole_bytes,
                     attributes,
                 })
             }));
+        survey.seen.sort_unstable();
         Ok(survey)
     }
+
+    /// Whether this inode has come to this path after the survey. No clock decides that.
+    pub(super) fn is_new(&self, path: &Path, found: &Metadata) -> bool {
+        self.seen.len() < SEEN_FILES_MAX && self.seen.binary_search(&fingerprint(path, found)).is_err()
+    }
+}
+
+fn fingerprint(path: &Path, found: &Metadata) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((path, found.ino()))
 }
 
 pub(super) fn nanoseconds(sec: i64, nsec: i64) -> i128 {
     i128::from(sec) * 1_000_000_000 + i128::from(nsec)
 }
 
-/// Visits all but directories, and follows no link. Returns whether `visit` has ended the walk.
+/// Visits all but directories, and follows no link. A path that is too long has no metadata.
+/// Returns whether `visit` has ended the walk.
 pub(super) fn visit_files(
     top: &Path,
     skipped: &BTreeSet<PathBuf>,
-    mut visit: impl FnMut(&Path, &Metadata) -> ControlFlow<()>,
+    mut visit: impl FnMut(&Path, Option<&Metadata>) -> ControlFlow<()>,
 ) -> Result<bool, BackupError> {
     let (mut open, mut next) = (Vec::<fs::ReadDir>::new(), Some(top.to_owned()));
     loop {
         if let Some(path) = next.take().filter(|path| !skipped.contains(path)) {
+            if path.as_os_str().len() > PATH_BYTES_MAX {
+                if visit(&path, None).is_break() {
+                    return Ok(true);
+                }
+                continue;
+            }
             match unless_vanished(path.symlink_metadata(), &path)? {
                 Some(found) if found.is_dir() => open.extend(unless_vanished(fs::read_dir(&path), &path)?),
-                Some(found) if visit(&path, &found).is_break() => return Ok(true),
+                Some(found) if visit(&path, Some(&found)).is_break() => return Ok(true),
                 _ => {}
             }
         }
@@ -96,17 +138,6 @@ pub(super) fn unless_vanished<T>(result: io::Result<T>, path: &Path) -> Result<O
         Err(error) if matches!(error.kind(), NotFound | NotADirectory | StaleNetworkFileHandle) => Ok(None),
         result => result.map(Some).map_err(BackupError::at(path)),
     }
-}
-
-/// Reads all names first, so that the caller can move them.
-pub(super) fn names_in(directory: &Path) -> Result<Vec<PathBuf>, BackupError> {
-    let names = fs::read_dir(directory)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.file_name().into())).collect());
-    names.map_err(BackupError::at(directory))
-}
-
-pub(super) fn is_directory(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
 /// Whether a path leads below the directory to which it is joined.

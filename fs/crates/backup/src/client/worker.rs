@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use bramble_base::human::printable;
+use bramble_base::tree::OpenTree;
 use raftstore::clock::{Clock as _, SystemClock};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
-use super::attributes::FileAttributes;
 use super::catalog::BackupCatalog;
 use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
 use super::description::BackupDescription;
@@ -24,13 +25,14 @@ use super::restic::END_TIMEOUT;
 use super::restore_outside::skipped_paths;
 use super::save::FileSaver;
 use super::setup::own_disk_warning;
-use super::survey::TreeSurvey;
+use super::survey::{PATH_BYTES_MAX, TreeSurvey};
 use super::trial;
 use crate::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
 use crate::outside::{OUTSIDE_NAME, shown_backup_name};
 use crate::results::{BackupRun, BackupTask, ByteProgress, RunClaim, RunEvent};
 use crate::retention::BackupRetention;
 
+const SHOWN_PATH_CHARS_MAX: usize = 200;
 /// Each report is a log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -39,6 +41,8 @@ struct BackupWorker<'a> {
     repository: ResticRepository,
     run: &'a BackupRun,
     reported_at: Cell<Duration>,
+    /// Says what the backups of this run lack.
+    omission: Cell<Option<String>>,
 }
 
 /// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
@@ -50,6 +54,7 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
         repository: ResticRepository::new(overview.settings.clone(), store),
         run: run.ok_or(BackupError::Stopped)?,
         reported_at: Cell::default(),
+        omission: Cell::default(),
     };
     yield_resources(worker.run.task.is_scheduled());
     end_with_daemon(Arc::clone(&worker.repository.0.stop));
@@ -183,6 +188,10 @@ impl BackupWorker<'_> {
             (mount.clone(), skipped_paths(mount, &volumes, &overview.settings))
         };
         let mut survey = TreeSurvey::of(&top, &skipped)?;
+        if let Some(path) = survey.long_paths.first() {
+            let start: String = printable(path).chars().take(SHOWN_PATH_CHARS_MAX).collect();
+            self.omission.set(Some(format!("Paths of more than {PATH_BYTES_MAX} bytes are too long for restic, and are NOT saved. Shorten them. One begins with {start}")));
+        }
         // After a failed trial, the last backup is no base for the next one.
         let is_doubted = overview
             .results
@@ -197,7 +206,7 @@ impl BackupWorker<'_> {
         };
         let files = match directory {
             Some(directory) => saver.save_volume(name, directory, &survey)?,
-            None => saver.save_outside(mount, &skipped, overview.now_s)?,
+            None => saver.save_outside(mount, &skipped, &survey)?,
         };
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
         self.step(&format!("saving {}", shown_backup_name(name)))?;
@@ -207,10 +216,15 @@ impl BackupWorker<'_> {
             .options
             .get("path")
             .and_then(|path| Path::new(path).parent());
-        let parents = above
-            .unwrap_or(Path::new(""))
-            .ancestors()
-            .filter_map(|path| Some((path.to_owned(), FileAttributes::of(&mount.join(path)).ok()?)));
+        let parents = above.unwrap_or(Path::new("")).ancestors().filter_map(|path| {
+            Some((
+                path.to_owned(),
+                OpenTree::at(mount)
+                    .and_then(|tree| tree.attributes(path))
+                    .ok()?
+                    .into(),
+            ))
+        });
         let description = BackupDescription {
             volume: volume.clone(),
             cluster_volumes: overview
@@ -238,6 +252,7 @@ impl BackupWorker<'_> {
             _ => self.repository.uncached().catalog()?,
         };
         let mut warnings = catalog.warnings();
+        warnings.extend(self.omission.take());
         warnings.extend(own_disk_warning(&self.repository.0.settings, store));
         // The administrator may have changed the rules during the run.
         let BackupOverview {

@@ -73,13 +73,7 @@ impl PackFiles {
     /// Durably replaces a small file beside the packs.
     pub(super) fn replace_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let draft = self.dir.join(format!("{name}.new"));
-        let file = self.disk.open(&draft, Open::Any)?;
-        file.set_len(0)?;
-        file.write_all_at(bytes, 0)?;
-        file.sync_data()?;
-        drop(file);
-        self.disk.rename(&draft, &self.dir.join(name))?;
-        self.disk.sync_dir(&self.dir)
+        raftstore::disk::replace_through(&*self.disk, &draft, &self.dir.join(name), bytes, None)
     }
 
     /// The first `bytes_max` bytes of a small file beside the packs; `None` if there is none.

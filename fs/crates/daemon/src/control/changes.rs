@@ -43,7 +43,8 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::List(_)
         | Action::CheckUnused(_)
         | Action::Survey(_)
-        | Action::TopDirectories(_) => return None,
+        | Action::TopDirectories(_)
+        | Action::PathClaims(_) => return None,
     };
     Some((EventKind::Command, text))
 }

@@ -41,7 +41,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) => {
+            Action::List(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -92,6 +92,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
             json(&volumes.top_directories(request.complete).await.map_err(refused)?)
         }
         Action::Quota(request) => quota(volumes, request).await,
+        Action::PathClaims(request) => json(&volumes.path_claims(&request.path).await.map_err(refused)?),
         Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),
     }
 }

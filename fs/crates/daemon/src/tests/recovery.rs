@@ -153,13 +153,7 @@ async fn a_cluster_goes_on_from_its_last_store() {
     let survey = closed.survey().await.unwrap();
     assert_eq!((survey.missing_chunks, survey.usage.inodes), (0, 2));
     assert!(survey.last_time.is_some() && survey.last_index >= survey.applied_index);
-    let report = recovery::export(
-        &closed,
-        (&RealDisk, &target),
-        false,
-        meter(),
-        &mut assert_lacks_root,
-    );
+    let report = recovery::export(&closed, &target, false, meter(), &mut assert_lacks_root);
     assert_eq!(report.unwrap().names, 1);
     drop(closed);
     let expected = [b"abc", &data[..]].concat();
@@ -219,13 +213,7 @@ async fn damaged_log_is_salvaged(lab: &Lab, store: &Path, expected: &[u8]) {
     let scratch = lab.dir.path().join("scratch2");
     let closed = ClosedStore::open_read_only(closed, &scratch).await.unwrap();
     assert_eq!(closed.warnings().len(), 1);
-    let report = recovery::export(
-        &closed,
-        (&RealDisk, &target),
-        false,
-        meter(),
-        &mut assert_lacks_root,
-    );
+    let report = recovery::export(&closed, &target, false, meter(), &mut assert_lacks_root);
     assert_eq!(report.unwrap().names, 1);
     assert!(std::fs::read(target.join("file")).unwrap() == expected);
 }
@@ -249,17 +237,11 @@ async fn what_is_missing_is_named() {
     let target = lab.dir.path().join("files");
     std::fs::create_dir(&target).unwrap();
     let mut told = Vec::new();
-    let report = recovery::export(
-        &closed,
-        (&RealDisk, &target),
-        false,
-        meter(),
-        &mut |path, what| {
-            if !lacks_root(what) {
-                told.push(path.to_owned());
-            }
-        },
-    );
+    let report = recovery::export(&closed, &target, false, meter(), &mut |path, what| {
+        if !lacks_root(what) {
+            told.push(path.to_owned());
+        }
+    });
     assert_eq!(report.unwrap().incomplete, 1);
     assert_eq!(told, [target.join("broken")]);
     // The existing bytes are copied.

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use super::contact::{ContactReport, ContactWatch, NodePresence};
 use super::event::{EventKind, NodeEvent};
 use super::report::sentence;
-use super::set::{EventSet, printable};
+use super::set::{EventSet, bounded_line};
 use super::start::{DaemonSetup, DaemonStart, RunState, unplanned};
 use crate::document::NodeVitals;
 
@@ -112,7 +112,7 @@ impl EventRecorder {
     }
 
     fn add(&self, state: &mut RecorderState, kind: EventKind, text: &str, away_s: Option<u64>) -> u64 {
-        let (node, text, at_s) = (self.node.clone(), printable(text), self.clock.wall().sec);
+        let (node, text, at_s) = (self.node.clone(), bounded_line(text), self.clock.wall().sec);
         let line = sentence(&node, &text, away_s);
         if kind.is_trouble() {
             tracing::warn!("{line}");

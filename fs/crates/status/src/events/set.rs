@@ -32,8 +32,8 @@ impl EventSet {
     pub(super) fn merge(&mut self, events: impl IntoIterator<Item = NodeEvent>) -> bool {
         let before = self.digest();
         self.0.extend(events.into_iter().map(|event| NodeEvent {
-            node: printable(&event.node),
-            text: printable(&event.text),
+            node: bounded_line(&event.node),
+            text: bounded_line(&event.text),
             ..event
         }));
         self.0
@@ -76,9 +76,9 @@ impl EventSet {
     }
 }
 
-pub(super) fn printable(text: &str) -> String {
-    text.chars()
-        .filter(|character| !character.is_control())
+pub(super) fn bounded_line(text: &str) -> String {
+    bramble_base::human::printable(text)
+        .chars()
         .take(TEXT_CHARS_MAX)
         .collect()
 }

@@ -1,6 +1,7 @@
 //! Findings about backups. Each one covers all volumes, so that one cause sends one message.
 
 use bramble_backup::{BackupsStatus, VolumeBackupStatus, shown_backup_name};
+use bramble_base::human::printable;
 use bramble_base::human::{DAY_S, human_time};
 
 use super::finding::{Finding, FindingKind};
@@ -137,7 +138,7 @@ fn outside(backups: &BackupsStatus) -> Option<Finding> {
         Finding::new(
             FindingKind::FilesNotSaved,
             "",
-            format!("{text}: {}", backups.outside.join(", ")),
+            format!("{text}: {}", printable(backups.outside.join(", "))),
         )
         .about(&backups.outside.concat())
         .in_public(text)

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use bramble_base::human::printable;
 use serde::Serialize;
 
 use super::answer::answer;
@@ -138,9 +139,4 @@ impl Status {
         };
         device
     }
-}
-
-/// Any user can name a directory or a program.
-fn printable(name: &str) -> String {
-    name.replace(char::is_control, "?")
 }

@@ -2,7 +2,7 @@
 
 use std::iter::once;
 
-use bramble_base::human::{DAY_S, human_bytes, human_table, human_time};
+use bramble_base::human::{DAY_S, human_bytes, human_table, human_time, printable};
 
 use super::parts::DeviceParts;
 use super::report::{DeviceRow, FilesRow, SpaceReport};
@@ -103,7 +103,7 @@ impl SpaceReport {
         table.extend(self.directories.iter().take(FILES_ROWS_MAX).map(|used| {
             let bound = if used.is_complete { "" } else { "at least " };
             [
-                format!("/{}", used.path.escape_debug()),
+                format!("/{}", printable(&used.path)),
                 format!("{bound}{}", human_bytes(used.bytes)),
                 format!("{bound}{}", used.inodes),
             ]

@@ -1,13 +1,16 @@
 //! Copies the files out of a store.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::progress::ProgressMeter;
+use bramble_base::tree::{FileAttributes, OpenTree, XattrSet};
 use raftstore::disk::{Disk, Open};
 use raftstore::meta::{Extent, FileKind, Ino, Inode, ROOT_INO, SNAPSHOTS_DIRECTORY, Source};
-use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs::{FileType, OFlags};
 
 use super::{ClosedStore, RecoveryError, path_of_name};
 
@@ -33,10 +36,10 @@ pub struct ExportReport {
 
 /// Copies all files of `store` into `target`, an empty directory. Leaves snapshots out unless `snapshots` is
 /// set. Calls `tell` for each file that is incomplete. Fails only if the metadata cannot be read, or the
-/// target is full.
+/// target is full or cannot be synced.
 pub fn export(
     store: &ClosedStore,
-    (disk, target): (&dyn Disk, &Path),
+    target: &Path,
     snapshots: bool,
     meter: ProgressMeter,
     tell: &mut dyn FnMut(&Path, &str),
@@ -54,9 +57,12 @@ pub fn export(
             _ => {}
         }
     }
+    let at_target = |error: rustix::io::Errno| RecoveryError::Io(target.to_owned(), error.into());
     let mut copy = Copier {
         store,
-        disk,
+        target: OpenTree::at(target)
+            .and_then(|tree| tree.subtree(Path::new("")))
+            .map_err(at_target)?,
         report: ExportReport::default(),
         links: HashMap::new(),
         tell,
@@ -64,7 +70,7 @@ pub fn export(
         done_bytes: 0,
         total_bytes,
     };
-    let mut steps = vec![CopyStep::Enter(ROOT_INO, target.to_owned())];
+    let mut steps = vec![CopyStep::Enter(ROOT_INO, PathBuf::new())];
     while let Some(step) = steps.pop() {
         match step {
             CopyStep::Enter(ino, path) => {
@@ -78,6 +84,7 @@ pub fn export(
             CopyStep::Leave(inode, path) => copy.attributes(&inode, &path)?,
         }
     }
+    copy.target.sync().map_err(at_target)?;
     Ok(copy.report)
 }
 
@@ -88,7 +95,7 @@ enum CopyStep {
 
 struct Copier<'a> {
     store: &'a ClosedStore,
-    disk: &'a dyn Disk,
+    target: OpenTree,
     report: ExportReport,
     /// The first name of each file that has several.
     links: HashMap<Ino, PathBuf>,
@@ -135,13 +142,16 @@ impl Copier<'_> {
     fn make(&mut self, inode: &Inode, path: &Path) -> io::Result<()> {
         self.report.names += 1;
         if let Some(first) = self.links.get(&inode.ino) {
-            return Ok(rustix::fs::link(first, path)?);
+            return Ok(self.target.link(first, path)?);
         }
-        let special = |kind| rustix::fs::mknodat(CWD, path, kind, Mode::RUSR, device(inode.rdev));
+        let special = |kind| {
+            self.target
+                .make_special(path, kind, device(inode.rdev), &inode.target)
+        };
         match inode.kind {
-            FileKind::Directory => return Ok(rustix::fs::mkdir(path, Mode::RWXU)?),
+            FileKind::Directory => return Ok(self.target.make_directory(path)?),
             FileKind::Regular => self.contents(inode, path)?,
-            FileKind::Symlink => rustix::fs::symlink(&inode.target[..], path)?,
+            FileKind::Symlink => special(FileType::Symlink)?,
             FileKind::Fifo => special(FileType::Fifo)?,
             FileKind::Socket => special(FileType::Socket)?,
             FileKind::CharDevice => special(FileType::CharacterDevice)?,
@@ -154,7 +164,10 @@ impl Copier<'_> {
     }
 
     fn contents(&mut self, inode: &Inode, path: &Path) -> io::Result<()> {
-        let file = self.disk.open(path, Open::New)?;
+        let file = File::from(
+            self.target
+                .open(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?,
+        );
         file.set_len(inode.size)?;
         let (reader, mut from, mut missing) = (self.store.reader(), 0, 0);
         while from < inode.size {
@@ -192,7 +205,10 @@ impl Copier<'_> {
         if missing > 0 {
             self.report.incomplete += 1;
             self.meter.erase();
-            (self.tell)(path, &format!("{missing} of {} bytes are missing", inode.size));
+            (self.tell)(
+                &self.target.show(path),
+                &format!("{missing} of {} bytes are missing", inode.size),
+            );
         }
         Ok(())
     }
@@ -206,29 +222,33 @@ impl Copier<'_> {
     }
 
     fn set_attributes(&self, inode: &Inode, path: &Path) -> io::Result<()> {
-        let nofollow = AtFlags::SYMLINK_NOFOLLOW;
-        let (owner, group) = (Uid::from_raw(inode.uid), Gid::from_raw(inode.gid));
-        rustix::fs::chownat(CWD, path, Some(owner), Some(group), nofollow)?;
+        let mut xattrs = XattrSet::default();
         if inode.has_xattrs {
             let reader = self.store.reader();
             for name in reader.xattr_names(inode.ino).map_err(io::Error::other)? {
                 let value = reader.xattr(inode.ino, &name).map_err(io::Error::other)?;
-                let value = value.unwrap_or_default();
-                rustix::fs::lsetxattr(path, &name[..], &value, XattrFlags::empty())?;
+                xattrs.0.insert(name.into(), value.unwrap_or_default().into());
             }
         }
-        if inode.kind != FileKind::Symlink {
-            self.disk.set_mode(path, inode.mode)?;
-        }
-        let time = |time: raftstore::clock::Timestamp| Timespec {
-            tv_sec: time.sec,
-            tv_nsec: time.nsec.into(),
-        };
-        let times = Timestamps {
-            last_access: time(inode.atime),
-            last_modification: time(inode.mtime),
-        };
-        Ok(rustix::fs::utimensat(CWD, path, &times, nofollow)?)
+        let Inode {
+            uid,
+            gid,
+            mode,
+            atime,
+            mtime,
+            ..
+        } = *inode;
+        Ok(self.target.set_attributes(
+            path,
+            &FileAttributes {
+                uid,
+                gid,
+                mode,
+                atime,
+                mtime,
+                xattrs,
+            },
+        )?)
     }
 
     /// Reports a failure and continues, unless the target is full.
@@ -237,11 +257,11 @@ impl Copier<'_> {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem
         ) {
-            return Err(RecoveryError::Io(path.to_owned(), error));
+            return Err(RecoveryError::Io(self.target.show(path), error));
         }
         self.report.failed += 1;
         self.meter.erase();
-        (self.tell)(path, &format!("{what}: {error}"));
+        (self.tell)(&self.target.show(path), &format!("{what}: {error}"));
         Ok(())
     }
 }

@@ -1,0 +1,137 @@
+//! Copies owners, modes, times, ACLs and extended attributes.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsFd;
+
+use raftstore::clock::Timestamp;
+use rustix::fs::{
+    AtFlags, CWD, FileType, Gid, Mode, StatxFlags, StatxTimestamp, Timespec, Timestamps, Uid, XattrFlags,
+};
+use rustix::io::{Errno, Result};
+
+use super::path_of;
+
+/// Linux's limit for one value, and for the list of names.
+const XATTR_BYTES_MAX: usize = 64 << 10;
+/// The extended attributes of a file, with its ACLs .
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct XattrSet(pub BTreeMap<Vec<u8>, Vec<u8>>);
+
+impl XattrSet {
+    pub fn read(file: impl AsFd) -> Result<Self> {
+        let path = path_of(&file);
+        let mut buffer = vec![0_u8; XATTR_BYTES_MAX];
+        let names = match rustix::fs::listxattr(&path, &mut buffer[..]) {
+            Ok(length) => buffer[..length].to_vec(),
+            Err(Errno::NOTSUP | Errno::NODATA) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+
+        let mut values = BTreeMap::new();
+        for name in names.split(|byte| *byte == 0) {
+            if name.is_empty() {
+                continue;
+            }
+            match rustix::fs::getxattr(&path, name, &mut buffer[..]) {
+                Ok(length) => drop(values.insert(name.to_vec(), buffer[..length].to_vec())),
+                // A program has just removed it.
+                Err(Errno::NODATA) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self(values))
+    }
+
+    /// Gives `file` exactly these attributes. Returns whether that has changed it.
+    pub fn write(&self, file: impl AsFd) -> Result<bool> {
+        let (path, present) = (path_of(&file), Self::read(&file)?);
+        // A new file also has the ACLs that it has inherited from its directory. SELinux lets nobody remove its label.
+        for name in present
+            .0
+            .keys()
+            .filter(|name| !self.0.contains_key(*name) && *name != b"security.selinux")
+        {
+            rustix::fs::removexattr(&path, &name[..])?;
+        }
+        for (name, value) in &self.0 {
+            if present.0.get(name) != Some(value) {
+                rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty())?;
+            }
+        }
+        Ok(present != *self)
+    }
+}
+
+/// All that a copy gets from its original, apart from contents.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileAttributes {
+    pub uid: u32,
+    pub gid: u32,
+    /// Without the kind of the file.
+    pub mode: u32,
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    pub xattrs: XattrSet,
+}
+
+impl FileAttributes {
+    #[must_use]
+    pub fn of(stat: &rustix::fs::Statx, xattrs: XattrSet) -> Self {
+        let time = |time: StatxTimestamp| Timestamp {
+            sec: time.tv_sec,
+            nsec: time.tv_nsec,
+        };
+        Self {
+            uid: stat.stx_uid,
+            gid: stat.stx_gid,
+            mode: u32::from(stat.stx_mode) & 0o7777,
+            atime: time(stat.stx_atime),
+            mtime: time(stat.stx_mtime),
+            xattrs,
+        }
+    }
+
+    pub fn read(file: impl AsFd) -> Result<Self> {
+        Ok(Self::of(&stat_of(&file)?, XattrSet::read(&file)?))
+    }
+
+    /// Gives `file` these attributes. Returns whether that has changed it.
+    pub fn write(&self, file: impl AsFd) -> Result<bool> {
+        let (path, stat) = (path_of(&file), stat_of(&file)?);
+        let present = Self::of(&stat, XattrSet::default());
+        let has_owner = (present.uid, present.gid) == (self.uid, self.gid);
+        // The owner comes first, because chown clears set-user-id bits and file capabilities.
+        if !has_owner {
+            let (uid, gid) = (
+                Uid::from_raw_unchecked(self.uid),
+                Gid::from_raw_unchecked(self.gid),
+            );
+            rustix::fs::chownat(&file, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+        }
+        if !self.xattrs.write(&file)? && has_owner && (present.mode, present.mtime) == (self.mode, self.mtime)
+        {
+            return Ok(false);
+        }
+        if FileType::from_raw_mode(stat.stx_mode.into()) != FileType::Symlink {
+            rustix::fs::chmod(&path, Mode::from_raw_mode(self.mode))?;
+        }
+        let [last_access, last_modification] = [self.atime, self.mtime].map(|time| Timespec {
+            tv_sec: time.sec,
+            tv_nsec: time.nsec.into(),
+        });
+        rustix::fs::utimensat(
+            CWD,
+            &path,
+            &Timestamps {
+                last_access,
+                last_modification,
+            },
+            AtFlags::empty(),
+        )?;
+        Ok(true)
+    }
+}
+
+pub fn stat_of(file: impl AsFd) -> Result<rustix::fs::Statx> {
+    rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)
+}

@@ -1,0 +1,146 @@
+//! A backup or a restore that reports success has done its job, whatever the tree contains.
+
+use std::fs::File;
+
+use bramble_tests::sh;
+
+use super::{SavedVolume, admin, expect};
+
+#[test]
+fn only_a_new_file_may_be_unreadable() {
+    let web = SavedVolume::new("unread", "--keep all");
+    sh(&web.node().mount, "mkdir db; echo 1 >db/ibdata1");
+    for (change, succeeds, words) in [("", false, "ibdata1"), ("rm db/ibdata1;", true, "is saved")] {
+        web.set_hook(&format!(
+            r#"case $* in *volume:/*) $real "$@"; {change} echo 2 >>db/ibdata1
+            echo '{{"message_type":"error","item":"db/ibdata1"}}' >&2; exit 3; esac"#
+        ));
+        expect(web.node(), "backup now", succeeds, words);
+    }
+}
+
+#[test]
+fn a_restore_follows_no_link() {
+    let web = SavedVolume::new("linked", "--keep all");
+    let node = web.node();
+    admin(node, "volume create db --path app/data/mysql/files", true);
+    sh(&node.path("app/data"), "chmod 777 mysql; echo 1 >mysql/files/f");
+    web.save("first");
+    admin(node, "volume rm db", true);
+    sh(
+        &web.dir,
+        &format!(
+            "mkdir -p out/mysql/files; chmod 700 out/mysql; rm -r {0}; ln -s $PWD/out {0}",
+            node.path("app/data").display()
+        ),
+    );
+    let text = admin(node, "backup restore db", false);
+    assert_eq!(sh(&web.dir, "stat -c %a out/mysql; ls out/mysql"), "700\nfiles\n");
+    assert!(text.contains("app/data is a symbolic link"));
+}
+
+#[test]
+fn a_directory_comes_back_with_its_quota() {
+    let web = SavedVolume::new("limited", "--keep all");
+    let node = web.node();
+    sh(
+        &node.mount,
+        "mkdir -p photos site/logs; echo 1 | tee photos/f site/logs/f",
+    );
+    for path in ["photos", "site/logs"] {
+        admin(node, &format!("volume quota {path} --size 10M"), true);
+    }
+    web.save("first");
+    sh(&node.mount, "rm photos/f site/logs/f");
+    for command in ["backup restore /", "backup restore / --replace"] {
+        admin(node, command, true);
+        assert_eq!(
+            sh(
+                &node.mount,
+                "cat photos/f site/logs/f; stat -fc %b photos site/logs; sleep 1"
+            ),
+            "1\n1\n2560\n2560\n"
+        );
+    }
+}
+
+#[test]
+fn a_restore_replaces_nothing_that_is_in_use() {
+    let web = SavedVolume::new("used", "--keep all");
+    let node = web.node();
+    sh(&node.mount, "mkdir db; echo 1 | tee a db/f");
+    web.save("first");
+    sh(&node.mount, "echo 2 | tee a db/f");
+    let open = File::open(node.path("db/f")).unwrap();
+    expect(
+        node,
+        "backup restore / --replace",
+        false,
+        "db is in use by a program on node",
+    );
+    assert_eq!(sh(&node.mount, "cat a db/f"), "2\n2\n");
+    drop(open);
+    web.set_hook_of("restore", "exit 1");
+    admin(node, "backup restore / --replace", true);
+    assert_eq!(sh(&node.mount, "cat a db/f"), "1\n1\n");
+}
+
+#[test]
+fn other_filesystems_are_neither_saved_nor_moved() {
+    let web = SavedVolume::new("inner-mounts", "--keep all");
+    let node = web.node();
+    for point in ["media/nas", "stick"] {
+        web.cluster.janitor().add_mount(&node.path(point));
+        sh(
+            &node.mount,
+            &format!(
+                "mkdir -p {point}; mount -t tmpfs other {point}; echo 1 | tee {point}/foreign media/own"
+            ),
+        );
+    }
+    let text = web.save("first");
+    admin(node, "backup restore / --as copy", true);
+    assert_eq!(sh(&node.path("volumes/copy"), "find . -type f"), "./media/own\n");
+    assert!(text.contains("another filesystem") && text.contains("media/nas"));
+    expect(
+        node,
+        "backup restore / --replace",
+        true,
+        "nas is another filesystem",
+    );
+    sh(
+        &node.mount,
+        "cat media/own media/nas/foreign stick/foreign && umount media/nas stick",
+    );
+}
+
+#[test]
+fn a_long_path_costs_no_other_file() {
+    let web = SavedVolume::new("long-path", "--keep all");
+    let node = web.node();
+    let deep = vec!["n".repeat(100); 42].join("/");
+    sh(
+        &node.mount,
+        &format!("mkdir -p {deep} volumes/web/{deep}; echo 1 >short"),
+    );
+    assert!(web.save("first").contains("too long"));
+    sh(&node.mount, "rm -r n* short volumes/web/*");
+    admin(node, "backup restore --all", true);
+    assert_eq!(sh(&node.mount, "cat short volumes/web/file"), "1\nfirst");
+}
+
+#[test]
+fn no_name_controls_the_terminal() {
+    let web = SavedVolume::new("codes", "--keep all");
+    let (node, name) = (web.node(), "\x1b[2J\nOK:x");
+    std::fs::create_dir(node.path(name)).unwrap();
+    std::fs::write(node.path(name).join("f"), "1").unwrap();
+    let _ = node.cli_ok(&["volume", "create", "odd", "--path", &format!("{name}/v")]);
+    for command in ["backup now", "backup restore /", "volume ls", "df"] {
+        let text = admin(node, command, true);
+        assert!(
+            text.contains("?[2J?OK:x") && !text.contains('\x1b') && !text.contains("\nOK:x"),
+            "{text:?}"
+        );
+    }
+}
