@@ -71,7 +71,7 @@ pub struct AgedOptions {
     pub(super) neighbour: bool,
     /// Runs MariaDB instead, on Bramble with snapshots, and checks its tables. A cold file completes --fill.
     #[arg(long, requires = "seconds", conflicts_with_all = [
-        "systems", "page_bytes", "pages_per_sync", "rate", "passes", "ext4_seconds", "rest", "idle", "reads",
+        "page_bytes", "pages_per_sync", "rate", "passes", "rest", "idle", "reads",
     ])]
     pub(super) mariadb: bool,
     /// Seed of the random choices.

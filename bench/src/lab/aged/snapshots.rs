@@ -28,15 +28,16 @@ pub fn measure(rig: &Rig, fill_bytes: u64, figures: &mut Figures) -> Result<()> 
             // With little memory, the server writes its pages and reads them again all the time.
             settings: "--innodb-buffer-pool-size=32M --innodb-log-file-size=32M",
         };
-        (database, host.mount.join("volumes/db/data"))
+        (database, rig.system.mount(host).join("volumes/db/data"))
     };
     let (database, data) = on_host(0);
     if rig.nodes.is_some() {
         volume(rig, &["create", "db"])?;
     } else {
-        database
-            .host
-            .sh(&format!("mkdir -p {}/volumes/db", database.host.mount.display()))?;
+        database.host.sh(&format!(
+            "mkdir -p {}/volumes/db",
+            rig.system.mount(database.host).display()
+        ))?;
     }
     database.start(&data)?;
     // The devices' use would include the garbage of loading the tables, which goes away.
