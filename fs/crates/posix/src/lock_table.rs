@@ -295,6 +295,10 @@ impl LockTable {
         self.lock().open.of_inode(ino).any(|open| open.writes)
     }
 
+    pub(super) fn inode_of_handle(&self, handle: u64) -> Option<Ino> {
+        self.lock().open.inode_of(handle)
+    }
+
     pub(super) fn open_handle(&self, ino: Ino, handle: Option<u64>) -> Option<OpenHandle> {
         self.lock().open.get(ino, handle?).copied()
     }

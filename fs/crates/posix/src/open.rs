@@ -1,12 +1,14 @@
 //! Opening, creating and closing files.
 
 use bramble_backend::ReadSet;
+use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{
     AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, UNNAMED_FILES_LEVEL,
 };
 
 use super::free_space::ENTRY_BYTES;
 use super::lock_table::Changer;
+use super::open_handles::handle_of_request;
 use super::open_inodes::Opening;
 use super::vfs::{LOOKUP_TRIES, check_name_length, present};
 use super::{Caller, FsError, OpenCache, OpenFlags, OpenedFile, Vfs};
@@ -24,6 +26,7 @@ impl Vfs {
         flags: OpenFlags,
         execution: Option<u64>,
     ) -> Result<OpenedFile, FsError> {
+        let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
         let inode = self.still_there(&opening, ino).await?;
         // If the session ends after this, the handle is lost. An open that had to wait for a new session is
@@ -56,6 +59,7 @@ impl Vfs {
     }
 
     pub async fn open_dir(&self, ino: Ino) -> Result<OpenedFile, FsError> {
+        let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
         let inode = self.still_there(&opening, ino).await?;
         if inode.kind != FileKind::Directory {
@@ -79,6 +83,7 @@ impl Vfs {
         new: NewInode,
         flags: OpenFlags,
     ) -> Result<OpenedFile, FsError> {
+        let _earlier = self.close_unanswered();
         check_name_length(name)?;
         if name.is_empty() && self.backend.reader().feature_level()? < UNNAMED_FILES_LEVEL {
             return Err(Refusal::NotSupported.into());
@@ -175,6 +180,16 @@ impl Vfs {
         self.listings.closed(ino, handle);
         self.directory_locks.closed(handle);
         self.close(ino, handle);
+    }
+
+    /// The last daemon may have opened a handle for this request, and died before its answer. No program would ever close
+    /// that. The result keeps its inode alive for the repeat.
+    fn close_unanswered(&self) -> Option<Opening> {
+        let handle = handle_of_request(repeated_request()?);
+        let ino = self.locks.inode_of_handle(handle)?;
+        let kept = self.open.begin_open(ino);
+        self.release_dir(ino, handle);
+        Some(kept)
     }
 
     fn close(&self, ino: Ino, handle: u64) {

@@ -6,6 +6,15 @@ use std::sync::Arc;
 use bramble_backend::LossMark;
 use raftstore::meta::{Ino, SessionId};
 
+/// Handles from here on belong to a request of the kernel. Older daemons count from 1, or from the highest open handle.
+pub(super) const FIRST_REQUEST_HANDLE: u64 = 1 << 56;
+
+/// The handle that a request opens. It stays the same if the kernel repeats the request for the next daemon.
+pub(super) fn handle_of_request(request: u64) -> u64 {
+    // The gaps are for an older daemon that continues the mount.
+    FIRST_REQUEST_HANDLE + (request << 12)
+}
+
 /// An open file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenHandle {
@@ -45,6 +54,14 @@ impl OpenHandles {
 
     pub(super) fn get(&self, ino: Ino, handle: u64) -> Option<&OpenHandle> {
         self.handles.get(&(ino, handle)).map(Arc::as_ref)
+    }
+
+    /// Searches all handles.
+    pub(super) fn inode_of(&self, handle: u64) -> Option<Ino> {
+        self.handles
+            .keys()
+            .find(|(_, open)| *open == handle)
+            .map(|(ino, _)| *ino)
     }
 
     /// The handles of one inode.

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_backend::mount_log::{KeptMount, MountLog};
+use bramble_backend::mount_log::{KeptMount, MountLog, present_request};
 use bramble_backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
     KernelNotifier, LossMark, ReadSet,
@@ -25,7 +25,7 @@ use super::load::LoadMeter;
 use super::lock_directories::DirectoryLocks;
 use super::lock_table::{Changer, LockTable};
 use super::mapped_pages::MappedPages;
-use super::open_handles::OpenHandle;
+use super::open_handles::{FIRST_REQUEST_HANDLE, OpenHandle, handle_of_request};
 use super::path_walks::PathWalks;
 use super::read_ahead::ReadAhead;
 use super::removals::Removals;
@@ -196,7 +196,9 @@ impl Vfs {
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
-            self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
+            if *handle < FIRST_REQUEST_HANDLE {
+                self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
+            }
         }
         // The session can end after this daemon has continued it, and before this layer gets events.
         if let Some(session) = earlier.session {
@@ -349,7 +351,10 @@ impl Vfs {
     }
 
     pub(super) fn handle_number(&self) -> u64 {
-        self.next_handle.fetch_add(1, Ordering::Relaxed)
+        present_request().map_or_else(
+            || self.next_handle.fetch_add(1, Ordering::Relaxed),
+            handle_of_request,
+        )
     }
 
     /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].

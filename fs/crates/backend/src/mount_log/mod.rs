@@ -35,7 +35,7 @@ pub use self::kept::{EarlierAnswers, KeptMount};
 pub use self::losses::{KeptLoss, KeptLosses, LossRecord, LossSubject};
 pub use self::memory_file::Announced;
 use self::memory_file::MemoryFile;
-pub use self::origin::{for_batch, for_request, number_of};
+pub use self::origin::{for_batch, for_request, number_of, present_request, repeated_request};
 pub use self::record::{Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner};
 use self::record::{LoggedPayload, Record};
 

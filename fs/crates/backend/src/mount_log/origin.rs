@@ -63,8 +63,18 @@ pub(super) fn changing_request() -> Option<u64> {
     request.ok().flatten()
 }
 
+#[must_use]
+pub fn present_request() -> Option<u64> {
+    let request = ORIGIN.try_with(|origin| match origin {
+        Origin::Request { number, .. } => Some(*number),
+        Origin::Batch => None,
+    });
+    request.ok().flatten()
+}
+
 /// The number of the present request, if the kernel repeats it for this daemon.
-pub(super) fn repeated_request() -> Option<u64> {
+#[must_use]
+pub fn repeated_request() -> Option<u64> {
     let request = ORIGIN.try_with(|origin| match origin {
         Origin::Request {
             number,

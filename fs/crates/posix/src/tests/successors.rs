@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use bramble_backend::mount_log::{EarlierLog, MountLog};
+use bramble_backend::mount_log::{EarlierLog, MountLog, for_request};
 use bramble_backend::{Backend, BackendError, Propose as _, QuorumTimeout};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use raftstore::clock::{Clock as _, SystemClock};
@@ -521,5 +521,22 @@ fn a_failed_chunk_store_loses_only_its_own_bytes_if_no_daemon_follows() {
         node.inner.set_failure(None);
         write(vfs, files[1], 0, b"bytes").await;
         vfs.sync(files[1], None).await.unwrap();
+    });
+}
+
+#[test]
+fn an_open_that_the_kernel_repeats_leaves_no_second_handle() {
+    const REPEATED: u64 = 1 << 63;
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let ino = node.run(async |vfs| file(vfs, "f").await);
+    node.run(async |vfs| for_request(8, vfs.open(ino, READ)).await.0.unwrap());
+    node.crash();
+    node.run(async |vfs| {
+        let opened = for_request(8 | REPEATED, vfs.open(ino, READ)).await.0.unwrap();
+        assert_eq!(vfs.open_inodes().list(), [ino]);
+        vfs.release(ino, opened.handle).await.unwrap();
+        assert_eq!(vfs.open_inodes().count(), 0);
     });
 }
