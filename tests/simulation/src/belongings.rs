@@ -10,6 +10,7 @@ use rustix::fs::{AtFlags, OFlags};
 
 use crate::cluster::{JOIN_TIME_MAX, must_work, wait_for};
 use crate::injector::pick;
+use crate::leftovers::FREEING_TIME_MAX;
 use crate::node::Node;
 use crate::progress::{self, write_synced};
 use crate::{admin, os};
@@ -160,7 +161,7 @@ impl Belonging {
                 );
                 remove("link");
                 wait_for(
-                    JOIN_TIME_MAX,
+                    FREEING_TIME_MAX,
                     "invariant 14: an empty volume uses its quota",
                     || progress::free_bytes(node, &self.dir()) > QUOTA_BYTES - PIECE_BYTES,
                 );

@@ -144,6 +144,10 @@ impl Merger {
         budget: &Budget,
         terms: MoveTerms,
     ) -> Result<MovedData, RelocationError> {
+        if terms.needs_all_homes && !self.replicator.silent.list().is_empty() {
+            // A stand-in would get a chunk that no file may use.
+            return Err(RelocationError::MissingCopy);
+        }
         let bytes: usize = survivors.iter().map(|survivor| survivor.range.len()).sum();
         budget
             .take(((bytes as u64).max(CHUNK_COST_BYTES) as f64 * terms.cost_factor) as u64)

@@ -136,7 +136,8 @@ impl Volumes {
         }
         self.submit_without_result(VolumeOp::DropCopy { copy }).await?;
         let [bytes, free] = [bytes, free_bytes].map(human_bytes);
-        Err(VolumeError::BadOption(format!("the files would reserve {bytes} more for their allocated ranges, and only {free} are free: make room first")).into())
+        let what = format!("the files would reserve {bytes} more, and only {free} are free: make room first");
+        Err(VolumeError::BadOption(what).into())
     }
 
     async fn copy_in_steps(&self, source: TreeSource) -> Result<TreeSource, VolumesError> {

@@ -190,7 +190,10 @@ impl BackupWorker<'_> {
         let mut survey = TreeSurvey::of(&top, &skipped)?;
         if let Some(path) = survey.long_paths.first() {
             let start: String = printable(path).chars().take(SHOWN_PATH_CHARS_MAX).collect();
-            self.omission.set(Some(format!("Paths of more than {PATH_BYTES_MAX} bytes are too long for restic, and are NOT saved. Shorten them. One begins with {start}")));
+            self.omission.set(Some(format!(
+                "Paths of more than {PATH_BYTES_MAX} bytes are too long for restic, and are NOT saved. Shorten them. \
+                 One begins with {start}"
+            )));
         }
         // After a failed trial, the last backup is no base for the next one.
         let is_doubted = overview

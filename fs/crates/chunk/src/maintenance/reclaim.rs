@@ -162,7 +162,11 @@ impl Maintainer {
                 Fate::Live if !homes.is_here(id)? => {
                     foreign.entry(homes.of(id)?.to_vec()).or_default().push(id);
                 }
-                Fate::Undecided => garbage.has_undecided_foreign |= !homes.is_here(id)?,
+                Fate::Undecided => {
+                    // If it has arrived before this daemon started, nothing else would check it for an hour.
+                    self.watcher.recount(id);
+                    garbage.has_undecided_foreign |= !homes.is_here(id)?;
+                }
                 Fate::Live => {}
             }
         }

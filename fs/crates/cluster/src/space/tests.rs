@@ -154,7 +154,8 @@ fn a_node_that_has_the_garbage_cleans() {
 
 fn any_model() -> impl Strategy<Value = SpaceModel> {
     let mib = || prop_oneof![Just(0_u64), 0..50_u64, 0..200_000_u64];
-    let any_device = || prop_oneof![1 => Just(Absent), 6 => (mib(), mib(), mib()).prop_map(|(live, spare, garbage)| sized(live + spare + garbage, spare, garbage))];
+    let known = |(live, spare, garbage): (u64, u64, u64)| sized(live + spare + garbage, spare, garbage);
+    let any_device = || prop_oneof![1 => Just(Absent), 6 => (mib(), mib(), mib()).prop_map(known)];
     (
         prop::collection::vec(any_device(), 1..8),
         prop::collection::vec(any_device(), 0..3),

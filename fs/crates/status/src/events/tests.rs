@@ -326,7 +326,7 @@ fn a_rare_event_survives_a_flood_and_its_node() {
     for part in [
         "cannot reach pi-2 and pi-3 now",
         "pi-3 repaired 1 damaged chunk.",
-        "created the volume v99",
+        "created? the volume v99",
         "35 more",
     ] {
         assert!(text.contains(part), "{text}");
