@@ -35,7 +35,7 @@ impl Vfs {
     /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.
     /// Fails each time, because several processes may close the same open file, and most ignore the error.
     pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        // Logs and lock files never get an fsync, so an earlier loss would fail their close for ever.
+        // Only fsync clears a loss. Programs seldom sync logs and lock files, so close ignores earlier losses.
         let open = self.locks.open_handle(ino, handle);
         let since = open.map_or_else(
             || self.mark_for_open(ino),
