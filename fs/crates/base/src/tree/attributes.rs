@@ -13,7 +13,7 @@ use super::path_of;
 
 /// Linux's limit for one value, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
-/// The extended attributes of a file, with its ACLs .
+/// The extended attributes of a file, with its ACLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct XattrSet(pub BTreeMap<Vec<u8>, Vec<u8>>);
 
