@@ -135,6 +135,9 @@ pub struct UncommittedInodesRequest {}
 pub struct UncommittedInodesResponse {
     #[prost(uint64, repeated, tag = "1")]
     pub inodes: ::prost::alloc::vec::Vec<u64>,
+    /// Those of them that no program has open for writing.
+    #[prost(uint64, repeated, tag = "2")]
+    pub closed: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UnfinishedFilesRequest {
@@ -680,7 +683,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -710,6 +713,9 @@ pub mod volume_request {
         TopDirectories(super::TopDirectoryList),
         #[prost(message, tag = "11")]
         PathClaims(super::PathClaimList),
+        /// Whether the root's listing leaves .snapshots out.
+        #[prost(bool, tag = "12")]
+        HideSnapshots(bool),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -78,6 +78,13 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             };
             show(&store, Action::Restore(request))
         }
+        VolumeCommand::Snapdir { store, listing } => {
+            run(
+                &store,
+                Action::HideSnapshots(listing.eq_ignore_ascii_case("hidden")),
+            )?;
+            Ok(())
+        }
         VolumeCommand::Quota {
             store,
             directory: path,

@@ -95,6 +95,16 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Choose whether the mount's top directory lists .snapshots, on all nodes.
+    ///
+    /// While it is hidden, programs such as rsync, du and find stay out of the snapshots. Paths into .snapshots always work.
+    Snapdir {
+        #[command(flatten)]
+        store: StoreArg,
+        /// New clusters begin with `hidden`.
+        #[arg(value_parser = ["hidden", "visible"], ignore_case = true)]
+        listing: String,
+    },
     /// Limit the size of a directory that is not a volume, with everything below it.
     ///
     /// Give --size, --inodes or both. The directory has no other limits afterwards.

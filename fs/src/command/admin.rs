@@ -54,6 +54,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         Action::Remove(_)
         | Action::List(_)
         | Action::Set(_)
+        | Action::HideSnapshots(_)
         | Action::Snapshot(_)
         | Action::CheckUnused(_) => TIMEOUT,
     }

@@ -19,14 +19,20 @@ pub enum Event {
         /// The session that made the change.
         by: SessionId,
     },
+    /// A call has set a file's mtime to the present time, as `touch` does. [`Event::Attr`] follows.
+    Touched {
+        ino: Ino,
+        /// The session that made the change.
+        by: SessionId,
+    },
     /// A name was added or removed, or refers to another inode. A rename removes the old name directly before it adds
-    /// the new one.
+    /// the new one. A tree that is removed as a whole has this event only for its top directory.
     Entry {
         parent: Ino,
         name: Bytes,
         entry: Dirent,
         is_removed: bool,
-        /// The session that made the change.
+        /// The session whose kernel made the call. [`SessionId::SYSTEM`] for a volume command.
         by: SessionId,
     },
     /// A lock was released. Nodes that wait for a lock on this inode can try again.
@@ -64,4 +70,7 @@ pub enum Event {
 pub trait Observer: Send + Sync + 'static {
     /// `index` is that of the last log entry that caused these events.
     fn applied(&self, index: u64, events: &[Event]);
+
+    /// Readers are about to see these changes. [`Observer::applied`] follows, unless the store fails.
+    fn applying(&self, _events: &[Event]) {}
 }

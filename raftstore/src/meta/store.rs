@@ -298,6 +298,9 @@ impl MetaStore {
             }
         }
         let index = next.index();
+        for observer in self.observers.read().iter() {
+            observer.applying(&events);
+        }
         self.write(&**engine, txn, next, unfit)?;
         self.announce(index, &events);
         Ok(())

@@ -51,7 +51,7 @@ impl OpenFiles for LocalOpenFiles {
         self.0.unfinished_among(inodes)
     }
 
-    fn uncommitted(&self) -> Vec<Ino> {
+    fn uncommitted(&self) -> Vec<(Ino, bool)> {
         self.0.uncommitted_inodes()
     }
 }

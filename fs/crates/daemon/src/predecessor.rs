@@ -122,7 +122,7 @@ impl OpenFiles for EarlierOpenFiles {
         inodes.to_vec()
     }
 
-    fn uncommitted(&self) -> Vec<Ino> {
+    fn uncommitted(&self) -> Vec<(Ino, bool)> {
         Vec::new()
     }
 }

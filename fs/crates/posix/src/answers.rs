@@ -8,6 +8,7 @@ use raftstore::meta::{FileKind, Ino, Inode, Refusal};
 
 use super::path_walks::{AnsweredLookup, LookupOutcome};
 use super::vfs::FoundName;
+use super::watches::parked_directory;
 use super::{DirEntry, FsError, Vfs};
 
 /// For this time after a refused lookup, the kernel may not cache attributes of directories.
@@ -48,6 +49,12 @@ impl Vfs {
         };
         let stamp = self.stamp();
         let Some(FoundName { inode, is_new }) = self.find_name(parent, &name).await? else {
+            // A path walk can have found the directory just before it was parked. "Missing" would drop its mounts.
+            if let Some(parked) =
+                parked_directory(&self.backend.reader(), &name)?.filter(|parked| parked.parent == parent)
+            {
+                return Ok((Some(self.getattr(parked.ino).await?), CachePermit::none()));
+            }
             note(LookupOutcome::Missing);
             return Ok((
                 None,
@@ -163,7 +170,10 @@ impl Vfs {
 
     fn permit_for(&self, inode: &Inode, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
         let may_cache = match inode.kind {
-            FileKind::Directory => self.clock.monotonic() >= *self.uncached_until.lock(),
+            FileKind::Directory => {
+                self.replay.note_named(inode.ino, &answer);
+                self.clock.monotonic() >= *self.uncached_until.lock()
+            }
             // The kernel does not notice when a write clears setuid or setgid.
             _ => inode.mode & 0o6000 == 0,
         };

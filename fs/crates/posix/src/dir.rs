@@ -59,9 +59,13 @@ impl Vfs {
             }
         }
         let after = cookie.max(FIRST_COOKIE - 1);
-        let room = entries_max.saturating_sub(entries.len()).max(1);
-        let items = reader.list(ino, after, room)?.into_iter();
+        let len_max = entries_max.max(entries.len() + 1);
+        // One more, because a page with only the hidden name would end the listing.
+        let items = reader.list(ino, after, len_max - entries.len() + 1)?.into_iter();
         for item in items.take_while(|item| item.entry.cookie < end) {
+            if entries.len() == len_max || reader.is_hidden(ino, &item.name)? {
+                continue;
+            }
             self.backend.note_entry(ino, item.entry);
             entries.push(DirEntry {
                 name: item.name,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
 use raftstore::clock::Timestamp;
-use raftstore::meta::{Ino, Inode};
+use raftstore::meta::{Ino, Inode, ROOT_INO};
 
 use super::OpenCache;
 
@@ -75,7 +75,8 @@ impl Listings {
         if handles_of(directory.ino) > 1 {
             return OpenCache::Bypass;
         }
-        if directory.size > CACHED_ENTRIES_MAX {
+        // A setting changes the root's listing without a new version.
+        if directory.size > CACHED_ENTRIES_MAX || directory.ino == ROOT_INO {
             table.directories.remove(&directory.ino);
             return OpenCache::Bypass;
         }

@@ -171,9 +171,11 @@ impl Vfs {
         unfinished
     }
 
+    /// With each inode comes whether a program has it open for writing.
     #[must_use]
-    pub fn uncommitted_inodes(&self) -> Vec<Ino> {
-        self.backend.uncommitted_inodes().into_iter().collect()
+    pub fn uncommitted_inodes(&self) -> Vec<(Ino, bool)> {
+        let inodes = self.backend.uncommitted_inodes().into_iter();
+        inodes.map(|ino| (ino, self.locks.is_written(ino))).collect()
     }
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {

@@ -234,7 +234,20 @@ impl Vfs {
 
     /// For a name that was made without a call of the kernel, which may still know it as missing.
     pub async fn show_new_name(&self, directory: Ino, name: &[u8]) {
-        let entry = KernelEntry::Name(directory, Bytes::copy_from_slice(name));
+        let name = Bytes::copy_from_slice(name);
+        if let (Some(changes), Ok(Some(entry))) = (
+            self.remote_changes(),
+            self.backend.reader().lookup(directory, &name),
+        ) {
+            changes.changed_here(&[Event::Entry {
+                parent: directory,
+                name: name.clone(),
+                entry,
+                is_removed: false,
+                by: SessionId::SYSTEM,
+            }]);
+        }
+        let entry = KernelEntry::Name(directory, name);
         if tokio::time::timeout(SHOW_NAME_TIMEOUT, self.forget(vec![entry])).await != Ok(true) {
             tracing::debug!("the kernel may not see a new name at once");
         }
@@ -480,6 +493,9 @@ impl Observer for Vfs {
 #[async_trait]
 impl KernelCache for Vfs {
     fn changed_here(&self, events: &[Event]) {
+        if let Some(changes) = self.remote_changes() {
+            changes.changed_here(events);
+        }
         for event in events {
             match event {
                 Event::LockFreed { ino } => self.locks.wake(*ino),

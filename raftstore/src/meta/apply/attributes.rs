@@ -2,7 +2,7 @@
 
 use crate::clock::Timestamp;
 use crate::meta::types::*;
-use crate::meta::{AttrChange, Refusal, Reply, SetTime};
+use crate::meta::{AttrChange, Event, Refusal, Reply, SetTime};
 
 use super::step::{Fail, Step, check_time};
 use super::xattr;
@@ -48,6 +48,10 @@ pub(super) fn set(step: &mut Step<'_, '_>, ino: Ino, change: &AttrChange) -> Res
     {
         let time = resolve(step, mtime)?;
         step.edit(ino)?.mtime = time;
+        if mtime == SetTime::Now && inode.kind == FileKind::Regular {
+            let by = step.context.session;
+            step.events.push(Event::Touched { ino, by });
+        }
     }
     Ok(Reply::Inode(step.inode(ino)?))
 }

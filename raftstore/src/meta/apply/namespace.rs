@@ -64,19 +64,23 @@ impl Step<'_, '_> {
         Ok(())
     }
 
+    pub(super) fn report_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent, is_removed: bool) {
+        self.events.push(Event::Entry {
+            parent,
+            name: name.clone(),
+            entry,
+            is_removed,
+            by: self.context.session,
+        });
+    }
+
     fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         self.put_entry_rows(parent, name, entry)?;
         self.adopt_if_needed(parent, entry.ino)?;
         if let Some(key) = self.foreign_name_key(parent, entry)? {
             self.txn.put(key.into(), value::encode(&())?);
         }
-        self.events.push(Event::Entry {
-            parent,
-            name: name.clone(),
-            entry,
-            is_removed: false,
-            by: self.context.session,
-        });
+        self.report_entry(parent, name, entry, false);
         self.contents_changed(parent)
     }
 
@@ -127,13 +131,7 @@ impl Step<'_, '_> {
         let directory = self.edit(parent)?;
         directory.size = directory.size.saturating_sub(1);
         self.charge_name(parent, name, entry.cookie, -1)?;
-        self.events.push(Event::Entry {
-            parent,
-            name: name.clone(),
-            entry,
-            is_removed: true,
-            by: self.context.session,
-        });
+        self.report_entry(parent, name, entry, true);
         self.contents_changed(parent)
     }
 

@@ -4,7 +4,7 @@
 use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::{
-    NO_PROJECT, PRUNE_ENTRIES_MAX, Project, ProjectKind, ProjectLimits, Reply, keys, tables, value,
+    Event, NO_PROJECT, PRUNE_ENTRIES_MAX, Project, ProjectKind, ProjectLimits, Reply, keys, tables, value,
     volume_tables,
 };
 
@@ -80,6 +80,8 @@ pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, 
             step.drop_directory(directory)?;
         }
     }
+    // Watchers would apply these removals to the tree that has the old one's path by now.
+    step.events.retain(|event| !matches!(event, Event::Entry { .. }));
     if step.context.level >= BOUNDED_WALKS_LEVEL {
         let key = keys::counter(keys::Counter::PrunePosition).into();
         match volume_tables::doomed(step.txn, position.0.saturating_sub(1), 1)?.first() {

@@ -183,6 +183,9 @@ fn exchange(
     if moved.kind != FileKind::Directory {
         check_room_for(step, found, to.0, from.0)?;
     }
+    // Watchers must see each inode leave its name.
+    step.report_entry(from.0, from.1, moved, true);
+    step.report_entry(to.0, to.1, found, true);
     step.replace_entry(from.0, from.1, moved, found)?;
     step.replace_entry(to.0, to.1, found, moved)?;
     move_directory(step, moved, from.0, to.0)?;

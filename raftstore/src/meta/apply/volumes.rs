@@ -15,6 +15,17 @@ use super::step::{Fail, Step, malformed};
 use super::{adoption, copies, prune, row_charges, snapshots, sweeps, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
+    let reply = run_volume_op(step, op)?;
+    // No kernel has seen these changes, so watchers on the proposing node need them too.
+    for event in &mut step.events {
+        if let Event::Entry { by, .. } = event {
+            *by = SessionId::SYSTEM;
+        }
+    }
+    Ok(reply)
+}
+
+fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
         VolumeOp::Create {
             name,
@@ -414,6 +425,7 @@ fn restore(step: &mut Step<'_, '_>, name: &str, source: &TreeSource, force: bool
     let (root, project) = step.copy_of(source, parent, volume.options.limits)?;
     step.set_root(project, root)?;
     let new = Dirent { ino: root, ..old };
+    step.report_entry(parent, &volume.entry, old, true);
     step.replace_entry(parent, &volume.entry, old, new)?;
     step.doom(old.ino)?;
     volume.root = root;

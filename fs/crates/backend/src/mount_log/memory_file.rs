@@ -29,16 +29,17 @@ const SPARE_BYTES: usize = 2 << 20;
 const VALIDITY_FIELD: usize = 8;
 /// Header field: the run that may trust [`VALIDITY_FIELD`]. Older programs count their runs, but set neither field.
 const VALIDITY_RUN_FIELD: usize = 9;
-/// This header field and the next one: [`Announced`].
+/// This header field and the next two: [`Announced`].
 const ANNOUNCED_FIELD: usize = 10;
 
 /// How far the watchers on this node know the changes of other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announced {
-    /// 0 while a file waits for its writer's close.
     pub log_index: u64,
     /// The ctime of one of the last changes.
     pub time_s: i64,
+    /// A file still waits for an event, such as that of its writer's close.
+    pub owes_events: bool,
 }
 
 pub(super) struct MemoryFile {
@@ -258,10 +259,16 @@ impl MemoryFile {
     pub(super) fn announced(&self) -> Option<Announced> {
         let log_index = self.read_header(ANNOUNCED_FIELD).ok()?;
         let time_s = self.read_header(ANNOUNCED_FIELD + 1).ok()?.cast_signed();
-        (time_s != 0).then_some(Announced { log_index, time_s })
+        let owes_events = self.read_header(ANNOUNCED_FIELD + 2).ok()? != 0;
+        (time_s != 0).then_some(Announced {
+            log_index,
+            time_s,
+            owes_events,
+        })
     }
 
     pub(super) fn set_announced(&mut self, announced: Announced) -> io::Result<()> {
+        self.write_header(ANNOUNCED_FIELD + 2, announced.owes_events.into())?;
         self.write_header(ANNOUNCED_FIELD, announced.log_index)?;
         self.write_header(ANNOUNCED_FIELD + 1, announced.time_s.cast_unsigned())
     }

@@ -45,7 +45,8 @@ pub trait OpenFiles: Send + Sync + 'static {
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
     /// The inodes with changes that this node could commit.
-    fn uncommitted(&self) -> Vec<Ino>;
+    /// With each comes whether a program has it open for writing.
+    fn uncommitted(&self) -> Vec<(Ino, bool)>;
 }
 
 pub struct MetaService {
@@ -200,7 +201,14 @@ impl Meta for MetaService {
         let _ = tokio::time::timeout(UNCOMMITTED_WAIT, found).await;
         // With more changes, this node commits without being asked.
         inodes.truncate(OPEN_INODES_MAX);
-        Ok(Response::new(UncommittedInodesResponse { inodes }))
+        Ok(Response::new(UncommittedInodesResponse {
+            closed: inodes
+                .iter()
+                .filter(|(_, is_open)| !is_open)
+                .map(|(ino, _)| *ino)
+                .collect(),
+            inodes: inodes.iter().map(|(ino, _)| *ino).collect(),
+        }))
     }
 
     async fn unfinished_files(

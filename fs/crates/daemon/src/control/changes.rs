@@ -34,6 +34,8 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
             options(&request.options)?,
             request.name
         ),
+        Action::HideSnapshots(true) => "hid the directory .snapshots".into(),
+        Action::HideSnapshots(false) => "made the directory .snapshots visible".into(),
         Action::Quota(request) => format!(
             "set {} for a directory",
             options(&request.options).unwrap_or_else(|| "no limit".into())

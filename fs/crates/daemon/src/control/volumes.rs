@@ -91,6 +91,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::TopDirectories(request) => {
             json(&volumes.top_directories(request.complete).await.map_err(refused)?)
         }
+        Action::HideSnapshots(is_hidden) => json(&volumes.hide_snapshots(is_hidden).await.map_err(refused)?),
         Action::Quota(request) => quota(volumes, request).await,
         Action::PathClaims(request) => json(&volumes.path_claims(&request.path).await.map_err(refused)?),
         Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),

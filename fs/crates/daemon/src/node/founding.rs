@@ -7,7 +7,9 @@ use bramble_cluster::former_members::FormerMembers;
 use bramble_data_dir::layout::{Store, Takeover};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply};
+use raftstore::meta::{
+    ClusterInfo, HIDDEN_SNAPSHOTS_RECORD, Op, REPLICAS_DEFAULT, Reply, SHARED_RECORDS_LEVEL, SharedRecord,
+};
 use raftstore::raft::Member;
 
 use super::parts::NodeParts;
@@ -75,6 +77,20 @@ pub(crate) async fn found_cluster(
         .propose_system(Op::SetFeatureLevel { level })
         .await
         .map_err(|error| failed(&error))?;
+    if level >= SHARED_RECORDS_LEVEL {
+        let op = Op::SetRecord {
+            name: HIDDEN_SNAPSHOTS_RECORD.into(),
+            record: SharedRecord {
+                version: 1,
+                value: "true".into(),
+            },
+        };
+        shared
+            .leadership
+            .propose_system(op)
+            .await
+            .map_err(|error| failed(&error))?;
+    }
     if let Some(token) = &store.identity.first_token {
         let op = Op::AddToken {
             hash: token.hash,

@@ -66,7 +66,7 @@ impl OpenFilesSlot {
         *self.0.lock() = Some(files);
     }
 
-    fn ask(&self, question: impl FnOnce(&dyn OpenFiles) -> Vec<Ino>) -> Vec<Ino> {
+    fn ask<T>(&self, question: impl FnOnce(&dyn OpenFiles) -> Vec<T>) -> Vec<T> {
         let files = self.0.lock().clone();
         files.map(|files| question(&*files)).unwrap_or_default()
     }
@@ -85,7 +85,7 @@ impl OpenFiles for OpenFilesSlot {
         self.ask(|files| files.unfinished_of(inodes))
     }
 
-    fn uncommitted(&self) -> Vec<Ino> {
+    fn uncommitted(&self) -> Vec<(Ino, bool)> {
         self.ask(OpenFiles::uncommitted)
     }
 }

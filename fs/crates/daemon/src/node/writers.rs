@@ -1,5 +1,6 @@
 //! Asks other nodes about their writes, for the watchers on this node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +35,21 @@ impl PeerWriters {
 
 #[async_trait]
 impl RemoteWriters for PeerWriters {
-    async fn uncommitted(&self, node: NodeId) -> Option<Vec<Ino>> {
+    async fn uncommitted(&self, node: NodeId) -> Option<Vec<(Ino, bool)>> {
         let mut client = self.client(node)?;
         let answer = timeout(
             UNCOMMITTED_WAIT + ANSWER_TIMEOUT,
             client.uncommitted_inodes(UncommittedInodesRequest {}),
         );
-        Some(answer.await.ok()?.ok()?.into_inner().inodes)
+        let answer = answer.await.ok()?.ok()?.into_inner();
+        let closed = BTreeSet::from_iter(answer.closed);
+        Some(
+            answer
+                .inodes
+                .iter()
+                .map(|ino| (*ino, !closed.contains(ino)))
+                .collect(),
+        )
     }
 
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>> {

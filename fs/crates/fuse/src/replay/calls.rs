@@ -2,10 +2,11 @@
 
 use std::ffi::CStr;
 use std::io::{self, Read as _, Write as _};
-use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use bramble_base::tree::path_of;
 use bramble_posix::watches::{EntryPath, Replay, SCRATCH_NAME};
 use nix::poll::{PollFd, PollFlags, poll};
 use raftstore::meta::{Ino, ROOT_INO};
@@ -212,10 +213,6 @@ fn reach(ino: Ino) -> Result<OwnedFd> {
 
 fn open_name(directory: &OwnedFd, name: &[u8]) -> Result<OwnedFd> {
     fs::openat(directory, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())
-}
-
-fn path_of(file: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 #[expect(unsafe_code, reason = "neither rustix nor nix has this call")]

@@ -44,11 +44,15 @@ impl MountHost for ThisMachine {
         )
     }
 
-    fn is_anchor(&mut self, name: &[u8]) -> bool {
-        self.programs.is_anchor(name)
+    fn mounted_paths(&mut self) -> Option<Vec<String>> {
+        self.programs.mounted_paths()
     }
 
     fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
+        // A lookup can move a directory, and so change the paths of its mounts.
+        if matches!(replay, Replay::Revalidate(_)) {
+            self.programs.forget_mounts();
+        }
         self.process.call(replay)
     }
 }

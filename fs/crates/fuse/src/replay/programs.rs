@@ -15,8 +15,8 @@ use rustix::fs::{major, minor};
 
 /// Further watches get no events from other nodes.
 const WATCHES_MAX: usize = 262_144;
-/// A burst of events shares one search for anchors.
-const ANCHORS_AGE_MAX: Duration = Duration::from_millis(20);
+/// A burst of events shares one search for mounts.
+const MOUNTS_AGE_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct ProcessWatches {
@@ -28,8 +28,8 @@ struct ProcessWatches {
 pub(super) struct Programs {
     device: u64,
     processes: BTreeMap<i32, ProcessWatches>,
-    anchors: BTreeSet<String>,
-    anchors_until: Duration,
+    mounts: Vec<String>,
+    mounts_until: Duration,
 }
 
 /// `None` if /proc is not mounted.
@@ -44,8 +44,8 @@ impl Programs {
         Self {
             device,
             processes: BTreeMap::new(),
-            anchors: BTreeSet::new(),
-            anchors_until: Duration::ZERO,
+            mounts: Vec::new(),
+            mounts_until: Duration::ZERO,
         }
     }
 
@@ -100,36 +100,23 @@ impl Programs {
         Ok(watches)
     }
 
-    pub(super) fn is_anchor(&mut self, name: &[u8]) -> bool {
-        if SystemClock.monotonic() > self.anchors_until {
-            let Some(processes) = process_ids() else {
-                return true;
-            };
-            self.anchors = self.find_anchors(processes);
-            self.anchors_until = SystemClock.monotonic() + ANCHORS_AGE_MAX;
+    pub(super) fn mounted_paths(&mut self) -> Option<Vec<String>> {
+        if SystemClock.monotonic() > self.mounts_until {
+            self.mounts = self.find_mounts(process_ids()?);
+            self.mounts_until = SystemClock.monotonic() + MOUNTS_AGE_MAX;
         }
-        self.anchors.contains(&*String::from_utf8_lossy(name))
+        Some(self.mounts.clone())
     }
 
-    fn find_anchors(&self, processes: impl Iterator<Item = i32>) -> BTreeSet<String> {
+    pub(super) fn forget_mounts(&mut self) {
+        self.mounts_until = Duration::ZERO;
+    }
+
+    fn find_mounts(&self, processes: impl Iterator<Item = i32>) -> Vec<String> {
         let device = format!("{}:{}", major(self.device), minor(self.device));
         let (mut paths, mut views) = (Vec::new(), BTreeSet::new());
         for id in processes {
-            let link = |name| {
-                Some(
-                    fs::read_link(format!("/proc/{id}/{name}"))
-                        .ok()?
-                        .to_string_lossy()
-                        .into_owned(),
-                )
-            };
-            // A thread of the kernel has no program.
-            let Some(program) = link("exe") else {
-                continue;
-            };
-            let root = link("root");
-            paths.extend([Some(program), link("cwd"), root.clone()].into_iter().flatten());
-            let view = (link("ns/mnt"), root);
+            let view = ["ns/mnt", "root"].map(|name| fs::read_link(format!("/proc/{id}/{name}")).ok());
             if !views.contains(&view)
                 && let Ok(table) = mount_table::read(Path::new(&format!("/proc/{id}/mountinfo")))
             {
@@ -138,10 +125,6 @@ impl Programs {
             }
         }
         paths
-            .iter()
-            .flat_map(|path| path.split('/'))
-            .map(str::to_owned)
-            .collect()
     }
 }
 
@@ -150,12 +133,13 @@ fn mounted_paths(table: &str, device: &str) -> Vec<String> {
     let own: Vec<_> = mount_table::entries(table)
         .filter(|mount| mount.device == device)
         .collect();
-    let below =
-        mount_table::entries(table).filter(|mount| own.iter().any(|parent| parent.id == mount.parent_id));
-    below
-        .map(|mount| mount.point())
-        .chain(own.iter().map(|mount| mount.root()))
-        .collect()
+    let below = mount_table::entries(table).filter_map(|mount| {
+        let parent = own.iter().find(|parent| parent.id == mount.parent_id)?;
+        let point = mount.point();
+        let inside = Path::new(&point).strip_prefix(parent.point()).ok()?;
+        Some(Path::new(&parent.root()).join(inside).display().to_string())
+    });
+    below.chain(own.iter().map(|mount| mount.root())).collect()
 }
 
 fn processor_time(process: i32) -> Option<Duration> {
@@ -189,9 +173,12 @@ mod tests {
     }
 
     #[test]
-    fn bound_directories_and_mount_points_are_anchors() {
+    fn mounts_have_their_paths_within_the_filesystem() {
         let table = "1 0 8:1 / / rw - ext4 sda rw\n2 1 0:42 /volumes/web /www rw - fuse.bramble bramble rw\n\
                      3 2 0:50 / /www/cache rw - tmpfs none rw\n4 1 0:51 / /tmp rw - tmpfs none rw\n";
-        assert_eq!(mounted_paths(table, "0:42"), ["/www/cache", "/volumes/web"]);
+        assert_eq!(
+            mounted_paths(table, "0:42"),
+            ["/volumes/web/cache", "/volumes/web"]
+        );
     }
 }

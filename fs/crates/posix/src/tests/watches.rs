@@ -30,8 +30,8 @@ impl MountHost for Arc<FakeKernel> {
         (Some([(ROOT_INO, libc::IN_ALL_EVENTS)].into()), Duration::ZERO)
     }
 
-    fn is_anchor(&mut self, name: &[u8]) -> bool {
-        name == b"mounted"
+    fn mounted_paths(&mut self) -> Option<Vec<String>> {
+        Some(vec!["/mounted".into(), "/other/data".into()])
     }
 
     fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
@@ -55,7 +55,7 @@ struct OneWriter(Arc<Vfs>);
 
 #[async_trait::async_trait]
 impl RemoteWriters for OneWriter {
-    async fn uncommitted(&self, _node: NodeId) -> Option<Vec<Ino>> {
+    async fn uncommitted(&self, _node: NodeId) -> Option<Vec<(Ino, bool)>> {
         None
     }
 
@@ -105,9 +105,15 @@ async fn a_watcher_gets_the_nearest_safe_events() {
     file(&here, "whole").await;
     assert_eq!(events().await, "");
 
-    let mounted = directory(&writer, "mounted").await;
-    kernel.inodes.lock().insert(mounted);
-    assert_eq!(events().await, "attrib mounted");
+    directory(&here, "other").await;
+    for (name, expected) in [
+        ("mounted", "modify mounted, attrib mounted, close mounted"),
+        ("data", "create data, close data"),
+    ] {
+        let ino = file(&writer, name).await;
+        kernel.inodes.lock().insert(ino);
+        assert_eq!(events().await, expected);
+    }
 
     changes.applied(0, &[Event::Reset]);
     assert_eq!(events().await.matches(" whole").count(), 4);

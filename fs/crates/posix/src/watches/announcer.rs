@@ -6,14 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bramble_backend::mount_log::{Announced, MountLog};
-use libc::{IN_ATTRIB, IN_CLOSE_WRITE, IN_MODIFY};
+use libc::{IN_ATTRIB, IN_CLOSE_WRITE, IN_CREATE, IN_MODIFY, IN_MOVED_TO};
 use raftstore::kv::KvError;
-use raftstore::meta::{DirItem, FileKind, Ino, REPLAYS_LEVEL, SessionId};
+use raftstore::meta::{DirItem, Dirent, FileKind, Ino, REPLAYS_LEVEL, SessionId};
 use tokio::runtime::Handle;
 
 use super::changes::{CHANGES_MAX, ChangeKind, CommittedChange, NameChange};
 use super::events::EventMaker;
 use super::index::next_items;
+use super::logs::GrowingLogs;
+use super::new_directories::NewDirectories;
+use super::replay::PHANTOM_FILE;
 use super::scan_schedule::ScanSchedule;
 use super::writers::WriterQuestions;
 use super::{EntryPath, MountHost, RemoteChanges, RemoteWriters, Replay};
@@ -48,6 +51,8 @@ pub struct Announcer {
     /// `None` if watchers get no events. The announcer then only evicts.
     writers: Option<WriterQuestions>,
     schedule: ScanSchedule,
+    new_directories: NewDirectories,
+    logs: GrowingLogs,
     owed: BTreeMap<Ino, OwedEvents>,
     announced: Announced,
     paused_until: Duration,
@@ -67,8 +72,10 @@ impl Announcer {
         let announced = earlier.unwrap_or(Announced {
             log_index: queue.last_index,
             time_s: vfs.clock.wall().sec,
+            owes_events: false,
         });
-        queue.has_gap = earlier.is_some() && (queue.has_gap || announced.log_index < queue.start_index);
+        queue.has_gap = earlier.is_some()
+            && (queue.has_gap || announced.owes_events || announced.log_index < queue.start_index);
         queue
             .changes
             .retain(|change| change.log_index > announced.log_index);
@@ -76,8 +83,10 @@ impl Announcer {
         log.set_announced(announced);
         Self {
             writers: writers.map(|writers| WriterQuestions::new(Arc::clone(&vfs), writers, runtime.clone())),
-            maker: EventMaker::new(Arc::clone(&vfs), runtime, host),
+            maker: EventMaker::new(Arc::clone(&vfs), Arc::clone(&changes), runtime, host),
             schedule: ScanSchedule::new(vfs.clock.monotonic()),
+            new_directories: NewDirectories::default(),
+            logs: GrowingLogs::default(),
             owed: BTreeMap::new(),
             paused_until: Duration::ZERO,
             vfs,
@@ -95,9 +104,10 @@ impl Announcer {
                 self.changes.lock().has_gap = true;
             }
             let is_idle = self.owed.is_empty() && self.schedule.is_current(self.vfs.clock.monotonic(), false);
-            if self
-                .changes
-                .wait(if is_idle { IDLE_INTERVAL } else { WATCHED_INTERVAL })
+            if self.new_directories.is_waiting()
+                || self
+                    .changes
+                    .wait(if is_idle { IDLE_INTERVAL } else { WATCHED_INTERVAL })
             {
                 std::thread::sleep(ROUND_PAUSE);
             }
@@ -109,13 +119,10 @@ impl Announcer {
         let mut evictions = std::mem::take(&mut self.changes.lock().evictions);
         // The leader asks for these again after their close.
         evictions.retain(|ino| !self.vfs.open.is_open(*ino));
+        self.maker.follow_moves()?;
         let is_done = self.announce_queue()?;
-        if is_done {
-            self.follow_moves()?;
-        }
         for ino in evictions {
             if is_done || !self.maker.index.is_watched(ino) {
-                self.follow_moves()?;
                 self.maker.update_cache(ino, &Replay::Evict(ino))?;
                 if self.vfs.kernel_has(ino)
                     && self
@@ -134,15 +141,7 @@ impl Announcer {
         self.hasten_commits()
     }
 
-    /// An eviction walks cached paths. At the old name of a directory, the kernel would drop the mounts below it.
-    fn follow_moves(&mut self) -> Result<(), KvError> {
-        let moved = std::mem::take(&mut self.changes.lock().moved_directories);
-        moved
-            .into_iter()
-            .try_for_each(|(ino, path)| self.maker.update_cache(ino, &Replay::Revalidate(path)))
-    }
-
-    /// Returns false if the changes must wait for the next search for watches.
+    /// Returns false if changes must wait for the next search for watches.
     fn announce_queue(&mut self) -> Result<bool, KvError> {
         let queue = self.changes.lock();
         let (mut count, log_index, last_ino) = (queue.changes.len(), queue.last_index, queue.last_ino);
@@ -159,6 +158,8 @@ impl Announcer {
         }
         let has_gap = std::mem::take(&mut self.changes.lock().has_gap);
         self.maker.has_missed = false;
+        self.new_directories
+            .begin_round(&self.maker.index, self.vfs.clock.monotonic());
         loop {
             let batch: Vec<_> = self
                 .changes
@@ -172,7 +173,12 @@ impl Announcer {
                 break;
             }
         }
-        self.changes.lock().changes.shrink_to(BATCH_CHANGES_MAX);
+        let held = self.new_directories.end_round(self.vfs.clock.monotonic());
+        let is_done = held.is_empty();
+        let log_index = held
+            .first()
+            .map_or(log_index, |first| first.log_index.saturating_sub(1));
+        self.changes.lock().end_round(log_index, held);
         if has_gap {
             self.announce_by_ctime()?;
         }
@@ -180,11 +186,14 @@ impl Announcer {
             self.changes.lock().has_gap = true;
             self.paused_until = self.vfs.clock.monotonic() + MISSED_PAUSE;
         } else {
-            let log_index = if self.owed.is_empty() { log_index } else { 0 };
-            self.announced = Announced { log_index, time_s };
+            self.announced = Announced {
+                log_index,
+                time_s,
+                owes_events: !self.owed.is_empty(),
+            };
             self.log.set_announced(self.announced);
         }
-        Ok(true)
+        Ok(is_done)
     }
 
     /// Returns whether the index has all watches.
@@ -222,7 +231,7 @@ impl Announcer {
         if is_filling_up || index.is_empty() {
             return Ok(is_filling_up);
         }
-        if queue.changes.iter().any(|change| self.is_watched(change)) {
+        if self.new_directories.is_waiting() || queue.changes.iter().any(|change| self.is_watched(change)) {
             return Ok(true);
         }
         let inodes = queue.changes.iter().map(|change| change.ino).collect();
@@ -244,17 +253,28 @@ impl Announcer {
             writers.stop_polls();
             return Ok(());
         }
-        let mut inodes = std::mem::take(&mut self.changes.lock().uncommitted);
-        let mut files = index.names_of(&inodes)?;
-        // A subdirectory mostly changes by its entries, which its parent's watcher does not see.
-        files.retain(|_, names| names.iter().any(|(_, kind)| *kind != FileKind::Directory));
-        inodes.retain(|ino| index.is_watched(*ino) || files.contains_key(ino));
-        writers.recall(inodes.into_iter().collect());
+        let reported = std::mem::take(&mut self.changes.lock().uncommitted);
+        let names = index.names_of(&reported.keys().copied().collect())?;
+        let (mut wanted, now) = (Vec::new(), self.vfs.clock.monotonic());
+        self.logs.forget_quiet(now);
+        for (ino, is_open) in reported {
+            // A subdirectory mostly changes by its entries, which its parent's watcher does not see.
+            let is_wanted = |(path, kind): &(EntryPath, FileKind)| {
+                *kind != FileKind::Directory && index.wants(path.parent, any_change(*kind))
+            };
+            if (index.is_watched(ino) || names.get(&ino).is_some_and(|names| names.iter().any(is_wanted)))
+                && let Some(inode) = self.vfs.backend.reader().inode(ino)?
+                && (inode.kind != FileKind::Regular || self.logs.needs_commit(&inode, is_open, now))
+            {
+                wanted.push(ino);
+            }
+        }
+        writers.recall(wanted);
         writers.poll(&self.changes)
     }
 
     /// Announces changes of names in their order, and then the events that inodes are owed.
-    fn announce(&mut self, mut batch: Vec<CommittedChange>) -> Result<(), KvError> {
+    fn announce(&mut self, batch: Vec<CommittedChange>) -> Result<(), KvError> {
         if self.maker.index.is_empty() {
             self.owed.clear();
             return Ok(());
@@ -264,8 +284,7 @@ impl Announcer {
                 self.maker.index.add_name(to.parent, name.entry)?;
             }
         }
-        let own = self.vfs.backend.session();
-        batch.retain(|change| change.by != own);
+        let mut batch = self.due_changes(batch)?;
         let inodes = batch.iter().map(|change| change.ino).collect();
         let mut watched: BTreeSet<Ino> = self.maker.index.names_of(&inodes)?.into_keys().collect();
         watched.extend(
@@ -274,6 +293,7 @@ impl Announcer {
                 .filter(|change| self.is_watched(change))
                 .map(|change| change.ino),
         );
+        watched.extend(self.renamed_inodes());
         batch.retain(|change| watched.contains(&change.ino));
         if batch.is_empty() && self.owed.is_empty() {
             return Ok(());
@@ -299,6 +319,40 @@ impl Announcer {
         self.pay(&finished)
     }
 
+    /// Leaves out the calls of this node's programs, and the changes that wait for the watch of a new directory.
+    fn due_changes(&mut self, batch: Vec<CommittedChange>) -> Result<Vec<CommittedChange>, KvError> {
+        let (own, index, mut due) = (self.vfs.backend.session(), &self.maker.index, Vec::new());
+        for change in batch.into_iter().filter(|change| change.by != own) {
+            let Some(change) = self.new_directories.pass(change, index) else {
+                continue;
+            };
+            if let Some(NameChange {
+                entry, to: Some(to), ..
+            }) = change.name()
+                && entry.kind == FileKind::Directory
+                && index.wants(to.parent, IN_CREATE | IN_MOVED_TO)
+                && !index.is_watched(entry.ino)
+                && self.maker.is_at(entry.ino, to)?
+            {
+                self.new_directories.add(entry.ino);
+            }
+            due.push(change);
+        }
+        Ok(due)
+    }
+
+    /// The inodes of the changes that come after the present batch, and pass the filter.
+    fn waiting_inodes(&self, filter: impl Fn(&&CommittedChange) -> bool) -> BTreeSet<Ino> {
+        let queue = self.changes.settled();
+        let waiting = self.new_directories.held.iter().chain(&queue.changes);
+        waiting.filter(filter).map(|change| change.ino).collect()
+    }
+
+    /// The index and the watchers may not know the present names of these inodes.
+    fn renamed_inodes(&self) -> BTreeSet<Ino> {
+        self.waiting_inodes(|change| change.name().is_some())
+    }
+
     /// The files that their writers have closed, and whose changes end with `batch`.
     fn finished_files(&self, batch: &[CommittedChange]) -> Result<BTreeSet<Ino>, KvError> {
         let owed = self.owed.iter().map(|(ino, owed)| (*ino, owed.writer));
@@ -311,7 +365,7 @@ impl Announcer {
             Some(writers) => writers.unfinished(&files)?,
             None => BTreeSet::new(),
         };
-        unfinished.extend(self.changes.lock().changes.iter().map(|change| change.ino));
+        unfinished.extend(self.waiting_inodes(|_| true));
         let inodes = files.into_iter().map(|(ino, _)| ino);
         Ok(inodes
             .filter(|ino| !unfinished.contains(ino) && !self.vfs.locks.is_written(*ino))
@@ -327,30 +381,71 @@ impl Announcer {
         if name.from.is_none() && name.entry.kind == FileKind::Regular {
             self.owe(name.entry.ino, IN_CLOSE_WRITE, by);
         }
-        // If a program on this node has changed the name since, its event must stay the last one.
-        for (side, must_exist) in [(&mut name.from, false), (&mut name.to, true)] {
-            if let Some(path) = side
-                .as_ref()
-                .filter(|path| self.maker.index.is_watched(path.parent))
-                && self.maker.entry_at(path)?.is_some() != must_exist
-            {
-                let (own, queue) = (self.vfs.backend.session(), self.changes.lock());
-                let remote = later
-                    .iter()
-                    .chain(&queue.changes)
-                    .filter(|change| change.by != own);
-                if !remote.flat_map(CommittedChange::paths).any(|other| other == path) {
-                    *side = None;
-                }
-            }
+        // If a program on this node has changed a name since, its event must stay the last one. But a recursive watcher
+        // must see a directory leave, or it keeps the old path for that directory's events.
+        if !(name.entry.kind == FileKind::Directory && self.maker.index.is_watched(name.entry.ino))
+            && self.own_entry(name.from.as_ref(), later)?.is_some()
+        {
+            name.from = None;
         }
-        for path in self.maker.name_change(name)? {
+        if let Some(to) = name
+            .to
+            .as_ref()
+            .filter(|to| self.maker.index.is_watched(to.parent))
+            && self.maker.entry_at(to)?.is_none()
+            && !self.comes_later(later, |other| other.from == name.to)
+        {
+            name.to = None;
+        }
+        let mut missed = self.maker.name_change(name.clone())?;
+        // The event has contradicted the names that this node's programs have made.
+        if let Some(entry) = self.own_entry(name.from.as_ref(), later)? {
+            missed.extend(name.from.clone());
+            self.maker.name_change(NameChange {
+                entry,
+                from: None,
+                to: name.from.clone(),
+            })?;
+        }
+        if let (Some(_), Some(to)) = (name.from, name.to)
+            && !self.maker.is_at(name.entry.ino, &to)?
+            && self.own_entry(Some(&to), later)?.is_some()
+        {
+            missed.push(to);
+        }
+        for path in missed {
             match self.maker.entry_at(&path)? {
                 Some(entry) => self.owe(entry.ino, any_change(entry.kind), SessionId::SYSTEM),
                 None => self.owe(path.parent, IN_ATTRIB, by),
             }
         }
         Ok(())
+    }
+
+    /// The present entry at a watched name, if no later change of another node explains it.
+    fn own_entry(
+        &self,
+        path: Option<&EntryPath>,
+        later: &[CommittedChange],
+    ) -> Result<Option<Dirent>, KvError> {
+        let Some(watched) = path.filter(|path| self.maker.index.is_watched(path.parent)) else {
+            return Ok(None);
+        };
+        let entry = self.maker.entry_at(watched)?;
+        Ok(entry.filter(|_| !self.comes_later(later, |other| other.to.as_ref() == path)))
+    }
+
+    /// Whether such a change of another node follows. `later` is the rest of the present batch.
+    fn comes_later(&self, later: &[CommittedChange], is_such: impl Fn(&NameChange) -> bool) -> bool {
+        let (own, queue) = (self.vfs.backend.session(), self.changes.settled());
+        let changes = later
+            .iter()
+            .chain(&self.new_directories.held)
+            .chain(&queue.changes);
+        changes
+            .filter(|change| change.by != own)
+            .filter_map(CommittedChange::name)
+            .any(is_such)
     }
 
     fn owe(&mut self, ino: Ino, events: u32, by: SessionId) {
@@ -375,16 +470,19 @@ impl Announcer {
         if let (Some(from), Some(_)) = (&name.from, &name.to)
             && name.entry.kind == FileKind::Regular
             && !(has_links || self.maker.index.is_watched(ino))
-            && let Some(owed) = self.owed.remove(&ino)
+            && let Some(owed) = self.owed.get(&ino)
             && self.maker.entry_at(from)?.is_none()
+            && !self.maker.is_mounted_file(name.entry, from)?
+            && self.maker.touch(PHANTOM_FILE, from, owed.events)?
         {
-            self.maker.touch(ino, name.entry.kind, from, owed.events)?;
+            self.owed.remove(&ino);
         }
         Ok(())
     }
 
     fn pay(&mut self, finished: &BTreeSet<Ino>) -> Result<(), KvError> {
         let mut names = self.maker.index.names_of(&self.owed.keys().copied().collect())?;
+        let (renamed, now) = (self.renamed_inodes(), self.vfs.clock.monotonic());
         for (ino, owed) in std::mem::take(&mut self.owed) {
             let mut paths = names.remove(&ino).unwrap_or_default();
             if paths.is_empty()
@@ -394,16 +492,25 @@ impl Announcer {
             {
                 paths.push((EntryPath::itself(ino), inode.kind));
             }
-            let events = if finished.contains(&ino) {
+            let due = if renamed.contains(&ino) {
                 0
+            } else if finished.contains(&ino) {
+                u32::MAX
             } else {
-                owed.events & IN_CLOSE_WRITE
+                self.logs.early_events(ino, now)
             };
+            let mut events = owed.events & !due;
+            for (path, _) in paths {
+                if !self.maker.touch(ino, &path, owed.events & due)?
+                    && !path.name.is_empty()
+                    && !self.maker.is_at(ino, &path)?
+                {
+                    // The file has just got another name.
+                    events = owed.events;
+                }
+            }
             if events != 0 && self.owed.len() < UNFINISHED_MAX {
                 self.owed.insert(ino, OwedEvents { events, ..owed });
-            }
-            for (path, kind) in paths {
-                self.maker.touch(ino, kind, &path, owed.events & !events)?;
             }
         }
         Ok(())

@@ -13,20 +13,24 @@ use tokio::runtime::Handle;
 
 use super::changes::NameChange;
 use super::index::WatchIndex;
+use super::moves::parking_name;
 use super::replay::{FIRST_PHANTOM, PHANTOM_FILE, ReplayStage};
 use super::writers::wait_on;
-use super::{EntryPath, MountHost, Replay, ReplayError, SCRATCH_NAME};
+use super::{EntryPath, MountHost, RemoteChanges, Replay, ReplayError, SCRATCH_NAME};
 use crate::Vfs;
 use crate::execution::ELF_MAGIC;
 
 /// A program can look the name up between the check and the call, or have its file open for a moment.
-const REPLAY_TRIES: u32 = 4;
-const OPEN_PAUSE: Duration = Duration::from_millis(5);
-/// A check for anchors counts for this long.
-const UNANCHORED_TIME: Duration = Duration::from_millis(50);
+pub(super) const REPLAY_TRIES: u32 = 8;
+/// After this many tries, the name counts as being in constant use.
+const PATIENT_TRIES: u32 = 4;
+pub(super) const REPLAY_PAUSE: Duration = Duration::from_millis(5);
+/// A check for mounts counts for this long.
+const UNMOUNTED_TIME: Duration = Duration::from_millis(50);
 
 pub(super) struct EventMaker {
-    vfs: Arc<Vfs>,
+    pub(super) vfs: Arc<Vfs>,
+    pub(super) changes: Arc<RemoteChanges>,
     runtime: Handle,
     pub(super) host: Box<dyn MountHost>,
     pub(super) index: WatchIndex,
@@ -36,10 +40,16 @@ pub(super) struct EventMaker {
 }
 
 impl EventMaker {
-    pub(super) fn new(vfs: Arc<Vfs>, runtime: Handle, host: Box<dyn MountHost>) -> Self {
+    pub(super) fn new(
+        vfs: Arc<Vfs>,
+        changes: Arc<RemoteChanges>,
+        runtime: Handle,
+        host: Box<dyn MountHost>,
+    ) -> Self {
         Self {
             index: WatchIndex::new(vfs.backend.reader()),
             vfs,
+            changes,
             runtime,
             host,
             last_phantom: FIRST_PHANTOM,
@@ -68,18 +78,12 @@ impl EventMaker {
                 path: path.clone(),
                 is_directory,
             };
-            if self.anchors_moved_inode(entry, &path)? || !self.replay(&delete, subject)? {
+            if self.is_mounted_file(entry, &path)? || !self.replay(&delete, subject)? {
                 missed.push(path);
             }
         }
         if let Some(path) = to.filter(|path| self.index.wants(path.parent, IN_CREATE)) {
-            // The kernel puts a real directory back, with the names below it.
-            let is_real = is_directory && self.is_cached_at(entry, &path)?;
-            let subject = if is_real {
-                entry.ino
-            } else {
-                self.phantom(entry.kind)
-            };
+            let subject = self.phantom(entry.kind);
             if !self.replay(
                 &Replay::Create {
                     path: path.clone(),
@@ -103,7 +107,15 @@ impl EventMaker {
             return Ok(true);
         }
         let (mut from, mut to) = (from.clone(), to.clone());
-        if self.is_cached_at(entry, &to)?
+        let moves_real_inode = if entry.kind == FileKind::Directory {
+            // It has its old name for a moment, where a program's lookup would drop its mounts.
+            self.index.wants(entry.ino, IN_MOVE_SELF)
+                && self.is_cached_at(entry.ino, &to)?
+                && !self.is_mounted(&to)?
+        } else {
+            self.is_cached_file(entry)?
+        };
+        if moves_real_inode
             && self.replay(
                 &Replay::Move {
                     from: from.clone(),
@@ -114,7 +126,7 @@ impl EventMaker {
         {
             return Ok(true);
         }
-        if self.anchors_moved_inode(entry, &from)? {
+        if self.is_mounted_file(entry, &from)? {
             return Ok(false);
         }
         // A directory that nobody watches may be gone by now.
@@ -128,49 +140,83 @@ impl EventMaker {
         self.replay(&Replay::Move { from, to }, subject)
     }
 
-    fn is_cached_at(&self, entry: Dirent, path: &EntryPath) -> Result<bool, KvError> {
-        Ok(self.vfs.kernel_has(entry.ino) && self.entry_at(path)?.is_some_and(|now| now.ino == entry.ino))
+    pub(super) fn is_cached_at(&self, ino: Ino, path: &EntryPath) -> Result<bool, KvError> {
+        Ok(self.vfs.kernel_has(ino) && self.is_at(ino, path)?)
     }
 
-    /// Whether programs may still use the inode through its old name, while it lives on under another.
-    fn anchors_moved_inode(&mut self, entry: Dirent, old: &EntryPath) -> Result<bool, KvError> {
-        Ok(self.vfs.kernel_has(entry.ino)
+    pub(super) fn is_at(&self, ino: Ino, path: &EntryPath) -> Result<bool, KvError> {
+        Ok(self.entry_at(path)?.is_some_and(|entry| entry.ino == ino))
+    }
+
+    /// Whether the kernel has this inode, which is no directory and still has a name.
+    fn is_cached_file(&self, entry: Dirent) -> Result<bool, KvError> {
+        Ok(entry.kind != FileKind::Directory
+            && self.vfs.kernel_has(entry.ino)
             && self
                 .vfs
                 .backend
                 .reader()
                 .inode(entry.ino)?
-                .is_some_and(|inode| inode.nlink > 0)
-            && self.host.is_anchor(&old.name))
+                .is_some_and(|inode| inode.nlink > 0))
     }
 
-    /// Makes those of IN_MODIFY, IN_ATTRIB and IN_CLOSE_WRITE that are in `events`.
-    pub(super) fn touch(
-        &mut self,
-        ino: Ino,
-        kind: FileKind,
-        path: &EntryPath,
-        events: u32,
-    ) -> Result<(), KvError> {
+    /// Whether a mount still uses the old name of a file that lives on under another.
+    pub(super) fn is_mounted_file(&mut self, entry: Dirent, old: &EntryPath) -> Result<bool, KvError> {
+        Ok(self.is_cached_file(entry)? && self.is_mounted(old)?)
+    }
+
+    /// Whether the name may be in the path of a mount.
+    fn is_mounted(&mut self, path: &EntryPath) -> Result<bool, KvError> {
+        let Some(mounts) = self.host.mounted_paths() else {
+            return Ok(true);
+        };
+        let (reader, wanted) = (self.vfs.backend.reader(), String::from_utf8_lossy(&path.name));
+        for mount in mounts.iter().filter(|mount| mount.contains(&*wanted)) {
+            // `None` once the kernel's path has left the tree.
+            let mut parent = Some(ROOT_INO);
+            for name in mount.split('/').filter(|name| !name.is_empty()) {
+                if name == wanted && parent.is_none_or(|parent| parent == path.parent) {
+                    return Ok(true);
+                }
+                if let Some(known) = parent {
+                    parent = reader.lookup(known, name.as_bytes())?.map(|entry| entry.ino);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Makes those of IN_MODIFY, IN_ATTRIB and IN_CLOSE_WRITE that are in `events`. Returns false if one has failed.
+    /// `ino` is [`PHANTOM_FILE`] for a name that is free.
+    pub(super) fn touch(&mut self, ino: Ino, path: &EntryPath, mut events: u32) -> Result<bool, KvError> {
+        let wants = |index: &WatchIndex, events| index.wants(path.parent, events) || index.wants(ino, events);
+        if wants(&self.index, events & IN_CLOSE_WRITE) && self.may_be_started(ino)? {
+            events = events & !IN_CLOSE_WRITE | IN_ATTRIB;
+        }
+        let mut is_done = true;
         for (event, replay) in [
             (IN_MODIFY, Replay::Modify(path.clone())),
             (IN_ATTRIB, Replay::Attrib(path.clone())),
             (IN_CLOSE_WRITE, Replay::CloseWrite(path.clone())),
         ] {
-            let is_wanted =
-                self.index.wants(path.parent, event & events) || self.index.wants(ino, event & events);
-            if is_wanted && !(event == IN_CLOSE_WRITE && self.may_be_started(ino)?) {
-                let subject = self.phantom(kind);
-                self.replay(&replay, subject)?;
+            if wants(&self.index, event & events) {
+                is_done &= self.replay(&replay, ino)?;
             }
         }
-        Ok(())
+        Ok(is_done)
     }
 
     /// A program cannot start while a replay has its file open for writing.
     fn may_be_started(&self, ino: Ino) -> Result<bool, KvError> {
-        let inode = self.vfs.backend.reader().inode(ino)?;
-        if inode.is_none_or(|inode| inode.mode & 0o111 == 0) || !self.vfs.kernel_has(ino) {
+        if ino == PHANTOM_FILE
+            || !self.vfs.kernel_has(ino)
+            || self
+                .vfs
+                .backend
+                .reader()
+                .inode(ino)?
+                .is_none_or(|inode| inode.mode & 0o111 == 0)
+        {
             return Ok(false);
         }
         let vfs = Arc::clone(&self.vfs);
@@ -196,58 +242,87 @@ impl EventMaker {
 
     /// Returns whether the kernel has made the event.
     fn replay(&mut self, replay: &Replay, subject: Ino) -> Result<bool, KvError> {
-        let outcome = self.try_replay(replay, subject);
-        *self.vfs.replay.stage.lock() = None;
-        outcome
-    }
-
-    fn try_replay(&mut self, replay: &Replay, subject: Ino) -> Result<bool, KvError> {
+        for path in replay.paths() {
+            if self.vfs.backend.reader().is_hidden(path.parent, &path.name)? {
+                return Ok(true);
+            }
+        }
         for attempt in 0..REPLAY_TRIES {
-            let mut unanchored = Vec::new();
-            for path in replay.changed_paths().into_iter().flatten() {
-                if let Some(entry) = self
-                    .entry_at(path)?
-                    .filter(|entry| self.vfs.kernel_has(entry.ino))
-                {
-                    if self.host.is_anchor(&path.name) {
-                        return Ok(false);
-                    }
-                    unanchored.push(entry.ino);
-                }
-            }
-            // /proc would call an open file deleted. A program that watches its file wants to see it move.
-            let is_followed = |ino: Ino| ino == subject && self.index.is_watched(ino);
-            if unanchored
-                .iter()
-                .any(|ino| self.vfs.locks.handles_of(*ino) > 0 && !is_followed(*ino))
-            {
-                std::thread::sleep(OPEN_PAUSE);
-                continue;
-            }
-            let stage = ReplayStage {
-                replay: replay.clone(),
-                subject,
-                unanchored,
-                unanchored_until: self.vfs.clock.monotonic() + UNANCHORED_TIME,
-                invented: Vec::new(),
-            };
-            for path in replay.paths().filter(|_| attempt > 0) {
-                // The next call shows whether this has helped.
-                let _ = self.call(&stage, &Replay::Revalidate(path.clone()));
-            }
-            match self.call(&stage, replay) {
-                Ok(()) => return Ok(true),
-                Err(ReplayError::Failed(error)) => {
-                    tracing::debug!(?replay, %error, "a replayed call has failed")
-                }
-                Err(ReplayError::Unavailable(_)) => break,
+            self.follow_moves()?;
+            if let Some(is_made) = self.try_replay(replay, subject, attempt)? {
+                return Ok(is_made);
             }
         }
         Ok(false)
     }
 
-    fn call(&mut self, stage: &ReplayStage, replay: &Replay) -> Result<(), ReplayError> {
-        *self.vfs.replay.stage.lock() = Some(stage.clone());
+    /// `None` if another attempt may succeed.
+    fn try_replay(&mut self, replay: &Replay, subject: Ino, attempt: u32) -> Result<Option<bool>, KvError> {
+        let mut stage = ReplayStage::new(replay.clone(), subject);
+        let (mut directories, mut lookups) = (Vec::new(), Vec::new());
+        for path in replay.changed_paths().into_iter().flatten() {
+            let Some(Dirent { ino, kind, .. }) = self
+                .entry_at(path)?
+                .filter(|entry| self.vfs.kernel_has(entry.ino))
+            else {
+                continue;
+            };
+            if kind == FileKind::Directory {
+                directories.push((ino, path.clone()));
+                let name = self.vfs.backend.reader().inode(ino)?.as_ref().map(parking_name);
+                lookups.extend(name.map(|name| EntryPath { name, ..*path }));
+                // Programs that keep looking the name up end each parking.
+                if attempt < PATIENT_TRIES || self.is_mounted(path)? {
+                    continue;
+                }
+            } else if self.is_mounted(path)? {
+                return Ok(Some(false));
+            } else if self.vfs.locks.handles_of(ino) > 0 && !(ino == subject && self.index.is_watched(ino)) {
+                // /proc would call an open file deleted. But a program that watches its file wants to see it move.
+                std::thread::sleep(REPLAY_PAUSE);
+                return Ok((attempt + 1 >= PATIENT_TRIES).then_some(false));
+            }
+            stage.droppable.push(ino);
+        }
+        stage.droppable_until = self.vfs.clock.monotonic() + UNMOUNTED_TIME;
+        // The last attempt may have failed because the kernel has answered from its cache.
+        lookups.extend(replay.paths().filter(|_| attempt > 0).cloned());
+        let is_made = self.perform(stage, lookups);
+        self.put_back(directories)?;
+        Ok((is_made || self.is_unavailable()).then_some(is_made))
+    }
+
+    /// Makes the kernel ask for a name. Returns whether it has found an inode.
+    pub(super) fn look_up(&mut self, path: EntryPath) -> bool {
+        self.perform(
+            ReplayStage::new(Replay::Revalidate(path), PHANTOM_FILE),
+            Vec::new(),
+        )
+    }
+
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.vfs.orphans.cannot_evict.load(Ordering::Relaxed)
+    }
+
+    /// Makes the call of `stage`, after the kernel has asked for the names in `lookups`.
+    fn perform(&mut self, stage: ReplayStage, lookups: Vec<EntryPath>) -> bool {
+        let replay = stage.replay.clone();
+        *self.vfs.replay.stage.lock() = Some(stage);
+        for path in lookups {
+            // The last call shows whether this has helped.
+            let _ = self.call(&Replay::Revalidate(path));
+        }
+        let outcome = self.call(&replay);
+        *self.vfs.replay.stage.lock() = None;
+        outcome
+            .inspect_err(|error| tracing::debug!(?replay, %error, "a replayed call has failed"))
+            .is_ok()
+    }
+
+    fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
+        if let Some(stage) = &mut *self.vfs.replay.stage.lock() {
+            stage.invented.clear();
+        }
         let outcome = self.host.call(replay);
         self.vfs.replay.sized.send_replace(None);
         let is_unavailable = matches!(outcome, Err(ReplayError::Unavailable(_)));

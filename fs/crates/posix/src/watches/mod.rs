@@ -7,6 +7,9 @@ mod announcer;
 mod changes;
 mod events;
 mod index;
+mod logs;
+mod moves;
+mod new_directories;
 mod replay;
 mod scan_schedule;
 mod writers;
@@ -20,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::announcer::Announcer;
 pub use self::changes::RemoteChanges;
+pub(super) use self::moves::parked_directory;
 pub(super) use self::replay::ReplayState;
 pub use self::writers::RemoteWriters;
 
@@ -30,7 +34,7 @@ pub const SCRATCH_NAME: &str = ".bramble-replay";
 pub type WatchMasks = BTreeMap<Ino, u32>;
 
 /// A name in a directory. An empty name means the inode `parent` itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryPath {
     pub parent: Ino,
     pub name: Bytes,
@@ -84,8 +88,9 @@ pub trait MountHost: Send + 'static {
     /// Returns the present watches if they have changed, and the processor time of the search.
     fn find_watches(&mut self) -> (Option<WatchMasks>, Duration);
 
-    /// Whether the path of a mount, a working directory or a running program may contain this name.
-    fn is_anchor(&mut self, name: &[u8]) -> bool;
+    /// The paths in this filesystem that are bound elsewhere or have a mount on them, as the kernel has cached them.
+    /// `None` if they are unknown.
+    fn mounted_paths(&mut self) -> Option<Vec<String>>;
 
     fn call(&mut self, replay: &Replay) -> Result<(), ReplayError>;
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raftstore::meta::{FileKind, Ino, Inode, ROOT_INO, Refusal};
 use tokio::sync::watch;
 
-use super::{EntryPath, Replay, SCRATCH_NAME};
+use super::{EntryPath, Replay, SCRATCH_NAME, parked_directory};
 use crate::vfs::present;
 use crate::{FsError, Vfs};
 
@@ -20,16 +20,31 @@ pub(super) const PHANTOM_FILE: Ino = Ino::MAX - 1;
 pub(super) const FIRST_PHANTOM: Ino = 0xffff << 48;
 
 /// The replay in progress.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct ReplayStage {
     pub(super) replay: Replay,
-    /// The inode that the call moves, creates or removes: a phantom, or the real one.
+    /// The inode that the call acts on: a phantom, or the real one.
     pub(super) subject: Ino,
-    /// No program depends on the names that the kernel has cached of these inodes.
-    pub(super) unanchored: Vec<Ino>,
-    pub(super) unanchored_until: Duration,
+    /// The kernel may drop its names of these inodes, because they had no mounts a moment ago.
+    pub(super) droppable: Vec<Ino>,
+    pub(super) droppable_until: Duration,
+    /// The kernel has these directories under their parking names.
+    parked: Vec<Ino>,
     /// The names for which this call has got an invented answer.
     pub(super) invented: Vec<EntryPath>,
+}
+
+impl ReplayStage {
+    pub(super) fn new(replay: Replay, subject: Ino) -> Self {
+        Self {
+            replay,
+            subject,
+            droppable: Vec::new(),
+            droppable_until: Duration::ZERO,
+            parked: Vec::new(),
+            invented: Vec::new(),
+        }
+    }
 }
 
 impl Replay {
@@ -78,6 +93,18 @@ impl ReplayState {
         paths.any(|path| answer.is_of_name(path.parent, &path.name))
     }
 
+    /// A program gets an answer about a directory. With the directory's name, the kernel ends its parking.
+    pub(crate) fn note_named(&self, ino: Ino, answer: &CachedAnswer) {
+        if let Some(stage) = &mut *self.stage.lock()
+            && stage
+                .replay
+                .paths()
+                .any(|path| answer.is_of_name(path.parent, &path.name))
+        {
+            stage.parked.retain(|parked| *parked != ino);
+        }
+    }
+
     /// The kernel takes the size from the reply to a setattr even if it knows a newer one. So newer ones wait.
     pub(crate) async fn wait_for_size(&self, ino: Ino) {
         if *self.sized.borrow() == Some(ino) {
@@ -110,8 +137,19 @@ impl Vfs {
         }
         let entry = reader.lookup(path.parent, &path.name)?;
         let cached = entry.map(|entry| entry.ino).filter(|ino| self.kernel_has(*ino));
+        if self
+            .remote_changes()
+            .is_some_and(|changes| changes.settled().moves.vacated.contains(&path))
+        {
+            return Err(Refusal::Busy.into());
+        }
+        let parked = parked_directory(&reader, &path.name)?.filter(|_| entry.is_none());
         let mut stage = self.replay.stage.lock();
         let stage = stage.as_mut().ok_or(Refusal::Busy)?;
+        if let Some(directory) = parked {
+            stage.parked.push(directory.ino);
+            return Ok(Some(directory.ino));
+        }
         if matches!(stage.replay, Replay::Prune(_)) && entry.is_none() && stage.invented.is_empty() {
             stage.invented.push(path);
             return Ok(Some(stage.subject));
@@ -119,19 +157,26 @@ impl Vfs {
         let [is_removed, is_added] = stage.replay.changed_paths().map(|changed| changed == Some(&path));
         if is_removed || is_added {
             // An invented answer makes the kernel drop the real name, with all mounts below it.
-            let is_checked = self.clock.monotonic() <= stage.unanchored_until;
-            if cached.is_some_and(|ino| !is_checked || !stage.unanchored.contains(&ino)) {
+            let is_checked = self.clock.monotonic() <= stage.droppable_until;
+            if !cached
+                .is_none_or(|ino| stage.parked.contains(&ino) || is_checked && stage.droppable.contains(&ino))
+            {
                 return Err(Refusal::Busy.into());
             }
             stage.invented.push(path);
             return Ok(is_removed.then_some(stage.subject));
         }
-        if stage.replay.touched_path() == Some(&path) {
-            return Ok(cached.or(Some(stage.subject)));
-        }
-        // The call passes through directories. Another file would only cost a lease.
+        // A file that the kernel lacks would only cost a lease.
         let directory = entry.filter(|entry| entry.kind == FileKind::Directory);
-        Ok(cached.or(directory.map(|entry| entry.ino)))
+        let real = cached.or(directory.map(|entry| entry.ino));
+        if stage.replay.touched_path() != Some(&path) {
+            return Ok(real);
+        }
+        // The event must not go to a name that its inode has just lost.
+        if entry.map_or(PHANTOM_FILE, |entry| entry.ino) != stage.subject {
+            return Err(Refusal::Busy.into());
+        }
+        Ok(real.or(Some(PHANTOM_FILE)))
     }
 
     pub async fn replay_getattr(&self, ino: Ino) -> Result<Inode, FsError> {

@@ -23,8 +23,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Both methods return `None` if the node does not answer.
 #[async_trait]
 pub trait RemoteWriters: Send + Sync + 'static {
-    /// Waits some time until the node has uncommitted changes, and returns their inodes.
-    async fn uncommitted(&self, node: NodeId) -> Option<Vec<Ino>>;
+    /// Waits some time until the node has uncommitted changes, and returns its [`Vfs::uncommitted_inodes`].
+    async fn uncommitted(&self, node: NodeId) -> Option<Vec<(Ino, bool)>>;
 
     /// The node's [`Vfs::unfinished_among`]. This node has then applied its changes of the other files.
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>>;

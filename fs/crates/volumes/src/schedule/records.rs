@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bramble_backend::BackendError;
 use bytes::Bytes;
 use raftstore::meta::{
-    MetaError, Op, Reader, Refusal, SHARED_RECORD_BYTES_MAX, SHARED_RECORDS_LEVEL, SharedRecord, VolumeError,
+    HIDDEN_SNAPSHOTS_RECORD, MetaError, Op, Reader, Refusal, SHARED_RECORD_BYTES_MAX, SHARED_RECORDS_LEVEL,
+    SharedRecord, VolumeError,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,13 @@ impl ScheduleRecord for ScheduleTable {
 
 impl ScheduleRecord for SnapshotLedger {
     const NAME: &'static str = "snapshot-ledger";
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct HiddenSnapshots(bool);
+
+impl ScheduleRecord for HiddenSnapshots {
+    const NAME: &'static str = HIDDEN_SNAPSHOTS_RECORD;
 }
 
 impl SnapshotShortage {
@@ -103,6 +111,20 @@ fn check_level(reader: &Reader) -> Result<(), VolumesError> {
 }
 
 impl Volumes {
+    /// Sets whether the root's listing leaves the directory of the snapshots out.
+    pub async fn hide_snapshots(&self, is_hidden: bool) -> Result<(), VolumesError> {
+        loop {
+            let reader = self.reader().await?;
+            check_level(&reader)?;
+            if self
+                .replace_record(&HiddenSnapshots(is_hidden), HiddenSnapshots::read(&reader)?.1)
+                .await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
     /// Gives a volume a schedule of its own, or lets it follow the default again.
     pub async fn set_schedule(&self, volume: &str, choice: &ScheduleChoice) -> Result<(), VolumesError> {
         let reader = self.reader().await?;

@@ -1,0 +1,91 @@
+//! Recognises files that keep growing. A commit for each of their events would wear the devices.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftstore::meta::{Ino, Inode};
+
+/// A file that stays open is a log after this many commits.
+const OPEN_COMMITS: u32 = 2;
+/// PHP opens its log for each line. A configuration file can also grow several times in a row.
+const REOPENED_COMMITS: u32 = 16;
+/// A log's events come as seldom as its writer's batches, because each event takes its lease.
+const LOG_EVENT_PAUSE: Duration = Duration::from_secs(5);
+/// After this time without uncommitted bytes, the next write counts as the first.
+const LOG_QUIET_TIME: Duration = Duration::from_secs(5);
+/// Further files are never taken for logs.
+const LOGS_MAX: usize = 4096;
+
+#[derive(Default)]
+struct FileGrowth {
+    data_version: u64,
+    size: u64,
+    /// The commits in a row during which the file was open, or has grown.
+    commits: u32,
+    /// The file was open at its writer's last report.
+    is_open: bool,
+    reported_at: Duration,
+    next_event_at: Duration,
+}
+
+impl FileGrowth {
+    fn is_log(&self) -> bool {
+        self.commits
+            >= if self.is_open {
+                OPEN_COMMITS
+            } else {
+                REOPENED_COMMITS
+            }
+    }
+}
+
+/// All times are those of the monotonic clock.
+#[derive(Default)]
+pub(super) struct GrowingLogs(BTreeMap<Ino, FileGrowth>);
+
+impl GrowingLogs {
+    pub(super) fn forget_quiet(&mut self, now: Duration) {
+        self.0
+            .retain(|_, growth| now < growth.reported_at + LOG_QUIET_TIME);
+    }
+
+    /// Another node has reported uncommitted changes of the file. Returns whether it should commit them now.
+    pub(super) fn needs_commit(&mut self, committed: &Inode, is_open: bool, now: Duration) -> bool {
+        if self.0.len() >= LOGS_MAX && !self.0.contains_key(&committed.ino) {
+            return true;
+        }
+        let growth = self.0.entry(committed.ino).or_insert(FileGrowth {
+            data_version: committed.data_version,
+            ..FileGrowth::default()
+        });
+        if growth.data_version != committed.data_version {
+            let goes_on = is_open || committed.size > growth.size;
+            growth.commits = if goes_on {
+                growth.commits.saturating_add(1)
+            } else {
+                0
+            };
+        }
+        let has_closed = growth.is_open && !is_open;
+        (growth.data_version, growth.size) = (committed.data_version, committed.size);
+        (growth.is_open, growth.reported_at) = (is_open, now);
+        has_closed || !growth.is_log()
+    }
+
+    /// The events that a file may get now, although its writer has not finished.
+    pub(super) fn early_events(&mut self, ino: Ino, now: Duration) -> u32 {
+        let Some(log) = self.0.get_mut(&ino).filter(|growth| growth.is_log()) else {
+            return !libc::IN_CLOSE_WRITE;
+        };
+        if now < log.next_event_at {
+            return 0;
+        }
+        log.next_event_at = now + LOG_EVENT_PAUSE;
+        // A busy log that is opened for each line always has uncommitted bytes, so it never finishes.
+        if log.is_open {
+            !libc::IN_CLOSE_WRITE
+        } else {
+            u32::MAX
+        }
+    }
+}
