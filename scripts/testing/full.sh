@@ -69,7 +69,7 @@ full_cluster() {
 }
 
 install_sites() {
-    want_packages glusterfs-server php-cli php-mysql samba smbclient
+    want_packages glusterfs-server lsyncd php-cli php-mysql samba smbclient syncthing
     [ -z "${BRAMBLE_TEST_WORDPRESS:-}" ] || return 0
     # The tests only unpack these packages. Installing them would add a web server.
     export BRAMBLE_TEST_WORDPRESS="$CARGO_TARGET_DIR/wordpress"

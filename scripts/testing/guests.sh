@@ -12,8 +12,11 @@ install_guests() {
     export BRAMBLE_TEST_GUESTS="$guests"
     # With its own libraries, the same QEMU runs on each Debian, and replaces no installed package.
     [ -d "$guests/qemu" ] || unpack_debian "$guests/qemu" trixie amd64 qemu-system-arm,qemu-system-x86
-    if grep -q guests::faults:: "$logs/selected"; then
+    if grep -q -E 'guests::(faults|watchers)::' "$logs/selected"; then
         make_guest amd64 trixie amd64 mariadb-server-core,mariadb-client-core
+    fi
+    if grep -q guests::watchers:: "$logs/selected"; then
+        make_guest amd64.bookworm bookworm amd64 procps
     fi
     if grep -q guests::arm64:: "$logs/selected"; then
         make_guest arm64 bookworm arm64 sqlite3
@@ -42,14 +45,14 @@ unpack_debian() {
     mv "$1.new" "$1"
 }
 
-# make_guest KERNEL SUITE ARCH PACKAGES: makes the files kernel, initramfs and card in the directory KERNEL.
+# make_guest KERNEL[.SUFFIX] SUITE ARCH PACKAGES: makes the files kernel, initramfs and card in a directory of that name.
 make_guest() {
     guest=$guests/$1 root=$guests/$1/root
     [ ! -e "$guest/card" ] || return 0
-    say "making a guest from Debian $2 with linux-image-$1"
+    say "making a guest from Debian $2 with linux-image-${1%.*}"
     rm -rf "$guest"
     mkdir "$guest"
-    unpack_debian "$root" "$2" "$3" "linux-image-$1,$4,base-files,base-passwd,bash,busybox-static,coreutils,curl,dash,dbus,
+    unpack_debian "$root" "$2" "$3" "linux-image-${1%.*},$4,base-files,base-passwd,bash,busybox-static,coreutils,curl,dash,dbus,
         diffutils,dpkg,e2fsprogs,findutils,fuse3,grep,init-system-helpers,iproute2,libc-bin,mount,perl-base,python3,sed,
         systemd-sysv,udev,util-linux"
     mv "$root"/boot/vmlinuz-* "$guest/kernel"

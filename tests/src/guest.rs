@@ -35,6 +35,11 @@ pub const AMD64: GuestModel = GuestModel {
     emulator: "qemu-system-x86_64 -M q35 -cpu Nehalem",
     console: "ttyS0",
 };
+/// Debian 12, with Linux 6.1.
+pub const AMD64_BOOKWORM: GuestModel = GuestModel {
+    image: "amd64.bookworm",
+    ..AMD64
+};
 /// Debian 12 on the processor of a Pi 3.
 pub const ARM64_4K: GuestModel = GuestModel {
     image: "arm64",
@@ -110,13 +115,18 @@ impl Guest {
         eprintln!("Linux {} has booted in {:.0?}", kernel.trim(), begun.elapsed());
     }
 
-    /// Talks to `tests/guest/test-shell`.
-    fn exchange(&self, script: &str, input: &[u8]) -> io::Result<Output> {
+    /// Starts a script through `tests/guest/test-shell`. Returns its input and output.
+    pub fn start(&self, script: &str) -> io::Result<TcpStream> {
         let network = self.cluster.network();
         let connect = || TcpStream::connect((network.ip(NODE_INDEX), SHELL_PORT));
         let mut stream = in_netns(&network.netns(0).unwrap(), connect)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         write!(stream, "{}\n{script}", script.len())?;
+        Ok(stream)
+    }
+
+    fn exchange(&self, script: &str, input: &[u8]) -> io::Result<Output> {
+        let mut stream = self.start(script)?;
         stream.write_all(input)?;
         stream.shutdown(Shutdown::Write)?;
         let mut stdout = Vec::new();

@@ -31,6 +31,7 @@ pub mod load;
 pub mod logs;
 pub mod machine;
 pub mod meeting;
+pub mod mirror;
 pub mod net;
 pub mod node;
 pub mod notify;

@@ -46,6 +46,8 @@ mod locks;
 mod machine_boot;
 mod many_nodes;
 mod membership;
+mod mirror;
+mod mirror_programs;
 mod mounts;
 mod no_majority;
 mod outages;

@@ -29,9 +29,11 @@ fn each_kind_of_change_has_its_event() {
     let (there, here) = (cluster.dir(0).join("in"), cluster.dir(1).join("in"));
     sh(&cluster.dir(0), "mkdir in; echo 1 >in/old");
     let watcher = Watcher::of([&here]);
-    let steps: [(&str, &[&str]); 11] = [
+    let steps: [(&str, &[&str]); 13] = [
         ("echo 2 >>old", &["MODIFY old", "CLOSE_WRITE old"]),
         ("echo 1 >a", &["CREATE a", "MODIFY a", "CLOSE_WRITE a"]),
+        ("touch a", &["ATTRIB a", "CLOSE_WRITE a"]),
+        ("touch -m a", &["MODIFY a"]),
         ("chmod 600 a", &["ATTRIB a"]),
         ("mv a b", &["MOVED_FROM a", "MOVED_TO b"]),
         (
@@ -144,6 +146,109 @@ fn a_container_gets_events_and_keeps_its_mounts() {
         &format!("unshare -mpf sh -ec '{script}'"),
     );
     assert_eq!(printed.trim(), "rule\nkept");
+}
+
+#[test]
+fn an_inner_mount_stays_when_another_directory_takes_the_name() {
+    let cluster = Cluster::shared("inner_mount");
+    for (number, change) in [
+        "mv site bad; mv old site",
+        "mv site bad; mkdir site",
+        "mv site bad; mkdir site; mv bad site/bad",
+    ]
+    .iter()
+    .enumerate()
+    {
+        let [there, here] = [0, 1].map(|node| cluster.dir(node).join(number.to_string()));
+        sh(
+            &cluster.dir(0),
+            &format!("mkdir -p {number}/old {number}/site/uploads"),
+        );
+        let _watcher = (number > 0).then(|| Watcher::of([&here]));
+        let script = format!("mkdir {number}; mount --bind {here:?}/site {number}; mount -t tmpfs none {number}/uploads
+            touch {number}/uploads/kept; ls -l {here:?}; (cd {there:?}; {change}; sync .)
+            until grep -q /{number}/.*bad /proc/self/mountinfo; do sleep 0.1; done; sleep 1; ls {number}/uploads/kept");
+        sh(
+            &cluster.local_dir("inner_mount"),
+            &format!("timeout 60 unshare -m sh -ec '{script}'"),
+        );
+    }
+}
+
+#[test]
+fn a_recursive_watcher_gets_the_files_of_new_directories() {
+    let cluster = Cluster::shared("new_directories");
+    let top = Watcher::of([cluster.dir(1)]);
+    sh(
+        &cluster.dir(0),
+        "mkdir -p a/b; echo scan >a/b/file; sync a/b/file",
+    );
+    top.expect(&["CREATE ISDIR a"]);
+    let middle = Watcher::of([cluster.dir(1).join("a")]);
+    middle.expect(&["CREATE ISDIR b"]);
+    Watcher::of([cluster.dir(1).join("a/b")]).expect(&["CREATE file", "CLOSE_WRITE file"]);
+}
+
+#[test]
+fn a_watcher_hardly_adds_commits_to_a_growing_log() {
+    let cluster = Cluster::own("watched_log", Options::default());
+    let watcher = Watcher::of([&cluster.node(1).mount]);
+    let mut log = File::create(cluster.node(0).path("log")).unwrap();
+    let mut append = |seconds| {
+        let (began, first) = (Instant::now(), cluster.node(0).status().applied_index());
+        while began.elapsed().as_secs() < seconds {
+            log.write_all(b"line\n").unwrap();
+            assert!(cluster.node(1).mount.exists());
+            thread::sleep(Duration::from_millis(30));
+        }
+        cluster.node(0).status().applied_index() - first
+    };
+    append(4);
+    watcher.expect(&["MODIFY log"]);
+    // Without a watcher, this time has up to three batches.
+    let entries = append(12);
+    assert_in_time!(entries <= 6, "{entries} log entries");
+    assert!(
+        !watcher
+            .expect(&["MODIFY log"])
+            .contains(&"CLOSE_WRITE log".into())
+    );
+    drop(log);
+    let closed = Instant::now();
+    watcher.expect(&["CLOSE_WRITE log"]);
+    assert_in_time!(
+        closed.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        closed.elapsed()
+    );
+}
+
+#[test]
+fn a_new_cluster_hides_its_snapshots_from_listings_and_watchers() {
+    let cluster = Cluster::own("hidden_snapshots", Options::default());
+    let (node, top) = (cluster.node(0), &cluster.node(1).mount);
+    let watcher = Watcher::of([&node.mount]);
+    assert_eq!(
+        sh(top, "mkdir .snapshots; ls -A; rmdir .snapshots"),
+        ".snapshots\n"
+    );
+    watcher.expect(&["DELETE ISDIR .snapshots"]);
+    let _ = node.cli_ok(&["volume", "create", "v"]);
+    let _ = node.cli_ok(&["volume", "snapshot", "v@s"]);
+    assert_eq!(
+        sh(top, "mkdir z; ls -A; cd .snapshots/v/s; /bin/pwd"),
+        format!("volumes\nz\n{}/.snapshots/v/s\n", top.display())
+    );
+    assert_eq!(
+        watcher.expect(&["CREATE ISDIR z"]),
+        ["CREATE ISDIR volumes", "CREATE ISDIR z"]
+    );
+    for (setting, is_listed) in [("visible", true), ("Hidden", false)] {
+        let _ = node.cli_ok(&["volume", "snapdir", setting]);
+        wait_for_value(setting, PATIENCE, is_listed, || {
+            sh(top, "ls -A").contains(".snapshots")
+        });
+    }
 }
 
 fn replay_process(node: &Node) -> String {

@@ -1,0 +1,68 @@
+//! Replays rely on the kernel's cache of names, so the mirror's watcher also runs on the kernels of Debian.
+
+use std::path::PathBuf;
+
+use bramble_tests::guest::{AMD64, AMD64_BOOKWORM, Guest, GuestModel, PATIENCE};
+use bramble_tests::mirror::{MIRROR_COMMAND, MirrorNodes, MirrorProcess, MirrorRun};
+use bramble_tests::{Seed, package};
+
+use crate::mirror::MirrorCluster;
+
+struct WatchingGuest<'a>(&'a Guest, MirrorCluster<'a>);
+
+impl MirrorNodes for WatchingGuest<'_> {
+    fn mount(&self, node: usize) -> PathBuf {
+        if node == 2 {
+            "/mnt/cluster".into()
+        } else {
+            self.1.mount(node)
+        }
+    }
+
+    fn volume(&self, node: usize, args: &str) -> bool {
+        if node == 2 {
+            self.0.try_run(&format!("bramble volume {args}")).status.success()
+        } else {
+            self.1.volume(node, args)
+        }
+    }
+}
+
+fn mirror_follows(model: &'static GuestModel, kernel: &str) {
+    let out = tempfile::tempdir().unwrap();
+    let guest = Guest::join("guest_mirror", model, &package::build(out.path()));
+    assert!(guest.run("uname -r").starts_with(kernel));
+    guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
+    let stream = guest
+        .start(&format!("export tests=/root/tests; {MIRROR_COMMAND}"))
+        .unwrap();
+    let watcher = &mut MirrorProcess::connect(stream.try_clone().unwrap(), stream);
+    let nodes = &WatchingGuest(
+        &guest,
+        MirrorCluster {
+            cluster: &guest.cluster,
+            kills_daemons: false,
+        },
+    );
+    for seed in (Seed::new().value..).take(5) {
+        MirrorRun {
+            nodes,
+            watcher,
+            patience: PATIENCE / 3,
+            seed,
+        }
+        .check();
+    }
+}
+
+#[test]
+#[ignore = "needs QEMU"]
+fn a_mirror_follows_on_linux_6_1() {
+    mirror_follows(&AMD64_BOOKWORM, "6.1.");
+}
+
+#[test]
+#[ignore = "needs QEMU"]
+fn a_mirror_follows_on_linux_6_12() {
+    mirror_follows(&AMD64, "6.12.");
+}
