@@ -46,7 +46,7 @@ fn wait_for_line(dir: &Path, text: &str) {
 }
 
 /// A program on node 1 copies `volumes` to `mirror`.
-fn follows(cluster: &Cluster, mirror: &Path) {
+fn follows(cluster: &Cluster, mirror: &Path, mut after_restore: impl FnMut()) {
     let site = cluster.node(0).path("volumes/site");
     let compare = |step: &str| {
         wait_for_ok(step, PATIENCE, || {
@@ -71,6 +71,7 @@ fn follows(cluster: &Cluster, mirror: &Path) {
         change(&STEPS[4]);
         let _ = cluster.node(node).cli_ok(&["volume", "restore", "site@good"]);
         compare("the restore");
+        after_restore();
         change(&STEPS[5]);
     }
 }
@@ -90,7 +91,7 @@ fn lsyncd_follows(mode: &str) {
     .unwrap();
     let _lsyncd = start(&cluster, &dir, "lsyncd -nodaemon config");
     wait_for_line(&dir, "finished");
-    follows(&cluster, &mirror);
+    follows(&cluster, &mirror, || {});
 }
 
 #[test]
@@ -123,7 +124,7 @@ format!("<device id='{}'><address>tcp://127.0.0.1:2200{index}</address></device>
     ]
     .map(|name| format!("<{name}>false</{name}>"))
     .concat();
-    let _programs = [0, 1].map(|index| {
+    let serve = |index: usize| {
         let (path, kind) = (&folders[index], ["sendonly", "receiveonly"][index]);
         fs::create_dir_all(path).unwrap();
         let config = format!(
@@ -141,6 +142,11 @@ format!("<device id='{}'><address>tcp://127.0.0.1:2200{index}</address></device>
         );
         wait_for_line(&homes[index], "Completed initial scan");
         program
+    };
+    let (_receiver, mut sender) = (serve(1), vec![serve(0)]);
+    // Syncthing never watches a second directory at one path, also on ext4.
+    follows(&cluster, &folders[1], || {
+        sender.clear();
+        sender.push(serve(0));
     });
-    follows(&cluster, &folders[1]);
 }

@@ -29,10 +29,12 @@ fn each_kind_of_change_has_its_event() {
     let (there, here) = (cluster.dir(0).join("in"), cluster.dir(1).join("in"));
     sh(&cluster.dir(0), "mkdir in; echo 1 >in/old");
     let watcher = Watcher::of([&here]);
-    let steps: [(&str, &[&str]); 13] = [
+    let steps: [(&str, &[&str]); 15] = [
         ("echo 2 >>old", &["MODIFY old", "CLOSE_WRITE old"]),
         ("echo 1 >a", &["CREATE a", "MODIFY a", "CLOSE_WRITE a"]),
         ("touch a", &["ATTRIB a", "CLOSE_WRITE a"]),
+        ("echo '#!' >a; chmod +x a", &["CLOSE_WRITE a"]),
+        ("echo date >>a", &["MODIFY a", "CLOSE_WRITE a"]),
         ("touch -m a", &["MODIFY a"]),
         ("chmod 600 a", &["ATTRIB a"]),
         ("mv a b", &["MOVED_FROM a", "MOVED_TO b"]),

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use bramble_base::tree::path_of;
-use bramble_posix::watches::{EntryPath, Replay, SCRATCH_NAME};
+use bramble_posix::watches::{EntryPath, PHANTOM_FILE, Replay, SCRATCH_NAME};
 use nix::poll::{PollFd, PollFlags, poll};
 use raftstore::meta::{Ino, ROOT_INO};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, StatxFlags, Timespec, Timestamps};
@@ -119,16 +119,18 @@ fn call(replay: &Replay) -> Result<()> {
             let file = find(path)?;
             fs::removexattr(path_of(&file), REPLAY_XATTR)
         }
-        Replay::CloseWrite(path) => {
+        Replay::CloseWrite(path) | Replay::ClosePhantom(path) => {
             let file = find(path)?;
             // The name may belong to a device or a pipe by now, whose open has effects.
             let known = fs::statx(
                 &file,
                 "",
                 AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
-                StatxFlags::TYPE,
+                StatxFlags::TYPE | StatxFlags::INO,
             )?;
-            if FileType::from_raw_mode(known.stx_mode.into()) != FileType::RegularFile {
+            let is_cached_program =
+                matches!(replay, Replay::ClosePhantom(_)) && known.stx_ino != PHANTOM_FILE;
+            if is_cached_program || FileType::from_raw_mode(known.stx_mode.into()) != FileType::RegularFile {
                 return Err(Errno::INVAL);
             }
             fs::open(path_of(&file), OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty()).map(drop)

@@ -41,7 +41,7 @@ impl MountHost for Arc<FakeKernel> {
             Replay::Move { to, .. } => ("move", to),
             Replay::Modify(path) => ("modify", path),
             Replay::Attrib(path) => ("attrib", path),
-            Replay::CloseWrite(path) => ("close", path),
+            Replay::CloseWrite(path) | Replay::ClosePhantom(path) => ("close", path),
             Replay::Revalidate(_) | Replay::Evict(_) | Replay::Prune(_) => return Ok(()),
         };
         self.calls

@@ -190,7 +190,9 @@ impl EventMaker {
     /// `ino` is [`PHANTOM_FILE`] for a name that is free.
     pub(super) fn touch(&mut self, ino: Ino, path: &EntryPath, mut events: u32) -> Result<bool, KvError> {
         let wants = |index: &WatchIndex, events| index.wants(path.parent, events) || index.wants(ino, events);
-        if wants(&self.index, events & IN_CLOSE_WRITE) && self.may_be_started(ino)? {
+        let is_program = wants(&self.index, events & IN_CLOSE_WRITE) && self.may_be_started(ino)?;
+        if is_program {
+            // A phantom's close does not reach the file's own watchers, and is not possible while the program runs.
             events = events & !IN_CLOSE_WRITE | IN_ATTRIB;
         }
         let mut is_done = true;
@@ -202,6 +204,9 @@ impl EventMaker {
             if wants(&self.index, event & events) {
                 is_done &= self.replay(&replay, ino)?;
             }
+        }
+        if is_program && !path.name.is_empty() {
+            is_done &= self.replay(&Replay::ClosePhantom(path.clone()), PHANTOM_FILE)?;
         }
         Ok(is_done)
     }

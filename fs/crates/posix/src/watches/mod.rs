@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use self::announcer::Announcer;
 pub use self::changes::RemoteChanges;
 pub(super) use self::moves::parked_directory;
+pub use self::replay::PHANTOM_FILE;
 pub(super) use self::replay::ReplayState;
 pub use self::writers::RemoteWriters;
 
@@ -67,6 +68,8 @@ pub enum Replay {
     Modify(EntryPath),
     Attrib(EntryPath),
     CloseWrite(EntryPath),
+    /// As `CloseWrite`, while a phantom has the name.
+    ClosePhantom(EntryPath),
     /// Makes the kernel ask for a name that it has cached.
     Revalidate(EntryPath),
     /// Makes the kernel drop a cached name of an orphan. The orphan's watchers get IN_DELETE_SELF.

@@ -15,7 +15,7 @@ use crate::vfs::present;
 use crate::{FsError, Vfs};
 
 /// A phantom is an inode that only replayed calls see. All files share this one.
-pub(super) const PHANTOM_FILE: Ino = Ino::MAX - 1;
+pub const PHANTOM_FILE: Ino = Ino::MAX - 1;
 /// The kernel allows a directory only one name, so each gets its own number from here on.
 pub(super) const FIRST_PHANTOM: Ino = 0xffff << 48;
 
@@ -48,11 +48,11 @@ impl ReplayStage {
 }
 
 impl Replay {
-    /// The names that the call removes, and adds.
+    /// The names that the call takes from their inodes, and adds.
     pub(super) fn changed_paths(&self) -> [Option<&EntryPath>; 2] {
         match self {
             Self::Create { path, .. } => [None, Some(path)],
-            Self::Delete { path, .. } => [Some(path), None],
+            Self::Delete { path, .. } | Self::ClosePhantom(path) => [Some(path), None],
             Self::Move { from, to } => [Some(from), Some(to)],
             _ => [None, None],
         }
