@@ -32,6 +32,8 @@ enum Command {
     Lab(lab::Options),
     /// Overwrites files in the lab until the store is steady. Reports rates, space and wear. Needs root.
     Aged(lab::aged::AgedOptions),
+    /// Measures replicas that share files, syncs beside a copy, and web pages in the lab. Needs root.
+    Sites(lab::sites::SitesOptions),
 }
 
 #[derive(Debug, Args)]
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Command::Run(args) => run_jobs(&args),
         Command::Compare(args) => compare_reports(&args),
         Command::Lab(options) => lab::run(&options),
+        Command::Sites(options) => lab::sites::run(&options),
         Command::Aged(options) => lab::aged::run(&options),
     };
     match done {

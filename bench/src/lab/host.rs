@@ -263,6 +263,12 @@ impl Host {
         directory_of(self.namespace_pid(), path)
     }
 
+    /// The path at which this process reaches `path` of the host.
+    #[must_use]
+    pub fn reach(&self, path: &Path) -> PathBuf {
+        path_in(self.namespace_pid(), path)
+    }
+
     /// Writes all cached changes to the host's device.
     pub fn sync(&self) -> Result<()> {
         use crate::layer::Files as _;
@@ -336,8 +342,12 @@ impl Host {
 }
 
 /// Opens a directory in the mount namespace of a process.
+fn path_in(pid: u32, path: &Path) -> PathBuf {
+    format!("/proc/{pid}/root{}", path.display()).into()
+}
+
 fn directory_of(pid: u32, path: &Path) -> Result<Directory> {
-    let path = PathBuf::from(format!("/proc/{pid}/root{}", path.display()));
+    let path = path_in(pid, path);
     Directory::open(&path).map_err(Error::io("open", &path))
 }
 

@@ -5,6 +5,7 @@ pub mod aged;
 mod command;
 mod database;
 mod device;
+mod figures;
 mod fuse_requests;
 mod host;
 mod janitor;
@@ -16,6 +17,7 @@ mod plan;
 mod processor;
 mod results;
 mod rows;
+pub mod sites;
 mod system;
 mod systemd;
 mod tables;
@@ -189,7 +191,7 @@ fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
         match step {
             Step::Sqlite(_) => programs.push("sqlite3"),
             Step::Mariadb(_) => programs.extend(mariadb::PROGRAMS),
-            Step::Web => programs.extend(["mariadbd", "mariadb-install-db", "mariadb", "php", "apache2"]),
+            Step::Web => programs.extend(web::SITE_PROGRAMS),
             Step::Jobs(..) | Step::Fill(_) | Step::Remove(_) => {}
         }
     }

@@ -101,6 +101,10 @@ impl Nodes {
         self.term_of_first(hosts).ok_or(Error::LeaderChanged)
     }
 
+    pub fn log_index(&self, host: &Host) -> Option<u64> {
+        self.status(host)?["raft"]["applied_index"].as_u64()
+    }
+
     fn status(&self, host: &Host) -> Option<Value> {
         // A node with a warning exits with an error, but it prints its status.
         let printed = output(&mut self.command(host, &["status", "--json"])).ok()?;

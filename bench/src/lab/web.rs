@@ -5,10 +5,12 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::Path;
 use std::time::Duration;
 
 use super::command::{run, wait_for};
 use super::database::Bench;
+use super::host::Host;
 use crate::clock::{Clock as _, SystemClock};
 use crate::job::Job;
 use crate::run::{Observer as _, Outcome};
@@ -16,14 +18,17 @@ use crate::stats::{LiveCounters, OperationKind, Recorder};
 use crate::{Error, Result};
 
 pub const JOB_NAME: &str = "web-page";
+pub const SITE_PROGRAMS: [&str; 5] = ["mariadbd", "mariadb-install-db", "mariadb", "php", "apache2"];
 
 /// Interval between two pages.
-const INTERVAL: Duration = Duration::from_millis(333);
+pub const INTERVAL: Duration = Duration::from_millis(333);
 /// Pages are opened for this long before the measurement. Filesystems cache more for files that nobody has
 /// changed for a while.
-const WARM_TIME: Duration = Duration::from_secs(35);
+pub const WARM_TIME: Duration = Duration::from_secs(35);
 const START_TIME_MAX: Duration = Duration::from_secs(20);
 const ADDRESS: &str = "127.0.0.1:8080";
+/// The sites have the ports from here on, but they all believe in [`ADDRESS`].
+const FIRST_PORT: u16 = 8080;
 const SITE: &str = "/run/lab-site";
 const SOCKET: &str = "/run/lab-site.sock";
 
@@ -54,14 +59,23 @@ pub fn pages(bench: &Bench) -> Result<Outcome> {
 
 /// Creates a site, and starts its database and its web server. They run until the host is removed.
 pub fn start_site(bench: &Bench) -> Result<()> {
-    let host = bench.hosts.first()?;
-    let files = bench.mount.join("wordpress");
+    add_site(bench.hosts.first()?, 0, bench.mount, true, bench.limit)
+}
+
+/// All sites of a host share the database of site 0.
+pub fn add_site(host: &Host, number: u16, mount: &Path, is_bound: bool, limit: Duration) -> Result<()> {
+    let (files, port) = (mount.join(format!("wordpress{number}")), FIRST_PORT + number);
+    let site = if is_bound {
+        format!("{SITE}{number}")
+    } else {
+        files.display().to_string()
+    };
     let script = format!(
         r#"
 cp -rL /usr/share/wordpress {files}
-mkdir {SITE} /run/lab-apache
-mount --bind {files} {SITE}
-cat >{SITE}/wp-config.php <<'END'
+mkdir -p {site} /run/lab-apache{number}
+! {is_bound} || mount --bind {files} {site}
+cat >{site}/wp-config.php <<'END'
 <?php
 define('DB_NAME', 'wordpress');
 define('DB_USER', 'root');
@@ -75,6 +89,7 @@ $table_prefix = 'wp_';
 defined('ABSPATH') || define('ABSPATH', __DIR__ . '/');
 require_once ABSPATH . 'wp-settings.php';
 END
+if [ {number} = 0 ]; then
 mariadb-install-db --no-defaults --user=root --datadir=/run/lab-site-db --skip-test-db \
     --auth-root-authentication-method=normal >/dev/null
 mariadbd --no-defaults --user=root --datadir=/run/lab-site-db --socket={SOCKET} --skip-networking \
@@ -86,25 +101,26 @@ done
 php -r '
     define("WP_INSTALLING", true);
     $_SERVER["HTTP_HOST"] = "{ADDRESS}";
-    require "{SITE}/wp-load.php";
+    require "{site}/wp-load.php";
     require ABSPATH . "wp-admin/includes/upgrade.php";
     wp_install("Lab", "lab", "lab@example.org", true, "", "lab");' >>{log} 2>&1
+fi
 modules=/usr/lib/apache2/modules
-cat >/run/lab-apache/conf <<END
-ServerRoot /run/lab-apache
+cat >/run/lab-apache{number}/conf <<END
+ServerRoot /run/lab-apache{number}
 ServerName lab
-PidFile /run/lab-apache/pid
+PidFile /run/lab-apache{number}/pid
 ErrorLog {log}
-Listen {ADDRESS}
+Listen 127.0.0.1:{port}
 LoadModule mpm_prefork_module $modules/mod_mpm_prefork.so
 LoadModule authz_core_module $modules/mod_authz_core.so
 LoadModule dir_module $modules/mod_dir.so
 LoadModule php_module $(echo $modules/libphp*.so)
 User www-data
 Group www-data
-DocumentRoot {SITE}
+DocumentRoot {site}
 DirectoryIndex index.php
-<Directory {SITE}>
+<Directory {site}>
     AllowOverride All
     Require all granted
 </Directory>
@@ -112,12 +128,12 @@ DirectoryIndex index.php
     SetHandler application/x-httpd-php
 </FilesMatch>
 END
-apache2 -X -f /run/lab-apache/conf >>{log} 2>&1 </dev/null &
+apache2 -X -f /run/lab-apache{number}/conf >>{log} 2>&1 </dev/null &
 "#,
         files = files.display(),
         log = host.log.display()
     );
-    let limit = bench.limit.as_secs().to_string();
+    let limit = limit.as_secs().to_string();
     let mut command = host.client_command("timeout");
     run(command.args(["-k", "5", &limit, "/bin/sh", "-euc", &script])).map(drop)
 }
@@ -125,8 +141,7 @@ apache2 -X -f /run/lab-apache/conf >>{log} 2>&1 </dev/null &
 /// Opens the front page until the time is over.
 fn visit(bench: &Bench) -> Result<Outcome> {
     let job = job(bench.time);
-    // The server starts within seconds. Then the first page shows its error.
-    let _ = wait_for("the web server", START_TIME_MAX, || Ok(open_page().is_ok()));
+    wait_for_site(0);
     let start = SystemClock.now();
     while SystemClock.now().saturating_sub(start) < WARM_TIME {
         at_intervals(open_page).map_err(Error::io("open a page of", SITE))?;
@@ -160,8 +175,17 @@ fn at_intervals<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<()> {
     Ok(())
 }
 
+/// The server starts within seconds. Otherwise the next page shows its error.
+pub fn wait_for_site(number: u16) {
+    let _ = wait_for("the web server", START_TIME_MAX, || Ok(open_site(number).is_ok()));
+}
+
 fn open_page() -> io::Result<()> {
-    let mut connection = TcpStream::connect(ADDRESS)?;
+    open_site(0)
+}
+
+pub fn open_site(number: u16) -> io::Result<()> {
+    let mut connection = TcpStream::connect(("127.0.0.1", FIRST_PORT + number))?;
     connection.set_read_timeout(Some(Duration::from_secs(60)))?;
     write!(connection, "GET / HTTP/1.0\r\nHost: {ADDRESS}\r\n\r\n")?;
     let mut page = String::new();

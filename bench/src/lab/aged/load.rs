@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use super::figures::{Figures, figure, mib};
 use super::pages::PageFile;
 use super::rig::{PROGRESS, Rig, in_parallel, join};
 use super::timeline::{Sample, Timeline};
 use crate::clock::{Clock as _, SystemClock};
+use crate::lab::figures::{Figures, figure, mib};
 use crate::lab::host::Host;
 use crate::lab::system::System;
 use crate::{Error, Result};

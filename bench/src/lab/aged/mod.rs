@@ -1,6 +1,5 @@
 //! The aged benchmark: overwrites files in the lab for a long time, as a database does.
 
-mod figures;
 mod load;
 mod options;
 mod pages;
@@ -11,10 +10,11 @@ mod timeline;
 
 use std::time::Duration;
 
-use figures::{Figures, mib};
+use super::figures::{self, Figures, mib};
 pub use options::AgedOptions;
 use pages::PageFile;
-use rig::{PROGRESS, Rig, in_parallel};
+use rig::{PROGRESS, Rig};
+pub(super) use rig::{in_parallel, join};
 
 use super::host::Host;
 use super::system::System;

@@ -7,11 +7,11 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-use super::figures::{Figures, mib};
 use super::pages::PageFile;
 use super::rig::{Rig, in_parallel, join};
 use crate::Result;
 use crate::clock::{Clock as _, SystemClock};
+use crate::lab::figures::{Figures, mib};
 use crate::lab::host::Host;
 
 const READ_TIME_MAX: Duration = Duration::from_secs(20);

@@ -4,9 +4,9 @@ use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use super::AgedOptions;
-use super::figures::mib;
 use super::timeline::Sample;
 use crate::clock::{Clock as _, SystemClock};
+use crate::lab::figures::mib;
 use crate::lab::host::{Hardware, Host, Hosts};
 use crate::lab::meter::Meter;
 use crate::lab::nodes::Nodes;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::figures::{Figures, mib};
 use super::pages::{BLOCK_BYTES, PageFile};
 use super::rig::{PROGRESS, Rig, join};
 use super::timeline::Timeline;
 use crate::clock::{Clock as _, SystemClock};
 use crate::lab::command::run;
+use crate::lab::figures::{Figures, mib};
 use crate::lab::mariadb::{self, Database, TABLES};
 use crate::{Error, Result};
 

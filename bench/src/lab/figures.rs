@@ -1,4 +1,4 @@
-//! The results of the aged benchmark, and their table.
+//! The results of a benchmark as named figures, and their table.
 
 use crate::report::table::{self, Table};
 
@@ -22,11 +22,9 @@ impl Figures {
         self.rows.push((name.to_owned(), value));
     }
 
+    /// The median, if several runs have added the figure.
     fn get(&self, name: &str) -> f64 {
-        self.rows
-            .iter()
-            .find(|row| row.0 == name)
-            .map_or(f64::NAN, |row| row.1)
+        percentile(self.rows.iter().filter(|row| row.0 == name).map(|row| row.1), 50)
     }
 }
 
@@ -54,6 +52,16 @@ pub fn figure(value: f64) -> String {
         ..10.0 => format!("{value:.2}"),
         _ => table::number(value),
     }
+}
+
+/// NaN without values.
+pub fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values
+        .get((values.len() * percent).div_ceil(100).saturating_sub(1))
+        .copied()
+        .unwrap_or(f64::NAN)
 }
 
 pub fn mib(bytes: u64) -> f64 {

@@ -1,0 +1,191 @@
+//! What a web site asks of the cluster: replicas that share files, a database beside a copy, and pages.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "these rows measure the calls that programs make"
+)]
+
+mod neighbours;
+mod pages;
+mod replicas;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::device::DeviceKind;
+use super::figures::{Figures, side_by_side};
+use super::host::{Hardware, Hosts};
+use super::meter::Meter;
+use super::nodes::Nodes;
+use super::system::System;
+use super::testbed::absolute;
+use crate::clock::{Clock as _, SystemClock};
+use crate::progress::Progress;
+use crate::{Error, Result};
+
+/// Bramble commits all changes within this time.
+const WRITE_BEHIND_TIME: Duration = Duration::from_secs(6);
+
+#[derive(Debug, clap::Args)]
+pub struct SitesOptions {
+    /// Rows to measure. Default: all but `pages`, which suits `--device none`.
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain([pages::PAGES_ROW])))]
+    rows: Vec<String>,
+    /// Storage device that each host simulates.
+    #[arg(long = "device", value_enum, default_value = "usb")]
+    device_kind: DeviceKind,
+    /// Filesystems to measure. The table shows the ratio of the first to each of the others.
+    #[arg(
+        long = "only",
+        value_enum,
+        value_delimiter = ',',
+        default_value = "bramble,glusterfs"
+    )]
+    systems: Vec<System>,
+    /// Path of the bramble program.
+    #[arg(long, default_value = "target/release/bramble")]
+    bramble: PathBuf,
+    /// Path of a second bramble program, for the column `baseline`.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// Seconds of each row.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=60))]
+    seconds: u64,
+    /// Number of runs of each row. The table shows medians.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Directory for the files that hold the devices' data.
+    #[arg(long, default_value = "/var/tmp")]
+    images: PathBuf,
+}
+
+fn default_rows() -> impl Iterator<Item = &'static str> {
+    let replicas = replicas::REPLICA_ROWS.into_iter().map(|(name, _)| name);
+    replicas
+        .chain([replicas::QUIET_ROW])
+        .chain(neighbours::BULK_ROWS.map(|(name, _)| name))
+}
+
+/// A running filesystem.
+struct SiteLab<'a> {
+    system: System,
+    options: &'a SitesOptions,
+    nodes: Option<Nodes>,
+    hosts: Hosts,
+}
+
+impl<'a> SiteLab<'a> {
+    fn start(system: System, options: &'a SitesOptions) -> Result<Self> {
+        let program = match system {
+            System::Ext4 | System::Glusterfs => None,
+            System::Baseline => options.baseline.as_deref(),
+            _ => Some(&*options.bramble),
+        };
+        program.map(super::check_bramble).transpose()?;
+        let hardware = Hardware {
+            device_kind: options.device_kind,
+            device_bytes: 4 << 30,
+            link: "1gbit",
+            files: 0,
+        };
+        let hosts = Hosts::new(
+            &absolute(&options.images)?,
+            system.name(),
+            system.hosts(),
+            hardware,
+        )?;
+        let nodes = system.start(&hosts, program.map(absolute).transpose()?)?;
+        Ok(Self {
+            system,
+            options,
+            nodes,
+            hosts,
+        })
+    }
+
+    /// Makes a directory, and returns its path on three hosts. The only host of ext4 stands for all.
+    fn make_directory(&self, name: &str) -> Result<Vec<PathBuf>> {
+        let hosts = self.hosts.all().iter().cycle().take(3);
+        let paths: Vec<_> = hosts
+            .map(|host| host.reach(self.system.mount(host)).join(name))
+            .collect();
+        crate::files::make_dir(&paths[0])?;
+        Ok(paths)
+    }
+
+    /// Waits until the devices have finished all earlier work.
+    fn settle(&self) -> Result<()> {
+        SystemClock.sleep(WRITE_BEHIND_TIME);
+        self.nodes
+            .as_ref()
+            .map(|nodes| nodes.make_first_lead(&self.hosts))
+            .transpose()?;
+        Meter::new(&self.hosts, &[], self.options.device_kind, &Progress::new(""))
+            .wait_for_quiet(&[&self.hosts])
+    }
+
+    fn log_index(&self) -> Option<u64> {
+        self.nodes.as_ref()?.log_index(self.hosts.all().first()?)
+    }
+
+    fn end_of_row(&self) -> Duration {
+        SystemClock.now() + Duration::from_secs(self.options.seconds)
+    }
+
+    fn measure(&self, row: &str, figures: &mut Figures) -> Result<()> {
+        if row == pages::PAGES_ROW {
+            return pages::measure(self, figures);
+        }
+        for run in 0..self.options.runs {
+            let paths = self.make_directory(&format!("{row}{run}"))?;
+            let mut add = |name: &str, value| figures.add(&format!("{row}: {name}"), value);
+            if let Some((_, call)) = replicas::REPLICA_ROWS.iter().find(|(name, _)| *name == row) {
+                replicas::measure(self, &paths, *call, &mut add)?;
+            } else if let Some((_, bulk)) = neighbours::BULK_ROWS.iter().find(|(name, _)| *name == row) {
+                neighbours::measure(self, &paths, *bulk, &mut add)?;
+            } else {
+                add("longest, ms", replicas::quiet_creates_ms(&paths)?);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the duration of the call.
+fn timed_ms(call: impl FnOnce() -> std::io::Result<()>) -> Result<f64> {
+    let start = SystemClock.now();
+    call().map_err(Error::io("use", "the measured filesystem"))?;
+    Ok((SystemClock.now() - start).as_secs_f64() * 1000.0)
+}
+
+/// Measures one filesystem after the other. After a failed row, the others still run.
+pub fn run(options: &SitesOptions) -> Result<()> {
+    let mut rows: Vec<&str> = options.rows.iter().map(String::as_str).collect();
+    if rows.is_empty() {
+        rows = default_rows().collect();
+    }
+    super::check_tools(if rows.contains(&pages::PAGES_ROW) {
+        &super::web::SITE_PROGRAMS
+    } else {
+        &[]
+    })?;
+    let (mut columns, mut failures) = (Vec::new(), Vec::new());
+    for system in options
+        .systems
+        .iter()
+        .copied()
+        .chain(options.baseline.as_ref().map(|_| System::Baseline))
+    {
+        let (lab, mut figures) = (SiteLab::start(system, options)?, Figures::new(system.name()));
+        for row in &rows {
+            if let Err(error) = lab.measure(row, &mut figures) {
+                failures.push(format!("{}: {row}: {error}\n{}", system.name(), lab.hosts.logs()));
+            }
+        }
+        columns.push(figures);
+    }
+    print!("\n{}", side_by_side(&columns).text());
+    if failures.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Usage(failures.join("\n")))
+}
