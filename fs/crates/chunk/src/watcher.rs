@@ -174,6 +174,9 @@ impl ChunkWatcher {
 
 impl Observer for ChunkWatcher {
     fn applied(&self, index: u64, events: &[Event]) {
+        if let Some(store) = self.store.get().and_then(Weak::upgrade) {
+            store.note_commit(events);
+        }
         let (mut repair, mut reclaim, mut dead) = (false, false, Vec::new());
         let mut pending = self.pending();
         for event in events {

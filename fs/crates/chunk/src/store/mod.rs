@@ -20,6 +20,7 @@ mod index;
 mod page_cache;
 mod recover;
 mod room;
+mod sync_priority;
 mod writer;
 
 #[cfg(test)]
@@ -118,6 +119,7 @@ struct StoreInner {
     damage_changed: AtomicBool,
     /// Other programs use the device.
     has_neighbours: AtomicBool,
+    sync_priority: Mutex<sync_priority::SyncPriority>,
 }
 
 impl StoreInner {
@@ -208,6 +210,7 @@ impl ChunkStore {
             bad_blocks: AtomicU64::new(recovered.bad_blocks),
             damage_changed: AtomicBool::new(false),
             has_neighbours: AtomicBool::new(false),
+            sync_priority: Mutex::default(),
         });
         let dead = shared.index().take_dead_packs();
         shared.queue.remove_packs(dead);

@@ -20,6 +20,7 @@ use super::format::{
 };
 use super::index::Location;
 use super::recover::ActivePack;
+use super::sync_priority::SLICE_BYTES_MAX;
 use super::{ChunkOrigin, StoreInner};
 
 /// Why a chunk is written.
@@ -272,6 +273,9 @@ impl Writer {
             };
             if matches!(outcome, JobOutcome::Written) {
                 batch.bytes += job.data.len();
+                if job.purpose == Purpose::Store(ChunkOrigin::Program) {
+                    self.write_back_slices(job.data.len());
+                }
             }
             if stores {
                 batch.slots.entry(job.id).or_insert(batch.answers.len());
@@ -292,6 +296,26 @@ impl Writer {
             self.shared.poison(error);
         }
         done.is_ok()
+    }
+
+    /// While programs sync, sends the last record to the device in slices.
+    fn write_back_slices(&self, len: usize) {
+        // Smaller chunks share one request.
+        let Some(active) = self.active.as_ref().filter(|_| len > SLICE_BYTES_MAX / 2) else {
+            return;
+        };
+        let blocks = record_blocks(len as u32);
+        let slice_blocks = blocks.div_ceil(len.div_ceil(SLICE_BYTES_MAX) as u32);
+        for block in (active.end - blocks..active.end).step_by(slice_blocks as usize) {
+            let bytes = at_block(slice_blocks.min(active.end - block));
+            let Some(pause) = self.shared.sync_priority.lock().admit(bytes, Instant::now()) else {
+                return;
+            };
+            std::thread::sleep(pause);
+            if let Err(error) = active.file.write_back(at_block(block), bytes) {
+                return self.shared.poison(&error);
+            }
+        }
     }
 
     fn write(&mut self, job: &Job, written: &mut Vec<(ChunkId, Location, Purpose)>) -> JobOutcome {

@@ -264,6 +264,9 @@ pub(crate) async fn start_raft(
 pub(crate) fn start_maintenance(storage: &Storage, shared: &NodeParts) -> Arc<ChunkMaintenance> {
     let watcher = ChunkWatcher::new();
     storage.meta.observe(Arc::clone(&watcher) as Arc<dyn Observer>);
+    if let Some(device) = &shared.device {
+        storage.chunks.set_device(device);
+    }
     let options = shared
         .device
         .as_ref()

@@ -1,0 +1,112 @@
+//! Makes the chunks of programs give way to syncs.
+//!
+//! A sync cannot overtake the bytes that a device has queued. So while programs on any node sync, a slow device gets
+//! chunks in slices, and below its rate.
+
+use std::time::Duration;
+
+use bramble_base::device::DeviceSpeed;
+use raftstore::meta::{CHUNK_BYTES_MAX, Event};
+use tokio::time::Instant;
+
+use super::ChunkStore;
+
+/// Two small commits within this time mean that a program syncs. A node's batches without a sync come less often.
+const SYNCING_TIME: Duration = Duration::from_secs(2);
+/// A stick takes few requests a second, so smaller slices delay a sync more.
+pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;
+/// The share of the device's rate that slices may take.
+const SLICED_RATE_PERCENT: u64 = 80;
+/// A device that writes a chunk in this time needs no slices.
+const HARMLESS_DELAY: Duration = Duration::from_millis(25);
+
+#[derive(Default)]
+pub(super) struct SyncPriority {
+    /// `None` if the device is fast, or not measured.
+    bytes_per_s: Option<u64>,
+    /// The times of the last two log entries that carried file data themselves.
+    small_commits: [Option<Instant>; 2],
+    next_slice_at: Option<Instant>,
+}
+
+impl SyncPriority {
+    fn set_device(&mut self, device: &DeviceSpeed) {
+        let is_slow = device.bytes_in(HARMLESS_DELAY) < u64::from(CHUNK_BYTES_MAX);
+        self.bytes_per_s = is_slow.then(|| {
+            (device.write_bytes_per_s * SLICED_RATE_PERCENT)
+                .div_ceil(100)
+                .max(1)
+        });
+    }
+
+    fn note_commit(&mut self, events: &[Event], now: Instant) {
+        if events.iter().any(|event| matches!(event, Event::Data { .. }))
+            && !events
+                .iter()
+                .any(|event| matches!(event, Event::ChunkAdded { .. }))
+        {
+            self.small_commits = [self.small_commits[1], Some(now)];
+        }
+    }
+
+    /// Returns the pause before a slice of this size. `None` if the device may get all bytes at once.
+    pub(super) fn admit(&mut self, bytes: u64, now: Instant) -> Option<Duration> {
+        let bytes_per_s = self
+            .bytes_per_s
+            .filter(|_| self.small_commits[0].is_some_and(|at| now < at + SYNCING_TIME))?;
+        let start = self.next_slice_at.map_or(now, |at| at.max(now));
+        // A wrong measurement of the device must not make the store look stalled.
+        self.next_slice_at =
+            Some(start + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64).min(SYNCING_TIME / 8));
+        Some(start - now)
+    }
+}
+
+impl ChunkStore {
+    pub fn set_device(&self, device: &DeviceSpeed) {
+        self.shared.sync_priority.lock().set_device(device);
+    }
+
+    pub(crate) fn note_commit(&self, events: &[Event]) {
+        self.shared
+            .sync_priority
+            .lock()
+            .note_commit(events, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftstore::meta::{ChunkId, SessionId};
+
+    use super::*;
+
+    #[test]
+    fn only_a_slow_device_beside_syncs_gets_slices() {
+        let events = [
+            Event::Data {
+                ino: 2,
+                by: SessionId(1),
+            },
+            Event::ChunkAdded {
+                id: ChunkId { session: 1, seq: 1 },
+            },
+        ];
+        let second_pause_ms = |mib_per_s: u64, events: &[Event], interval_s| {
+            let (mut priority, start) = (SyncPriority::default(), Instant::now());
+            priority.set_device(&DeviceSpeed {
+                sync_latency: Duration::ZERO,
+                write_bytes_per_s: mib_per_s << 20,
+            });
+            let now = start + Duration::from_secs(interval_s);
+            priority.note_commit(events, start);
+            priority.note_commit(events, now);
+            assert_eq!(priority.admit(512 << 10, now)?, Duration::ZERO);
+            Some(priority.admit(512 << 10, now)?.as_millis())
+        };
+        assert_eq!(second_pause_ms(10, &events[..1], 1), Some(62));
+        assert_eq!(second_pause_ms(200, &events[..1], 1), None);
+        assert_eq!(second_pause_ms(10, &events[..1], 5), None);
+        assert_eq!(second_pause_ms(10, &events, 1), None);
+    }
+}
