@@ -10,6 +10,9 @@ pub const FEATURE_LEVEL: u32 = 11;
 /// The commit and the feature level of each release, the oldest first.
 pub const RELEASES: [(&str, u32); 4] = [("c512385", 0), ("4cc762f", 3), ("7ec512a", 6), ("f1d4d27", 10)];
 
+/// From this feature level on, a shared flock needs only a shared lease, and a batch contains no blocked lock.
+pub const SHARED_FLOCKS_LEVEL: u32 = 11;
+
 /// From this feature level on, a follower cleans in place of a leader that lacks the garbage.
 pub const CLEANER_ORDER_LEVEL: u32 = 11;
 

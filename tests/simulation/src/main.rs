@@ -22,6 +22,7 @@ mod heap;
 mod injector;
 mod kernel;
 mod leftovers;
+mod lockers;
 mod node;
 mod os;
 mod outage;
@@ -233,6 +234,10 @@ fn simulate(seed: u64, options: &Options) -> Report {
     }
     leftovers::remove_all_and_check(&cluster.nodes);
     report.count("emptied at the end");
+    report.situations.insert(
+        "invalidated answers".into(),
+        kernel::INVALIDATIONS.load(std::sync::atomic::Ordering::Relaxed),
+    );
     Report {
         simulated_s: os::now().as_secs(),
         compared_checksums: trace::compared_checksums(),

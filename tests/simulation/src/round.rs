@@ -25,7 +25,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
-use crate::{administrator, os, publisher, slow_node, trace};
+use crate::{administrator, lockers, os, publisher, slow_node, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -231,12 +231,17 @@ impl<'a> Round<'a> {
             let fills = self.faults.iter().any(|fault| fault.fills(fault.node));
             let publisher = (fills || self.rng.random_bool(0.1))
                 .then(|| scope.spawn(move || publisher::work(hosts, dir, stop)));
+            let lockers = (fills || self.rng.random_bool(0.5))
+                .then(|| scope.spawn(move || lockers::work(cluster, dir, stop)));
             let consequences = self.inject(report);
             stop.store(true, Ordering::Relaxed);
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
             join_within(LOOK_TIME_MAX, "the publisher's calls", Vec::from_iter(publisher));
+            for turns in join_within(LOOK_TIME_MAX, "the calls of flock", Vec::from_iter(lockers)) {
+                lockers::check(&turns, report);
+            }
             let commands = join_within(
                 LOOK_TIME_MAX,
                 "the volume commands",

@@ -61,6 +61,7 @@ mod rekey;
 mod release;
 mod repeats;
 mod replaced;
+mod replicas;
 mod same_times;
 mod schedules;
 mod security;

@@ -437,6 +437,18 @@ const EXAMPLES: &[ExampleStack] = &[
             ("web", &[]),
         ],
     },
+    ExampleStack {
+        file: "replicas.yml",
+        stack: "site",
+        services: &[(
+            "web",
+            &[
+                ("/var/www/html", "volume:site_html"),
+                ("/sessions", "volume:site_sessions"),
+                ("/logs", "volume:site_logs"),
+            ],
+        )],
+    },
 ];
 
 /// Returns the commands in the comment at the top of an example, which are indented.
@@ -539,6 +551,9 @@ fn the_example_stacks_deploy_as_their_heads_say() {
         let text = fs::read_to_string(source.join(example.file)).unwrap();
         let text = text.replace("/mnt/cluster", tree);
         fs::write(dir.join(example.file), &text).unwrap();
+        if text.contains("- the stack of traefik.yml") {
+            host.docker(&["network", "create", "--driver", "overlay", "proxy"]);
+        }
         let commands = commands(&text);
         assert!(commands.contains(example.file), "{}: {commands}", example.file);
         if commands.contains("export ") {

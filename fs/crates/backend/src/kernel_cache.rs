@@ -99,6 +99,8 @@ impl CachedAnswer {
 pub trait KernelCache: Send + Sync + 'static {
     /// Reports changes that were made on this node and are not committed yet.
     fn changed_here(&self, events: &[Event]);
+    /// Reports that this node must commit because another one wants the inode.
+    fn note_forced_commit(&self, ino: Ino);
     /// Whether the kernel may have pages of this inode.
     fn may_have_pages(&self, ino: Ino) -> bool;
     /// Whether programs may read such pages without a call to this node: the inode is open, so it may be

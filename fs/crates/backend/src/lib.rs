@@ -207,6 +207,11 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
+    /// As [`Backend::refresh`] of a file. Also shows the shared flocks that other nodes have taken or released in memory.
+    async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
+        self.refresh(ReadSet::whole(&[ino])).await
+    }
+
     /// The inodes whose bytes, names or attributes have uncommitted changes.
     fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
         BTreeSet::new()

@@ -90,7 +90,13 @@ impl Vfs {
         // log.
         if self.conflicting(request.ino, &lock)?.is_some() {
             self.refresh(ReadSet::whole(&[request.ino])).await?;
-            if let Some(blocker) = self.conflicting(request.ino, &lock)? {
+            let mut blocker = self.conflicting(request.ino, &lock)?;
+            if blocker.is_some_and(|held| held.owner.kind == LockKind::Flock && !held.exclusive) {
+                // Its holder may have released it in memory.
+                self.backend.refresh_shared_locks(request.ino).await?;
+                blocker = self.conflicting(request.ino, &lock)?;
+            }
+            if let Some(blocker) = blocker {
                 return Ok(Some(blocker));
             }
         }

@@ -72,7 +72,7 @@ impl NameSearch {
         Ok(path)
     }
 
-    async fn in_directory(
+    pub(super) async fn in_directory(
         &mut self,
         parent: Ino,
         ino: Ino,

@@ -508,6 +508,10 @@ impl KernelCache for Vfs {
         }
     }
 
+    fn note_forced_commit(&self, ino: Ino) {
+        self.load.forced.count(ino);
+    }
+
     fn may_have_pages(&self, ino: Ino) -> bool {
         self.invalidations.is_cached(ino)
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::lease::cache::Granted;
-use bramble_backend::lease::{Lease, REQUEST_LEASES_MAX, range_of};
+use bramble_backend::lease::{Lease, LeaseMode, REQUEST_LEASES_MAX, range_of};
 use bramble_backend::mount_log::{EarlierLog, MountLog};
 use bramble_backend::{
     Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
@@ -23,6 +23,7 @@ use raftstore::meta::{
 use tokio::sync::{Notify, watch};
 
 use super::WriteBehindOptions;
+use super::flush_requests::FlushCause;
 use super::freed_space::OpenOrphans;
 use super::guards::{AwaitedLeases, InodeGate, PinGuard};
 use super::pending::Files;
@@ -80,7 +81,7 @@ impl WriteBehindShared {
         *self.applied.borrow()
     }
 
-    async fn wait_applied(&self, index: u64) -> Result<(), BackendError> {
+    pub(super) async fn wait_applied(&self, index: u64) -> Result<(), BackendError> {
         let reached = self
             .applied
             .clone()
@@ -206,11 +207,15 @@ impl WriteBehindShared {
     /// If the session ended first: then the changes are lost. Losses of single files are only in
     /// [`WriteBehindShared::losses`].
     pub(super) async fn flush(&self, files: &Files) -> Result<(), BackendError> {
+        self.flush_for(FlushCause::Call, files).await
+    }
+
+    pub(super) async fn flush_for(&self, cause: FlushCause, files: &Files) -> Result<(), BackendError> {
         let answer = {
             let mut state = self.state();
             state.failure()?;
             let number = state.pending.number();
-            state.flush_requests.add(number, files.clone())
+            state.flush_requests.add(number, files.clone(), cause)
         };
         self.wake_flusher.notify_one();
         answer.await.unwrap_or_else(|_| Err(stopping()))
@@ -511,6 +516,20 @@ impl Propose for LeasedBackend {
 impl Backend for LeasedBackend {
     async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         self.quorum_timeout.wait_for(self.shared.refresh(read_set)).await
+    }
+
+    async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
+        let (shared, mode) = (&self.shared, LeaseMode::Exclusive);
+        let held = shared.attempt(|state, pinned| {
+            state.failure()?;
+            Ok(match state.leases.usable([Lease { ino, mode }], pinned) {
+                _ if !state.is_valid(shared.now()) => Err(Attempt::Wait),
+                None => Err(Attempt::Acquire(vec![Lease { ino, mode }])),
+                Some(since) if since > shared.applied() => Err(Attempt::CatchUp(since)),
+                Some(_) => Ok(()),
+            })
+        });
+        self.quorum_timeout.wait_for(held).await
     }
 
     fn is_fresh(&self, read_set: ReadSet<'_>) -> bool {

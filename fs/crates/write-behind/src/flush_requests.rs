@@ -16,10 +16,19 @@ const DELAY_MIN: Duration = Duration::from_millis(1);
 /// With fast devices, only so many threads are worth [`DELAY_MIN`]. Of two, one often syncs only now and then.
 const GROUP_THREADS_MIN: usize = 3;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlushCause {
+    /// A call on this node waits.
+    Call,
+    /// Another node waits for a lease.
+    Recall,
+}
+
 /// A flush that waits until all changes up to `number` are committed. Written bytes count only for `files`.
 pub(super) struct FlushRequest {
     pub(super) number: u64,
     pub(super) files: Files,
+    pub(super) cause: FlushCause,
     /// Whether the flusher has started a batch or store operation since the request arrived.
     is_batched: bool,
     done: oneshot::Sender<Result<(), BackendError>>,
@@ -38,11 +47,17 @@ pub(super) struct FlushRequests {
 
 impl FlushRequests {
     /// Adds a flush. The answer arrives once its changes are committed or lost.
-    pub(super) fn add(&mut self, number: u64, files: Files) -> oneshot::Receiver<Result<(), BackendError>> {
+    pub(super) fn add(
+        &mut self,
+        number: u64,
+        files: Files,
+        cause: FlushCause,
+    ) -> oneshot::Receiver<Result<(), BackendError>> {
         let (done, answer) = oneshot::channel();
         self.waiting.push(FlushRequest {
             number,
             files,
+            cause,
             is_batched: false,
             done,
         });
@@ -110,10 +125,10 @@ mod tests {
         let delay_after = |threads, duration| {
             let mut requests = FlushRequests::default();
             requests.note_completed(threads, duration, Duration::ZERO);
-            let _first = requests.add(1, Files::These([1].into()));
+            let _first = requests.add(1, Files::These([1].into()), FlushCause::Call);
             let delay = requests.batch_delay(Duration::ZERO);
             let _others: Vec<_> = (1..threads)
-                .map(|_| requests.add(1, Files::These([1].into())))
+                .map(|_| requests.add(1, Files::These([1].into()), FlushCause::Call))
                 .collect();
             assert_eq!(requests.batch_delay(Duration::ZERO), None, "all threads are back");
             delay

@@ -220,6 +220,7 @@ impl WriteBehindShared {
                     // New files come with leases that nobody has requested, so there may be too many now.
                     self.evict(&mut state);
                 }
+                state.commit_time = (3 * state.commit_time + now.saturating_sub(began)) / 4;
                 state
                     .queue_limit
                     .note_batch(measured_changes, now.saturating_sub(began));

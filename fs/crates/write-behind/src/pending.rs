@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, BatchItem, Event, FileState, Ino, Inode, MetaError, NO_PROJECT, Op, Overlay, ProjectId,
-    Proposal, Reader, RenameMode, Reply, SetTime, Usage,
+    AttrChange, BatchItem, Event, FileState, Ino, Inode, Lock, LockKind, MetaError, NO_PROJECT, Op, Overlay,
+    ProjectId, Proposal, Reader, RenameMode, Reply, SetTime, Usage,
 };
 
 pub(super) use self::batch::{Batch, Entry, StoreJob, WaitingName};
@@ -42,8 +42,24 @@ struct Queued {
 }
 
 impl Queued {
-    fn is_lock_of(&self, of: Ino) -> bool {
-        matches!(&self.item.op, Op::Lock { ino, .. } | Op::Unlock { ino, .. } if *ino == of)
+    /// Whether `later` must stay behind this change. A lock that has ended does not matter for other owners.
+    fn orders(&self, later: &Op) -> bool {
+        match (&self.item.op, later) {
+            (
+                Op::Lock {
+                    ino,
+                    lock: Lock { owner, .. },
+                }
+                | Op::Unlock { ino, owner, .. },
+                Op::Unlock {
+                    ino: file,
+                    owner: unlocker,
+                    ..
+                },
+            ) => ino == file && owner == unlocker,
+            (Op::Lock { ino, .. } | Op::Unlock { ino, .. }, Op::Lock { ino: file, .. }) => ino == file,
+            _ => false,
+        }
     }
 }
 
@@ -331,22 +347,24 @@ impl Pending {
         })
     }
 
-    /// If `op` undoes the newest queued lock or unlock of the same file, removes that one from the queue. The
+    /// If `op` undoes the newest queued lock or unlock that it must follow, removes that one from the queue. The
     /// cluster need not know of either. Databases lock and unlock the same bytes for each transaction.
     fn cancel_lock_change(&mut self, op: &Op) -> bool {
-        let (Op::Lock { ino, .. } | Op::Unlock { ino, .. }) = op else {
+        if !matches!(op, Op::Lock { .. } | Op::Unlock { .. }) {
             return false;
-        };
+        }
         let waiting = self.queue.iter().enumerate().skip(self.batched);
         let mut newest = waiting.rev().take(INVERSE_SEARCH_MAX);
         let Some((index, _)) = newest
-            .find(|(_, queued)| queued.is_lock_of(*ino))
+            .find(|(_, queued)| queued.orders(op))
             .filter(|(_, queued)| queued.inverse.as_deref() == Some(op))
         else {
             return false;
         };
         self.queue.remove(index);
         self.drop_committed_rows();
+        // No batch may follow. The next daemon must not repeat these changes without their lease.
+        self.log.queue_committed(self.committed);
         true
     }
 
@@ -392,10 +410,13 @@ impl Pending {
             }
             // Another lock owner on this node holds the lock, so nothing has changed. With flock something
             // has: a blocked flock first gives up the lock that its owner held.
-            (Op::Lock { lock, .. }, Reply::Blocked(_))
-                if lock.owner.kind == raftstore::meta::LockKind::Posix =>
-            {
-                None
+            (Op::Lock { ino, lock }, Reply::Blocked(_)) => {
+                (lock.owner.kind == LockKind::Flock).then_some(Op::Unlock {
+                    ino: *ino,
+                    owner: lock.owner,
+                    start: lock.start,
+                    end: lock.end,
+                })
             }
             (op, _) => Some(op.clone()),
         }

@@ -4,16 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::lease::cache::{Closing, ForgetStep};
-use bramble_backend::lease::{HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, ToLeader};
+use bramble_backend::lease::{
+    HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, ToLeader, is_range, leased_project,
+};
 use bramble_base::task;
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::{FileKind, Ino, SessionId};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
+use super::flush_requests::FlushCause;
 use super::pending::Files;
 
 /// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
 /// pages into the cache.
 const FORGET_TRIES: u32 = 8;
+/// A busy lease stays for at most this time after its recall.
+const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
+/// A pause of this length between two changes ends the hold.
+const HOLD_PAUSE: Duration = Duration::from_millis(2);
 
 /// Handles the leader's messages for a [`LeasedBackend`].
 pub struct WriteBehindHolder(Arc<LeasedBackend>);
@@ -108,6 +115,7 @@ impl LeaseHolder for WriteBehindHolder {
 /// 4. Commit the changes that were made under it.
 /// 5. Release it.
 async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
+    shared.hold_while_busy(ino).await;
     let mut tries = 0;
     loop {
         let kernel_cache = shared.kernel_cache();
@@ -127,8 +135,12 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
             RecallStep::InUse => changed.await,
             RecallStep::Cached => shared.forget_kernel_answers(ino, Duration::MAX).await,
             RecallStep::Flush(files) => {
+                if let Some(kernel_cache) = shared.kernel_cache().filter(|_| leased_project(ino).is_none()) {
+                    kernel_cache.note_forced_commit(ino);
+                }
+
                 // The session has ended, and the lease with it.
-                if let Err(error) = shared.flush(&files).await {
+                if let Err(error) = shared.flush_for(FlushCause::Recall, &files).await {
                     tracing::debug!(ino, %error, "a recalled lease ended before its changes were committed");
                     break;
                 }
@@ -153,6 +165,23 @@ enum RecallStep {
 }
 
 impl WriteBehindShared {
+    /// A hand-over costs a commit. So programs that keep changing the inode get about as much time, and one commit
+    /// carries many changes.
+    async fn hold_while_busy(&self, ino: Ino) {
+        let last_write = || self.state().leases.last_write(ino, self.now());
+        let Some((since, _)) = last_write() else { return };
+        // The recall can arrive together with the grant. After a failure, no program can use the lease.
+        let _ = tokio::time::timeout(HOLD_TIME_MAX, self.wait_applied(since)).await;
+        let end = self.now() + self.state().commit_time.min(HOLD_TIME_MAX);
+        while let Some((_, written_at)) = last_write() {
+            let time = end.min(written_at + HOLD_PAUSE).saturating_sub(self.now());
+            if time.is_zero() {
+                break;
+            }
+            tokio::time::sleep(time).await;
+        }
+    }
+
     /// Returns once the kernel has forgotten all names and attributes that rely on the lease of `ino`, or at
     /// `latest`.
     pub(super) async fn forget_kernel_answers(&self, ino: Ino, latest: Duration) {
@@ -217,6 +246,13 @@ impl WriteBehindShared {
         }
         if let Some(release) = state.leases.release(ino, now) {
             state.send_to_leader(release);
+        }
+        if !state.leases.holds(ino)
+            && !is_range(ino)
+            && leased_project(ino).is_none()
+            && let Ok(Some(inode)) = state.reader_ref().inode(ino)
+        {
+            state.leases.note_loss(ino, inode.kind == FileKind::Directory);
         }
         RecallStep::Gone
     }

@@ -3,13 +3,16 @@
 use bramble_backend::lease::{Lease, LeaseMode, project_lease};
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ROOT_INO, Reader, SNAPSHOTS_DIRECTORY,
-    SessionId, VolumeOp,
+    AttrChange, Data, Dirent, FileKind, Ino, LockKind, NO_PROJECT, Op, ROOT_INO, Reader, SHARED_FLOCKS_LEVEL,
+    SNAPSHOTS_DIRECTORY, SessionId, VolumeOp,
 };
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
 /// batches can commit in between.
 const QUEUED_EXTENTS_MAX: usize = 4096;
+
+/// Far below the limit of a file's locks, which the queues of all nodes must not pass together.
+const SHARED_FLOCKS_MAX: usize = 128;
 
 /// How a change reaches the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +105,10 @@ pub(super) fn of(
             leases.add_exclusive(*ino);
             Route::Queue
         }
+        Op::Lock { ino, .. } | Op::Unlock { ino, .. } if !is_contended && is_shared_flock(op, reader)? => {
+            leases.add_shared(*ino);
+            Route::Queue
+        }
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
             leases.add_exclusive(*ino);
             // If other nodes hold locks on this file or wait for one, they must see the change at once.
@@ -139,6 +146,23 @@ pub(super) fn of(
         }),
         route,
     })
+}
+
+/// Whether `op` takes a free shared flock, or releases one. Only an exclusive flock conflicts with these. Its request
+/// recalls all shared leases, and so makes all nodes commit theirs.
+fn is_shared_flock(op: &Op, reader: &Reader) -> Result<bool, KvError> {
+    let is_shared = match op {
+        Op::Lock { ino, lock } if lock.owner.kind == LockKind::Flock && !lock.exclusive => {
+            let locks = reader.file_locks(*ino)?;
+            locks.count() < SHARED_FLOCKS_MAX && !locks.has_owner(lock.owner) && locks.blocker(lock).is_none()
+        }
+        Op::Unlock { ino, owner, .. } if owner.kind == LockKind::Flock => reader
+            .file_locks(*ino)?
+            .of_owner(*owner, 0, u64::MAX)
+            .all(|held| !held.exclusive),
+        _ => false,
+    };
+    Ok(is_shared && reader.feature_level()? >= SHARED_FLOCKS_LEVEL)
 }
 
 #[derive(Default)]

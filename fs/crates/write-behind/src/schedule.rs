@@ -14,6 +14,7 @@ use std::time::Duration;
 use raftstore::kv::KvError;
 use raftstore::meta::{Ino, SessionId};
 
+use super::flush_requests::FlushCause;
 use super::pending::{Batch, Files, StoreJob, WaitingName};
 use super::state::WriteBehindState;
 
@@ -178,12 +179,37 @@ impl WriteBehindState {
             selection.large.extend(overflow);
         }
         self.add_due(&mut selection, small_bytes);
+        if selection.needs_batch
+            && self
+                .flush_requests
+                .iter()
+                .any(|request| request.cause == FlushCause::Recall)
+        {
+            self.add_small_files(&mut selection);
+        }
         // Nobody waits for these queued changes. If bytes are being stored, they can share the batch that
         // will commit those.
         selection.needs_batch |= self.queue_is_due() && selection.large.is_empty() && !has_stored;
         let small = &selection.small;
         selection.large.retain(|ino| !small.contains(ino));
         selection
+    }
+
+    /// Fills the batch of a recall with other small files. Their own recalls then need no commit.
+    fn add_small_files(&self, selection: &mut FlushSelection) {
+        let taken_bytes: usize = selection
+            .small
+            .iter()
+            .map(|ino| self.pending.active_bytes_of(*ino))
+            .sum();
+        let bytes_max = self.options.inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX);
+        let mut room_bytes = bytes_max.saturating_sub(taken_bytes + self.pending.named_bytes());
+        for (ino, bytes) in self.pending.files_to_flush(&Files::All, u64::MAX).0 {
+            // A database overwrites its bytes until its own sync.
+            if bytes <= room_bytes && !self.synced.contains(&ino) && selection.small.insert(ino) {
+                room_bytes -= bytes;
+            }
+        }
     }
 
     /// Adds the files that are due although nobody waits for them.

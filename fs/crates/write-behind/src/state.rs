@@ -108,7 +108,9 @@ pub(super) struct WriteBehindState {
     reserved_inodes: Range<Ino>,
     contended_locks: HashSet<Ino>,
     /// Files that programs sync, the most recent one last.
-    synced: VecDeque<Ino>,
+    pub(super) synced: VecDeque<Ino>,
+    /// The mean duration of the last batches.
+    pub(super) commit_time: Duration,
     /// Changes that this node acknowledged and then lost.
     pub(super) losses: Arc<Losses>,
     /// The daemon is stopping: it refuses new changes, and the flusher still commits pending ones.
@@ -147,6 +149,7 @@ impl WriteBehindState {
             reserved_inodes: 0..0,
             contended_locks: HashSet::new(),
             synced: VecDeque::new(),
+            commit_time: Duration::ZERO,
             is_stopping: false,
             failed: None,
             flush_requests: FlushRequests::default(),
@@ -637,10 +640,10 @@ impl WriteBehindState {
             self.reserved_inodes.start += 1;
             self.leases.add_created(inode.ino, requested.now);
             self.leases
-                .note_change(std::iter::once(inode.ino), self.pending.number());
+                .note_change(std::iter::once(inode.ino), self.pending.number(), requested.now);
         }
         self.leases
-            .note_change(inodes.iter().copied(), self.pending.number());
+            .note_change(inodes.iter().copied(), self.pending.number(), requested.now);
         Ok(Attempt::Done(reply, events))
     }
 
@@ -691,7 +694,7 @@ impl WriteBehindState {
                 Err(error) => refusals::note(&self.losses, &self.reader, &change.op, error),
             }
             self.leases
-                .note_change(change.inodes.iter().copied(), self.pending.number());
+                .note_change(change.inodes.iter().copied(), self.pending.number(), now);
         }
         Ok(changes.len())
     }

@@ -3,7 +3,7 @@
 use crate::kv::KvError;
 use crate::meta::txn::Cost;
 use crate::meta::types::*;
-use crate::meta::{BATCH_ITEMS_MAX, BatchItem, Event, MetaError, Reply, Txn};
+use crate::meta::{BATCH_ITEMS_MAX, BatchItem, Event, MetaError, Refusal, Reply, SHARED_FLOCKS_LEVEL, Txn};
 
 use super::attempt;
 use super::step::Context;
@@ -51,6 +51,11 @@ pub(super) fn apply(
             // The next log entry has space for the item, or continues it.
             Err(MetaError::TooCostly) if index > 0 => refused.push((index, MetaError::EntryFull)),
             Ok(Reply::Partial { .. }) => refused.push((index, MetaError::EntryFull)),
+            // The node has granted this lock already, so it must learn of the conflict.
+            Ok(Reply::Blocked(_)) if context.level >= SHARED_FLOCKS_LEVEL => {
+                refused.push((index, Refusal::Busy.into()));
+                continue;
+            }
             Err(error) => {
                 refused.push((index, error));
                 continue;

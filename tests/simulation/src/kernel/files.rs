@@ -74,6 +74,23 @@ impl KernelFile {
         os_result(reply).map(drop)
     }
 
+    /// The open file is the owner.
+    pub fn flock(&self, kind: RangeLock, waits: bool) -> io::Result<()> {
+        const IS_FLOCK: u32 = 1;
+        let opcode = if waits {
+            Opcode::WaitForLock
+        } else {
+            Opcode::SetLock
+        };
+        let range = self.request(opcode).u64(self.handle).u64(0).u64(i64::MAX as u64);
+        os_result(
+            self.kernel
+                .connection
+                .call(range.u32(kind as u32).u32(1).u32(IS_FLOCK).u32(0)),
+        )
+        .map(drop)
+    }
+
     pub fn link(&self, existing: &str, name: &str) -> io::Result<()> {
         os_result(self.kernel.link(self.ino, existing, name))
     }

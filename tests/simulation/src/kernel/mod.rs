@@ -8,6 +8,7 @@ mod protocol;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_tests::consistency::mount::OpenFile;
@@ -20,6 +21,9 @@ pub use self::files::KernelFile;
 pub use self::protocol::{CAPABILITIES, VERSION};
 use self::protocol::{Fields, Notification};
 use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};
+
+/// Cached names and attributes that daemons have taken back. Without any, the runs would not test the caches.
+pub static INVALIDATIONS: AtomicU64 = AtomicU64::new(0);
 
 const ROOT: u64 = 1;
 
@@ -129,7 +133,11 @@ impl CharacterDevice for Kernel {
         let mut fields = Fields(bytes);
         let (_len, code, unique) = (fields.u32(), fields.u32().cast_signed(), fields.u64());
         if unique == 0 {
-            self.notify(Notification::decode(code, fields));
+            let notification = Notification::decode(code, fields);
+            if matches!(notification, Notification::Attributes(_) | Notification::Name(..)) {
+                INVALIDATIONS.fetch_add(1, Ordering::Relaxed);
+            }
+            self.notify(notification);
             return Ok(());
         }
         self.connection.reply(

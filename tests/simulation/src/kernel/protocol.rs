@@ -33,6 +33,7 @@ pub enum Opcode {
     ReleaseDir = 29,
     SyncDir = 30,
     SetLock = 32,
+    WaitForLock = 33,
     Create = 35,
     Allocate = 43,
     ReadDirPlus = 44,

@@ -28,10 +28,19 @@ impl MirrorNodes for WatchingGuest<'_> {
     }
 }
 
+/// Otherwise each path walk of a web server on the host costs a request.
+fn assert_root_acl_is_cached(guest: &Guest) {
+    let requests = guest.run("reads() { cat /proc/$(systemctl show -P MainPID bramble)/io | sed -n 's/syscr: //p'; }
+         sleep 20; before=$(reads); test $before -gt 100
+         setpriv --reuid 33 perl -e 'stat q(/mnt/cluster/.) or die for 1..10000'; echo $(($(reads) - before))");
+    assert!(requests.parse::<u32>().unwrap() < 5000, "{requests} requests");
+}
+
 fn mirror_follows(model: &'static GuestModel, kernel: &str) {
     let out = tempfile::tempdir().unwrap();
     let guest = Guest::join("guest_mirror", model, &package::build(out.path()));
     assert!(guest.run("uname -r").starts_with(kernel));
+    assert_root_acl_is_cached(&guest);
     guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
     let stream = guest
         .start(&format!("export tests=/root/tests; {MIRROR_COMMAND}"))

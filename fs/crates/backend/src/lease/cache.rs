@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raftstore::meta::Ino;
 use tokio::sync::oneshot;
 
+use super::contended::ContendedLeases;
 use super::kernel_answers::KernelAnswers;
 use super::range_requests::RangeRequests;
 use super::{Lease, LeaseMode, ToLeader, is_range, range_of};
@@ -39,6 +40,8 @@ struct HeldLease {
     pins: u32,
     /// Number of the last change of the inode. For a range, of the last change to any of its inodes.
     last_change: u64,
+    /// When that change was made, on the monotonic clock.
+    changed_at: Duration,
     /// Set while the leader wants the lease back.
     recall: Option<Recall>,
     /// Value of [`LeaseCache::grants`] when the lease arrived.
@@ -150,6 +153,7 @@ pub struct LeaseCache {
     next_request: u64,
     range_requests: RangeRequests,
     kernel_answers: KernelAnswers,
+    contended: ContendedLeases,
     /// How many leases have arrived so far.
     grants: u64,
     /// Value of `grants` when this node last gave up an exclusive lease. Other nodes may know the names of inodes
@@ -264,12 +268,26 @@ impl LeaseCache {
     }
 
     /// Notes that the change with this number was made to these inodes. It also counts for their ranges.
-    pub fn note_change(&mut self, inodes: impl Iterator<Item = Ino>, number: u64) {
+    pub fn note_change(&mut self, inodes: impl Iterator<Item = Ino>, number: u64, now: Duration) {
         for ino in inodes.flat_map(|ino| [ino, range_of(ino)]) {
             if let Some(held) = self.held.get_mut(&ino) {
-                held.last_change = number;
+                (held.last_change, held.changed_at) = (number, now);
             }
         }
+    }
+
+    /// For an exclusive lease: the log index from which on it can be used, and when a call has last used it for a change.
+    pub fn last_write(&self, ino: Ino, now: Duration) -> Option<(u64, Duration)> {
+        let held = self
+            .held
+            .get(&ino)
+            .filter(|held| held.mode == LeaseMode::Exclusive)?;
+        Some((held.since, if held.pins > 0 { now } else { held.changed_at }))
+    }
+
+    /// Another node has taken this lease.
+    pub fn note_loss(&mut self, ino: Ino, is_directory: bool) {
+        self.contended.note_loss(ino, is_directory);
     }
 
     pub fn grants(&self) -> u64 {
@@ -288,6 +306,9 @@ impl LeaseCache {
         now: Duration,
         longest: Duration,
     ) -> Option<(Duration, Pinned)> {
+        if !self.contended.count_answer(&inodes) {
+            return None;
+        }
         let mut time = longest;
         for ino in &inodes {
             let held = self.held.get(ino)?;
@@ -454,6 +475,7 @@ impl LeaseCache {
                     since,
                     pins: 0,
                     last_change: 0,
+                    changed_at: Duration::ZERO,
                     recall: None,
                     grant: self.grants,
                     uncontended_since: now,

@@ -15,6 +15,7 @@
 //! node may use its leases only until [`LeaseHolder::valid_until`].
 
 pub mod cache;
+mod contended;
 mod kernel_answers;
 mod link;
 mod project;

@@ -40,6 +40,7 @@ impl LoadWatch {
         tokio::join!(
             self.take_readings(&watched),
             self.locate_files(&watched),
+            self.find_contention(),
             self.name_containers(&watched)
         );
     }
@@ -66,6 +67,18 @@ impl LoadWatch {
             }
             if is_watched {
                 watched.notify_waiters();
+            }
+        }
+    }
+
+    async fn find_contention(&self) {
+        let interval = 3 * READING_INTERVAL;
+        loop {
+            task::next_round(interval).await;
+            let Some(vfs) = self.vfs() else { continue };
+            match vfs.take_contention(interval).await {
+                Ok(found) => self.recorder.set_contention(found),
+                Err(error) => tracing::debug!(%error, "cannot find the file that nodes fight for"),
             }
         }
     }

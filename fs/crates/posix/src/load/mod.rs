@@ -1,5 +1,6 @@
 //! Counts the calls of programs for each volume and top directory.
 
+mod contention;
 mod recent;
 mod trees;
 
@@ -12,6 +13,8 @@ use raftstore::kv::KvError;
 use raftstore::meta::Ino;
 use serde::{Deserialize, Serialize};
 
+use self::contention::ForcedCommits;
+pub use self::contention::{Contention, ContentionKind};
 use self::trees::{Tree, TreeFinder};
 use super::Vfs;
 
@@ -68,6 +71,7 @@ pub struct CountedCalls {
 #[derive(Default)]
 pub(super) struct LoadMeter {
     pub(super) trees: TreeFinder,
+    pub(super) forced: ForcedCommits,
     counts: Mutex<BTreeMap<CallSource, CallCounts>>,
     wants_programs: AtomicBool,
     threads: Mutex<BTreeMap<u32, Option<Arc<CallingProgram>>>>,

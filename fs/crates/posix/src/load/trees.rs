@@ -51,6 +51,11 @@ impl TreeFinder {
         }
     }
 
+    /// The directory in which a lookup has last found this file.
+    pub(super) fn parent_of(&self, ino: Ino) -> Option<Ino> {
+        self.parents.lock().get(ino)
+    }
+
     pub(super) fn expire(&self, now: Duration) {
         let mut answers = self.answers.lock();
         if now.saturating_sub(answers.since) >= ANSWER_AGE_MAX {
@@ -62,8 +67,7 @@ impl TreeFinder {
     }
 
     pub(super) fn tree_of(&self, ino: Ino, backend: &dyn Backend) -> Tree {
-        let parent = self.parents.lock().get(ino);
-        self.climb(parent.unwrap_or(ino), backend, DEPTH_MAX)
+        self.climb(self.parent_of(ino).unwrap_or(ino), backend, DEPTH_MAX)
     }
 
     fn climb(&self, ino: Ino, backend: &dyn Backend, steps_left: usize) -> Tree {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bramble_base::human::{human_bytes, human_millis};
-use bramble_posix::load::OTHER_TREES;
+use bramble_posix::load::{Contention, ContentionKind, OTHER_TREES};
 
 use super::CallCounts;
 use super::counts::{CALL_EFFORT, READ_BYTE_EFFORT, SYNC_EFFORT};
@@ -39,6 +39,7 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
         (!status.cluster.quorum).then(|| no_quorum.to_owned()),
         other_program(view),
         slow_device(status, view),
+        view.contention.as_ref().map(fight),
         busiest_volume(&view.volumes),
     ];
     let mut sentences: Vec<_> = causes.into_iter().flatten().collect();
@@ -47,6 +48,30 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
     }
     sentences.extend(sync_wait(status));
     sentences
+}
+
+fn fight(
+    Contention {
+        kind,
+        path,
+        commits_per_s,
+    }: &Contention,
+) -> String {
+    let (what, remedy) = match kind {
+        ContentionKind::File => (
+            "the file",
+            "Give each replica its own file, or run its users on one node.",
+        ),
+        ContentionKind::Files => (
+            "the files in",
+            "Use sticky sessions, so that each file stays on one node.",
+        ),
+        ContentionKind::Names => (
+            "the directory",
+            "Give each replica its own directory, or run its users on one node.",
+        ),
+    };
+    format!("Nodes fight for {what} {path}, which costs {commits_per_s} syncs a second. {remedy}")
 }
 
 fn other_program(view: &LoadView) -> Option<String> {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use bramble_posix::load::Contention;
 use serde::{Deserialize, Serialize};
 
 use super::CallCounts;
@@ -17,6 +18,9 @@ pub struct NodeLoad {
     /// The busiest volumes, since the daemon started.
     pub totals: Vec<VolumeTotal>,
     pub device_total: DeviceCounts,
+    /// It has a path, so only root gets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contention: Option<Contention>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bramble_posix::load::{CountedCalls, OTHER_TREES};
+use bramble_posix::load::{Contention, CountedCalls, OTHER_TREES};
 use parking_lot::Mutex;
 use raftstore::latency::Latencies;
 
@@ -49,6 +49,7 @@ struct RecordedLoad {
     last: Option<DeviceReading>,
     periods: VecDeque<LoadPeriod>,
     totals: VolumeTotals,
+    contention: Option<Contention>,
     device_total: DeviceCounts,
     /// The daemon has written these, but the kernel may not have sent them to the device yet.
     expected_bytes: u64,
@@ -109,6 +110,10 @@ impl LoadRecorder {
             .collect()
     }
 
+    pub fn set_contention(&self, contention: Option<Contention>) {
+        self.0.lock().contention = contention;
+    }
+
     pub fn set_only_user(&self, tree: String, container: Option<String>) {
         self.0.lock().only_users.insert(tree, container);
     }
@@ -164,6 +169,7 @@ impl LoadRecorder {
             device,
             totals: state.totals.ranked().take(VOLUME_TOTALS_MAX).collect(),
             device_total: state.device_total,
+            contention: state.contention.clone().filter(|_| with_programs),
         }
     }
 }

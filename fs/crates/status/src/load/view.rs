@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use bramble_base::human::printable;
+use bramble_posix::load::Contention;
 use serde::Serialize;
 
 use super::answer::answer;
@@ -21,6 +22,8 @@ pub struct LoadView {
     /// The busiest first.
     pub volumes: Vec<VolumeLoad>,
     pub devices: Vec<DeviceLoad>,
+    /// The file or directory that nodes most often take from each other.
+    pub contention: Option<Contention>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -80,16 +83,32 @@ impl Status {
     /// Only root may see it.
     #[must_use]
     pub fn load(&self) -> LoadView {
-        self.load_view(LoadRow::clone)
+        self.load_view(LoadRow::clone, self.contention())
+    }
+
+    fn contention(&self) -> Option<Contention> {
+        let reports = || {
+            self.cluster
+                .nodes
+                .iter()
+                .filter_map(|node| node.load()?.contention.as_ref())
+        };
+        let worst = reports().max_by_key(|found| found.commits_per_s)?;
+        let same = reports().filter(|found| found.path == worst.path);
+        Some(Contention {
+            kind: worst.kind,
+            path: printable(&worst.path),
+            commits_per_s: same.fold(0, |sum, found| found.commits_per_s.saturating_add(sum)),
+        })
     }
 
     /// Without paths and programs.
     #[must_use]
     pub fn public_load(&self) -> LoadView {
-        self.load_view(LoadRow::public)
+        self.load_view(LoadRow::public, None)
     }
 
-    fn load_view(&self, shown: fn(&LoadRow) -> LoadRow) -> LoadView {
+    fn load_view(&self, shown: fn(&LoadRow) -> LoadRow, contention: Option<Contention>) -> LoadView {
         let (mut view, mut ranked) = (LoadView::default(), Vec::new());
         for node in &self.cluster.nodes {
             view.devices.push(self.device_load(node));
@@ -114,6 +133,7 @@ impl Status {
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         view.volumes = ranked.into_iter().map(|(_, rates)| rates).collect();
+        view.contention = contention;
         view.answer = answer(self, &view);
         view
     }

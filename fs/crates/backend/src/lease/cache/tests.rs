@@ -34,7 +34,7 @@ fn the_kernel_is_lent_what_others_have_left_alone() {
     lease(&mut cache, 2, ms(0));
     assert_eq!(cache_ttl(&mut cache, &[1, 2], stamp, ms(9000)), Duration::ZERO);
     // The inode was changed after the stamp.
-    cache.note_change([1].into_iter(), 7);
+    cache.note_change([1].into_iter(), 7, ms(0));
     let stamp = (cache.grants(), 6);
     assert_eq!(cache_ttl(&mut cache, &[1], stamp, ms(9000)), Duration::ZERO);
     assert_eq!(cache_ttl(&mut cache, &[2], stamp, ms(9000)), LONGEST);

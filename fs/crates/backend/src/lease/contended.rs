@@ -1,0 +1,73 @@
+//! Remembers the leases that other nodes have taken from this one.
+//!
+//! One cached answer makes the next recall wait 120 ms, and a thousand requests cost about as much. So such a lease must
+//! serve that many requests before the kernel may cache its answers again.
+
+use std::collections::{HashMap, VecDeque};
+
+use raftstore::meta::Ino;
+
+const UNCACHED_ANSWERS: u32 = 1000;
+const CONTENDED_LEASES_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct ContendedLeases {
+    answers_left: HashMap<Ino, u32>,
+    /// The inodes in the order of their first loss.
+    order: VecDeque<Ino>,
+}
+
+impl ContendedLeases {
+    /// A file counts from its second loss on, because a deployment changes many files once.
+    pub(super) fn note_loss(&mut self, ino: Ino, is_directory: bool) {
+        let is_known = self.answers_left.contains_key(&ino);
+        self.answers_left.insert(
+            ino,
+            if is_known || is_directory {
+                UNCACHED_ANSWERS
+            } else {
+                0
+            },
+        );
+        if !is_known {
+            self.order.push_back(ino);
+        }
+        if self.order.len() > CONTENDED_LEASES_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.answers_left.remove(&oldest);
+        }
+    }
+
+    /// Counts an answer under these leases. Returns whether the kernel may cache it.
+    pub(super) fn count_answer(&mut self, leases: &[Ino]) -> bool {
+        let mut may_cache = true;
+        for lease in leases {
+            if let Some(left @ 1..) = self.answers_left.get_mut(lease) {
+                *left -= 1;
+                may_cache = false;
+            }
+        }
+        may_cache
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_lease_earns_the_cache_again() {
+        let mut leases = ContendedLeases::default();
+        for (ino, is_directory, expected) in [(1, true, 1000), (2, false, 0), (2, false, 1000)] {
+            leases.note_loss(ino, is_directory);
+            assert_eq!(
+                (0..2000).position(|_| leases.count_answer(&[ino, 9])),
+                Some(expected)
+            );
+        }
+        (1..5000).for_each(|ino| leases.note_loss(ino, true));
+        assert_eq!(leases.answers_left.len(), CONTENDED_LEASES_MAX);
+        assert!(leases.count_answer(&[1]) && !leases.count_answer(&[4999]));
+    }
+}

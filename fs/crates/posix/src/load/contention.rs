@@ -1,0 +1,115 @@
+//! Finds the file or directory for which this node most often commits because another node wants it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftstore::kv::KvError;
+use raftstore::meta::{FileKind, Ino, ROOT_INO};
+use serde::{Deserialize, Serialize};
+
+use crate::Vfs;
+use crate::name_search::{NameSearch, SearchedName};
+
+/// Between two readings.
+const CONTENDED_INODES_MAX: usize = 1024;
+/// Below this rate, hand-overs slow nobody.
+const FORCED_COMMITS_PER_S_MIN: u64 = 2;
+const PATH_AGE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ContentionKind {
+    /// The bytes or locks of one file.
+    File,
+    /// Several files of a directory.
+    Files,
+    /// The names in a directory.
+    Names,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contention {
+    pub kind: ContentionKind,
+    /// From the filesystem's root.
+    pub path: String,
+    pub commits_per_s: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct ForcedCommits {
+    counts: Mutex<BTreeMap<Ino, u64>>,
+    /// A search reads directories, so its result counts until this time.
+    path: Mutex<Option<(Ino, String, Duration)>>,
+}
+
+impl ForcedCommits {
+    pub(crate) fn count(&self, ino: Ino) {
+        let mut counts = self.counts.lock();
+        if counts.len() < CONTENDED_INODES_MAX || counts.contains_key(&ino) {
+            *counts.entry(ino).or_default() += 1;
+        }
+    }
+}
+
+impl Vfs {
+    /// The worst contention in the `interval` since the last call.
+    pub async fn take_contention(&self, interval: Duration) -> Result<Option<Contention>, KvError> {
+        let counts = std::mem::take(&mut *self.load.forced.counts.lock());
+        let mut directories = BTreeMap::<Ino, Vec<(u64, Ino)>>::new();
+        for (ino, count) in counts {
+            directories
+                .entry(self.load.trees.parent_of(ino).unwrap_or(ino))
+                .or_default()
+                .push((count, ino));
+        }
+        let totals = directories.into_iter().map(|(directory, inodes)| {
+            (
+                inodes.iter().map(|(count, _)| count).sum::<u64>(),
+                directory,
+                inodes.into_iter().max(),
+            )
+        });
+        let Some((total, directory, Some((most, busiest)))) = totals.max() else {
+            return Ok(None);
+        };
+        let commits_per_s = total / interval.as_secs().max(1);
+        if commits_per_s < FORCED_COMMITS_PER_S_MIN {
+            return Ok(None);
+        }
+        let (kind, ino) = match self.backend.reader().inode(busiest)? {
+            Some(inode) if inode.kind == FileKind::Directory => (ContentionKind::Names, busiest),
+            Some(_) if 2 * most > total => (ContentionKind::File, busiest),
+            _ => (ContentionKind::Files, directory),
+        };
+        let now = self.clock.monotonic();
+        let known = self.load.forced.path.lock().clone();
+        let (path, until) = match known {
+            Some((known, path, until)) if known == ino && now < until => (path, until),
+            _ => (self.search_path(ino).await?, now + PATH_AGE_MAX),
+        };
+        *self.load.forced.path.lock() = Some((ino, path.clone(), until));
+        Ok(Some(Contention {
+            kind,
+            path,
+            commits_per_s,
+        }))
+    }
+
+    async fn search_path(&self, ino: Ino) -> Result<String, KvError> {
+        let reader = self.backend.reader();
+        let mut search = NameSearch::new(reader.clone(), self.limits.name_search_entries_max);
+        let found = match reader.inode(ino)? {
+            _ if ino == ROOT_INO => return Ok("/".into()),
+            None => SearchedName::Missing,
+            Some(inode) => match self.load.trees.parent_of(ino).unwrap_or(inode.parent) {
+                0 => search.in_project(&inode).await?,
+                parent => search.in_directory(parent, ino, drop).await?,
+            },
+        };
+        match found {
+            SearchedName::Found { parent, name } => search.path(parent, &name).await,
+            _ => Ok(format!("(inode {ino})")),
+        }
+    }
+}
