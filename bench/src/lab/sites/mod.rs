@@ -27,8 +27,8 @@ const WRITE_BEHIND_TIME: Duration = Duration::from_secs(6);
 
 #[derive(Debug, clap::Args)]
 pub struct SitesOptions {
-    /// Rows to measure. Default: all but `pages`, which suits `--device none`.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain([pages::PAGES_ROW])))]
+    /// Rows to measure. Default: those of replicas.
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -60,9 +60,7 @@ pub struct SitesOptions {
 
 fn default_rows() -> impl Iterator<Item = &'static str> {
     let replicas = replicas::REPLICA_ROWS.into_iter().map(|(name, _)| name);
-    replicas
-        .chain([replicas::QUIET_ROW])
-        .chain(neighbours::BULK_ROWS.map(|(name, _)| name))
+    replicas.chain([replicas::QUIET_ROW])
 }
 
 /// A running filesystem.

@@ -15,8 +15,8 @@ use super::ChunkStore;
 const SYNCING_TIME: Duration = Duration::from_secs(2);
 /// A stick takes few requests a second, so smaller slices delay a sync more.
 pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;
-/// The share of the device's rate that slices may take.
-const SLICED_RATE_PERCENT: u64 = 80;
+/// The share of the measured rate that slices may take. The measurement is short, so a long copy gets less than that rate.
+const SLICED_RATE_PERCENT: u64 = 66;
 /// A device that writes a chunk in this time needs no slices.
 const HARMLESS_DELAY: Duration = Duration::from_millis(25);
 
@@ -104,7 +104,7 @@ mod tests {
             assert_eq!(priority.admit(512 << 10, now)?, Duration::ZERO);
             Some(priority.admit(512 << 10, now)?.as_millis())
         };
-        assert_eq!(second_pause_ms(10, &events[..1], 1), Some(62));
+        assert_eq!(second_pause_ms(10, &events[..1], 1), Some(75));
         assert_eq!(second_pause_ms(200, &events[..1], 1), None);
         assert_eq!(second_pause_ms(10, &events[..1], 5), None);
         assert_eq!(second_pause_ms(10, &events, 1), None);
