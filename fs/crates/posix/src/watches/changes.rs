@@ -60,7 +60,7 @@ pub(super) struct ChangeQueue {
     pub(super) evictions: BTreeSet<Ino>,
     pub(super) moves: DirectoryMoves,
     /// The log index of each move that watchers have not got yet.
-    pub(super) unannounced_moves: BTreeMap<Ino, u64>,
+    unannounced_moves: BTreeMap<Ino, u64>,
     /// Other nodes have reported uncommitted changes of these inodes, and whether they are open for writing.
     pub(super) uncommitted: BTreeMap<Ino, bool>,
     /// The queue lacks changes, after an overflow or a snapshot.
