@@ -91,7 +91,7 @@ run_groups() {
 }
 
 run_cluster() {
-    start_groups waiting mixed busy
+    start_groups waiting programs mixed busy
     finish_groups
     run_groups alone
 }

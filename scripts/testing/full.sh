@@ -48,7 +48,7 @@ full_part() {
 full_cluster() {
     need_mounts
     build_cluster dev install_cluster_tools
-    if [ "$part" = cluster ]; then select_cluster 'quick|all' "$filter"; else select_cluster "full $part" "$filter"; fi
+    if [ "$part" = cluster ]; then select_cluster 'quick|all|night' "$filter"; else select_cluster "full $part" "$filter"; fi
     case $part in
         cluster) check_readme ;;
         guests) install_guests ;;
@@ -64,7 +64,7 @@ full_cluster() {
     esac
     # The long tests measure, so each has the machine to itself.
     show_output=--show-output
-    run_groups busy mixed waiting alone "$part"
+    run_groups busy mixed programs waiting alone "$part"
     judge_cluster
 }
 

@@ -29,6 +29,7 @@ mod damage;
 mod databases;
 mod deletions;
 mod docker;
+mod engines;
 mod events;
 mod files;
 mod free_space;
