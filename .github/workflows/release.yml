@@ -77,7 +77,7 @@ jobs:
           path: target/packages
       - uses: actions/configure-pages@v6
         id: pages
-      - run: sudo apt-get update && sudo apt-get install -y apt-utils gnupg
+      - run: sudo apt-get update && sudo apt-get install -y apt-utils gnupg mkdocs
       - name: Get the earlier versions from the branch apt
         run: |
           branch=$(git ls-remote origin refs/heads/apt)
@@ -94,6 +94,7 @@ jobs:
         run: |
           echo "${APT_SIGNING_KEY:?add this secret as CONTRIBUTING.md describes}" | gpg --batch --import
           scripts/release --url "$REPOSITORY" --key "Bramble releases" target/packages/*.deb
+      - run: rm -rf target/repository/manual && scripts/manual target/repository/manual
       - uses: actions/upload-pages-artifact@v5
         with:
           path: target/repository

@@ -25,7 +25,8 @@ check_format() {
 
 check_lints() {
     want_rust_style
-    want_packages shellcheck systemd
+    want_packages mkdocs shellcheck systemd
+    with_tool mkdocs scripts/manual
     with_tool shellcheck check_scripts
     with_tool systemd-analyze check_units
     with_tool "cargo clippy" check_clippy

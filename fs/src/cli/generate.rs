@@ -42,6 +42,44 @@ fn visible(command: Command) -> Command {
 mod tests {
     use super::*;
 
+    /// The help of each command below `parent`, as Markdown.
+    fn reference(parent: &mut Command, path: &str) -> String {
+        let commands = parent
+            .get_subcommands_mut()
+            .filter(|command| !command.is_hide_set() && command.get_name() != "help");
+        let section = |command: &mut Command| {
+            let path = format!("{path} {}", command.get_name());
+            let (marks, help) = (
+                "#".repeat(path.split(' ').count()),
+                command.render_long_help().to_string(),
+            );
+            let help = Vec::from_iter(help.lines().map(str::trim_end)).join("\n");
+            format!(
+                "\n{marks} {path}\n\n```text\n{help}\n```\n{}",
+                reference(command, &path)
+            )
+        };
+        commands.map(section).collect()
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "it writes a file of the checkout")]
+    fn the_manual_has_the_present_help_texts() {
+        let (mut command, path) = (visible(Cli::command()), "../docs/COMMANDS.md");
+        command.build();
+        let page = format!(
+            "# Commands\n\nThis page is generated. It shows what `--help` prints.\n{}",
+            reference(&mut command, NAME)
+        );
+        if std::env::var_os("BRAMBLE_GENERATE").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        assert!(
+            std::fs::read_to_string(path).unwrap() == page,
+            "run `BRAMBLE_GENERATE=1 scripts/test unit present_help_texts`"
+        );
+    }
+
     #[test]
     fn every_command_has_a_page_and_a_completion() {
         let dir = tempfile::tempdir().unwrap();

@@ -66,7 +66,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
         "./usr/share/bramble/monitoring/prometheus-rules.yml",
         "./usr/share/bramble/monitoring/zabbix-template.yaml",
         "./usr/share/doc/bramble/copyright",
-        "./usr/share/doc/bramble/INSTALL.md",
+        "./usr/share/doc/bramble/docs/INSTALL.md",
         "./usr/share/doc/bramble/stacks/zabbix.yml",
     ] {
         assert!(

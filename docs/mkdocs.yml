@@ -1,0 +1,43 @@
+# scripts/manual builds the site from a copy of the pages.
+site_name: Bramble
+docs_dir: pages
+use_directory_urls: false
+strict: true
+theme:
+  name: readthedocs
+  # It would load a script from another host.
+  highlightjs: false
+extra_css: [docs/site.css]
+nav:
+  - Bramble: README.md
+  - Contents: docs/README.md
+  - Start:
+      - Hardware: docs/HARDWARE.md
+      - Install: docs/INSTALL.md
+      - Example stacks: scripts/stacks/README.md
+      - Move from GlusterFS: docs/GLUSTERFS.md
+  - Tasks:
+      - Run a cluster: docs/OPERATIONS.md
+      - Spare card: docs/SPARE-CARD.md
+      - Diagnosis: docs/DIAGNOSIS.md
+      - Volumes: docs/VOLUMES.md
+      - Backups: docs/BACKUP.md
+      - Alerts: docs/ALERTS.md
+      - Monitoring: docs/MONITORING.md
+      - Cluster sizes: docs/CLUSTER-SIZES.md
+      - Samba: docs/SHARE.md
+      - Recovery: docs/RECOVERY.md
+  - Reference:
+      - Commands: docs/COMMANDS.md
+      - Settings: docs/SETTINGS.md
+      - Tested programs: docs/PROGRAMS.md
+      - What programs can rely on: docs/SEMANTICS.md
+      - Measurements: docs/PERFORMANCE.md
+      - Security: SECURITY.md
+      - Changelog: CHANGELOG.md
+  - Design:
+      - Architecture and glossary: ARCHITECTURE.md
+      - Decisions: docs/design/README.md
+      - Formats: docs/FORMAT.md
+      - Contributing: CONTRIBUTING.md
+      - Benchmarks: bench/README.md
