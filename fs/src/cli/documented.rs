@@ -77,7 +77,12 @@ fn collect(path: &Path, found: &mut Vec<Documented>) {
     };
     let is_code = path.extension().is_some_and(|extension| extension == "rs");
     let commands = mentioned(&text).into_iter().map(|command| (command, false));
-    let lines = if is_code { Vec::new() } else { written_out(&text) };
+    // The usage lines of the generated reference are not commands.
+    let lines = if is_code || path.ends_with("COMMANDS.md") {
+        Vec::new()
+    } else {
+        written_out(&text)
+    };
     for (command, complete) in commands.chain(lines.into_iter().map(|line| (line, true))) {
         found.push(Documented {
             command,

@@ -62,17 +62,21 @@ async fn other_calls_and_hard_links_are_not_refused() {
 #[tokio::test]
 async fn a_listing_is_kept_only_while_nothing_has_changed() {
     let (_cluster, one, other) = two_nodes();
+    // The kernel never keeps the root's listing, because a setting can hide one of its names.
+    let dir = directory(&one, "d").await;
+    let linked = file(&one, "f").await;
+    commit_all(&one).await;
     let list = async || {
-        let opened = one.open_dir(ROOT_INO).await.unwrap();
-        one.read_dir(ROOT_INO, 0, 0, 10).await.unwrap();
-        one.release_dir(ROOT_INO, opened.handle);
+        let opened = one.open_dir(dir).await.unwrap();
+        one.read_dir(dir, 0, 0, 10).await.unwrap();
+        one.release_dir(dir, opened.handle);
         opened.cache
     };
     assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
-    let slow = one.open_dir(ROOT_INO).await.unwrap();
-    file(&other, "f").await;
+    let slow = one.open_dir(dir).await.unwrap();
+    other.link(linked, dir, b"f").await.unwrap();
     // The thread of the open handle may still store old entries.
     assert_eq!([list().await, list().await], [OpenCache::Bypass; 2]);
-    one.release_dir(ROOT_INO, slow.handle);
+    one.release_dir(dir, slow.handle);
     assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
 }

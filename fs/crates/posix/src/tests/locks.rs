@@ -36,8 +36,12 @@ pub(super) async fn waiting(
 ) -> tokio::task::JoinHandle<Result<(), FsError>> {
     let vfs = vfs.clone();
     let task = tokio::spawn(async move { vfs.lock(request, true).await });
-    for _ in 0..50 {
-        tokio::task::yield_now().await;
+    // The holder of a busy lease answers the recall only after a timer has expired.
+    for pause_ms in [0, 5] {
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        for _ in 0..50 {
+            tokio::task::yield_now().await;
+        }
     }
     assert!(!task.is_finished());
     task

@@ -235,6 +235,26 @@ impl Twin {
                 },
                 _,
             ) => self.dirty.entry(*ino).or_default().truncate(old_size, *size),
+            // Of a blocked lock, only one effect remains: a flock has given up the lock that its owner held.
+            (
+                &Op::Lock {
+                    ino,
+                    lock: Lock {
+                        owner, start, end, ..
+                    },
+                },
+                Reply::Blocked(_),
+            ) => {
+                if owner.kind == LockKind::Flock {
+                    let op = Op::Unlock {
+                        ino,
+                        owner,
+                        start,
+                        end,
+                    };
+                    self.queue.push_back((number, BatchItem { time, op }));
+                }
+            }
             _ => self.queue.push_back((number, BatchItem { time, op })),
         }
     }
