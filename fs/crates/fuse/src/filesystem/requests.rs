@@ -1,185 +1,34 @@
 //! Translates each request of the kernel into a call of [`Vfs`].
 
 use std::ffi::OsStr;
-use std::future::Future;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use bramble_backend::mount_log::{self, MountLog};
-use bramble_posix::{Caller, FsError, LockRange, LockRequest, Seek, Vfs, WriteRequest};
+use bramble_backend::mount_log;
+use bramble_posix::{Caller, FsError, LockRequest, Seek, Vfs, WriteRequest};
 use bytes::Bytes;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags,
-    PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
-    ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo,
+    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr,
+    Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
-use futures::{FutureExt as _, TryFutureExt as _};
-use raftstore::meta::{AttrChange, FileKind, Inode, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
-use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use raftstore::meta::{AttrChange, FileKind, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
 
-use super::call::Call;
-use super::calling_thread::CallingThread;
-use super::convert;
-use super::kernel_locks::KernelLocks;
-use super::lock_processes::LockProcesses;
-use super::readers::{Readers, has_request};
-use super::replay::{REFUSAL, ReplayCallers, ReplayRequest};
-use super::reply::Refuse;
-use super::request_times::CallKind;
-use super::tasks::{InterruptPolicy, Tasks, WriteKind};
-
-/// The kernel must not cache attributes that a change returns.
-const TTL: Duration = Duration::ZERO;
-/// Inode numbers are never reused.
-pub(super) const GENERATION: Generation = Generation(0);
-/// Largest write that the kernel sends in one request, bytes.
-const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Requests in progress that no thread waits for: read-ahead, direct I/O, write-back of mapped pages.
-const BACKGROUND_MAX: u16 = 24;
-/// Directory entries that one request keeps in memory.
-const DIR_ENTRIES_MAX: usize = 512;
-/// The smallest entry with attributes in the kernel's buffer.
-const PLUS_ENTRY_BYTES_MIN: usize = 160;
-
-/// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 18] = [
-    InitFlags::FUSE_ASYNC_READ,
-    InitFlags::FUSE_POSIX_LOCKS,
-    InitFlags::FUSE_FLOCK_LOCKS,
-    InitFlags::FUSE_ATOMIC_O_TRUNC,
-    InitFlags::FUSE_EXPORT_SUPPORT,
-    InitFlags::FUSE_BIG_WRITES,
-    InitFlags::FUSE_DONT_MASK,
-    InitFlags::FUSE_AUTO_INVAL_DATA,
-    InitFlags::FUSE_DO_READDIRPLUS,
-    InitFlags::FUSE_READDIRPLUS_AUTO,
-    InitFlags::FUSE_ASYNC_DIO,
-    InitFlags::FUSE_PARALLEL_DIROPS,
-    InitFlags::FUSE_POSIX_ACL,
-    InitFlags::FUSE_MAX_PAGES,
-    InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-    InitFlags::FUSE_SETXATTR_EXT,
-    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
-    InitFlags::FUSE_ALLOW_IDMAP,
-];
-
-/// Whether files that bypass the kernel's page cache can still be mapped.
-pub(super) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
-    kernel_capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
-}
-
-/// Receives the kernel's requests.
-pub(super) struct BrambleFilesystem {
-    vfs: Arc<Vfs>,
-    readers: Readers,
-    tasks: Tasks,
-    replayers: Arc<ReplayCallers>,
-    lock_processes: Arc<LockProcesses>,
-    kernel_locks: Arc<KernelLocks>,
-    /// Whether files that are opened for writing bypass the kernel's page cache.
-    direct: bool,
-}
-
-impl BrambleFilesystem {
-    pub(super) fn new(
-        vfs: Arc<Vfs>,
-        path: &Path,
-        runtime: Handle,
-        log: Arc<MountLog>,
-        replayers: Arc<ReplayCallers>,
-        direct: bool,
-    ) -> Self {
-        let _context = runtime.enter();
-        Self {
-            lock_processes: LockProcesses::new(vfs.clone()),
-            kernel_locks: KernelLocks::new(vfs.clone(), path),
-            vfs,
-            readers: Readers::default(),
-            tasks: Tasks::new(runtime.clone(), log),
-            replayers,
-            direct,
-        }
-    }
-
-    fn as_replay(&self, req: &Request) -> Option<ReplayRequest<'_>> {
-        self.replayers.is_own(req.pid()).then(|| ReplayRequest {
-            vfs: self.vfs.clone(),
-            tasks: &self.tasks,
-            unique: req.unique().0,
-            policy: InterruptPolicy::IfKilled(CallingThread(req.pid())),
-        })
-    }
-
-    /// Serves a request that only a fatal signal ends.
-    fn serve<R, T, F>(
-        &self,
-        call: Call<T>,
-        req: &Request,
-        reply: R,
-        work: impl FnOnce(Arc<Vfs>) -> F,
-        answer: impl FnOnce(R, T) + Send + 'static,
-    ) where
-        R: Refuse,
-        T: Send + 'static,
-        F: Future<Output = Result<T, FsError>> + Send + 'static,
-    {
-        let (vfs, thread) = (self.vfs.clone(), req.pid());
-        // Every change passes here, and no replayed call may make one.
-        let is_change = matches!(call.kind, CallKind::Change | CallKind::Write);
-        if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
-            return reply.refuse(REFUSAL);
-        }
-        let count = call.start(&vfs, thread);
-        let work = work(self.vfs.clone()).inspect(move |outcome| {
-            count(&vfs, outcome.as_ref().ok());
-            if let Err(error) = outcome {
-                vfs.note_failure(thread, error);
-            }
-        });
-        let policy = InterruptPolicy::IfKilled(CallingThread(thread));
-        self.tasks.serve(req.unique().0, policy, reply, work, answer);
-    }
-
-    /// Serves a request that returns the inode of a new name.
-    fn serve_entry<F>(
-        &self,
-        req: &Request,
-        parent: INodeNo,
-        reply: ReplyEntry,
-        work: impl FnOnce(Arc<Vfs>) -> F,
-    ) where
-        F: Future<Output = Result<Inode, FsError>> + Send + 'static,
-    {
-        self.serve(
-            CallKind::Change.on(parent),
-            req,
-            reply,
-            |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
-            |reply, inode| reply.entry(&TTL, &convert::attributes(&inode), GENERATION),
-        );
-    }
-
-    fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, new: NewInode, reply: ReplyEntry) {
-        if let Some(replay) = self.as_replay(req) {
-            return replay.make(new.kind, reply);
-        }
-        let name = owned(name);
-        self.serve_entry(req, parent, reply, |vfs| async move {
-            vfs.make(parent.0, &name, new).await
-        });
-    }
-}
-
-fn owned(name: &OsStr) -> Bytes {
-    Bytes::copy_from_slice(name.as_bytes())
-}
+use super::capabilities::{may_bypass_cache, negotiate};
+use super::locks::LockAction;
+use super::{BrambleFilesystem, GENERATION, TTL, owned};
+use crate::call::Call;
+use crate::calling_thread::CallingThread;
+use crate::convert;
+use crate::readers::has_request;
+use crate::reply::Refuse;
+use crate::request_times::CallKind;
+use crate::tasks::{InterruptPolicy, WriteKind};
 
 fn caller(req: &Request) -> Caller {
     // A kernel that allows mounts with mapped ids sends no ids, on any mount.
@@ -228,13 +77,7 @@ fn answer_xattr(reply: ReplyXattr, value: &[u8], size: u32) {
 
 impl Filesystem for BrambleFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        for capability in CAPABILITIES {
-            if config.add_capabilities(capability).is_err() {
-                tracing::debug!(?capability, "the kernel does not support this FUSE feature");
-            }
-        }
-        let _ = config.set_max_write(WRITE_BYTES_MAX);
-        let _ = config.set_max_background(BACKGROUND_MAX);
+        negotiate(config);
         self.direct &= may_bypass_cache(config.capabilities());
         self.vfs.invalidations().attach();
         Ok(())
@@ -690,22 +533,7 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, cookie: u64, reply: ReplyDirectory) {
-        self.serve(
-            CallKind::Lookup.on(ino),
-            req,
-            reply,
-            |vfs| async move { vfs.read_dir(ino.0, fh.0, cookie, DIR_ENTRIES_MAX).await },
-            |mut reply, entries| {
-                for entry in entries {
-                    let name = OsStr::from_bytes(&entry.name);
-                    let kind = convert::file_type(entry.kind);
-                    if reply.add(INodeNo(entry.ino), entry.cookie, kind, name) {
-                        break;
-                    }
-                }
-                reply.ok();
-            },
-        );
+        self.list(req, ino, fh, cookie, reply);
     }
 
     fn readdirplus(
@@ -716,26 +544,7 @@ impl Filesystem for BrambleFilesystem {
         cookie: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
-        self.serve(
-            CallKind::Lookup.on(ino),
-            req,
-            reply,
-            |vfs| async move { vfs.answer_listing(ino.0, fh.0, cookie, entries_max).await },
-            |mut reply, entries| {
-                for (entry, cached) in &entries {
-                    let name = OsStr::from_bytes(&entry.name);
-                    let (attr, time) = match cached {
-                        Some((inode, permit)) => (convert::attributes(inode), permit.time),
-                        None => (convert::only_kind(entry.kind), TTL),
-                    };
-                    if reply.add(INodeNo(entry.ino), entry.cookie, name, &time, &attr, GENERATION) {
-                        break;
-                    }
-                }
-                reply.ok();
-            },
-        );
+        self.list_with_attributes(req, ino, fh, cookie, reply);
     }
 
     fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
@@ -885,32 +694,7 @@ impl Filesystem for BrambleFilesystem {
             exclusive: typ == libc::F_WRLCK,
             range: convert::lock_range(start, end),
         };
-        let (kernel_locks, thread) = (self.kernel_locks.clone(), req.pid());
-        self.serve(
-            CallKind::Lock.on(ino),
-            req,
-            reply,
-            |vfs| async move {
-                kernel_locks.await_release(&request, thread).await?;
-                vfs.get_lock(&request).await
-            },
-            move |reply, found| match found {
-                None => reply.locked(start, end, libc::F_UNLCK, 0),
-                Some(lock) => {
-                    let typ = if lock.exclusive {
-                        libc::F_WRLCK
-                    } else {
-                        libc::F_RDLCK
-                    };
-                    let range = LockRange {
-                        start: lock.start,
-                        end: lock.end,
-                    };
-                    let (start, end) = convert::kernel_range(range);
-                    reply.locked(start, end, typ, lock.pid);
-                }
-            },
-        );
+        self.test_lock(req, request, reply);
     }
 
     fn setlk(
@@ -940,26 +724,12 @@ impl Filesystem for BrambleFilesystem {
             exclusive: typ == libc::F_WRLCK,
             range: convert::lock_range(start, end),
         };
-        let (vfs, processes) = (self.vfs.clone(), self.lock_processes.clone());
-        let kernel_locks = self.kernel_locks.clone();
-        let (thread, interrupt) = (CallingThread(req.pid()), Arc::new(Notify::new()));
-        let policy = InterruptPolicy::Notify(thread, interrupt.clone());
-        let work = async move {
-            if typ == libc::F_UNLCK {
-                return vfs.unlock(&request).await;
-            }
-            let request = processes.prepare(request, thread).await;
-            if sleep {
-                vfs.lock_until(request, interrupt.notified()).await
-            } else {
-                kernel_locks.await_release(&request, thread.0).await?;
-                vfs.lock(request, false).await
-            }
+        let action = match typ {
+            libc::F_UNLCK => LockAction::Unlock,
+            _ if sleep => LockAction::Wait,
+            _ => LockAction::Try,
         };
-        let count = CallKind::Lock.start();
-        let work = work.inspect(|_| _ = count());
-        self.tasks
-            .serve(req.unique().0, policy, reply, work, |reply, ()| reply.ok());
+        self.change_lock(req, request, action, reply);
     }
 
     fn fallocate(

@@ -1,0 +1,45 @@
+//! The features and limits that the daemon asks the kernel for.
+
+use fuser::{InitFlags, KernelConfig};
+
+/// Largest write that the kernel sends in one request, bytes.
+const WRITE_BYTES_MAX: u32 = 1 << 20;
+/// Requests in progress that no thread waits for: read-ahead, direct I/O, write-back of mapped pages.
+const BACKGROUND_MAX: u16 = 24;
+
+/// Features that the kernel should use if it supports them.
+const CAPABILITIES: [InitFlags; 18] = [
+    InitFlags::FUSE_ASYNC_READ,
+    InitFlags::FUSE_POSIX_LOCKS,
+    InitFlags::FUSE_FLOCK_LOCKS,
+    InitFlags::FUSE_ATOMIC_O_TRUNC,
+    InitFlags::FUSE_EXPORT_SUPPORT,
+    InitFlags::FUSE_BIG_WRITES,
+    InitFlags::FUSE_DONT_MASK,
+    InitFlags::FUSE_AUTO_INVAL_DATA,
+    InitFlags::FUSE_DO_READDIRPLUS,
+    InitFlags::FUSE_READDIRPLUS_AUTO,
+    InitFlags::FUSE_ASYNC_DIO,
+    InitFlags::FUSE_PARALLEL_DIROPS,
+    InitFlags::FUSE_POSIX_ACL,
+    InitFlags::FUSE_MAX_PAGES,
+    InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+    InitFlags::FUSE_SETXATTR_EXT,
+    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
+    InitFlags::FUSE_ALLOW_IDMAP,
+];
+
+/// Whether files that bypass the kernel's page cache can still be mapped.
+pub(crate) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
+    kernel_capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+}
+
+pub(super) fn negotiate(config: &mut KernelConfig) {
+    for capability in CAPABILITIES {
+        if config.add_capabilities(capability).is_err() {
+            tracing::debug!(?capability, "the kernel does not support this FUSE feature");
+        }
+    }
+    let _ = config.set_max_write(WRITE_BYTES_MAX);
+    let _ = config.set_max_background(BACKGROUND_MAX);
+}

@@ -1,0 +1,143 @@
+//! Runs the kernel's requests: counts them, lets signals end them, and keeps replayed calls apart.
+
+mod capabilities;
+mod listings;
+mod locks;
+mod requests;
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_backend::mount_log::MountLog;
+use bramble_posix::{FsError, Vfs};
+use bytes::Bytes;
+use fuser::{Generation, INodeNo, ReplyEntry, Request};
+use futures::{FutureExt as _, TryFutureExt as _};
+use raftstore::meta::{Inode, NewInode};
+use tokio::runtime::Handle;
+
+pub(super) use self::capabilities::may_bypass_cache;
+use super::call::Call;
+use super::calling_thread::CallingThread;
+use super::convert;
+use super::kernel_locks::KernelLocks;
+use super::lock_processes::LockProcesses;
+use super::readers::Readers;
+use super::replay::{REFUSAL, ReplayCallers, ReplayRequest};
+use super::reply::Refuse;
+use super::request_times::CallKind;
+use super::tasks::{InterruptPolicy, Tasks};
+
+/// The kernel must not cache attributes that a change returns.
+const TTL: Duration = Duration::ZERO;
+/// Inode numbers are never reused.
+pub(super) const GENERATION: Generation = Generation(0);
+
+/// Receives the kernel's requests.
+pub(super) struct BrambleFilesystem {
+    vfs: Arc<Vfs>,
+    readers: Readers,
+    tasks: Tasks,
+    replayers: Arc<ReplayCallers>,
+    lock_processes: Arc<LockProcesses>,
+    kernel_locks: Arc<KernelLocks>,
+    /// Whether files that are opened for writing bypass the kernel's page cache.
+    direct: bool,
+}
+
+impl BrambleFilesystem {
+    pub(super) fn new(
+        vfs: Arc<Vfs>,
+        path: &Path,
+        runtime: Handle,
+        log: Arc<MountLog>,
+        replayers: Arc<ReplayCallers>,
+        direct: bool,
+    ) -> Self {
+        let _context = runtime.enter();
+        Self {
+            lock_processes: LockProcesses::new(vfs.clone()),
+            kernel_locks: KernelLocks::new(vfs.clone(), path),
+            vfs,
+            readers: Readers::default(),
+            tasks: Tasks::new(runtime.clone(), log),
+            replayers,
+            direct,
+        }
+    }
+
+    fn as_replay(&self, req: &Request) -> Option<ReplayRequest<'_>> {
+        self.replayers.is_own(req.pid()).then(|| ReplayRequest {
+            vfs: self.vfs.clone(),
+            tasks: &self.tasks,
+            unique: req.unique().0,
+            policy: InterruptPolicy::IfKilled(CallingThread(req.pid())),
+        })
+    }
+
+    /// Serves a request that only a fatal signal ends.
+    fn serve<R, T, F>(
+        &self,
+        call: Call<T>,
+        req: &Request,
+        reply: R,
+        work: impl FnOnce(Arc<Vfs>) -> F,
+        answer: impl FnOnce(R, T) + Send + 'static,
+    ) where
+        R: Refuse,
+        T: Send + 'static,
+        F: Future<Output = Result<T, FsError>> + Send + 'static,
+    {
+        let (vfs, thread) = (self.vfs.clone(), req.pid());
+        // Every change passes here, and no replayed call may make one.
+        let is_change = matches!(call.kind, CallKind::Change | CallKind::Write);
+        if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
+            return reply.refuse(REFUSAL);
+        }
+        let count = call.start(&vfs, thread);
+        let work = work(self.vfs.clone()).inspect(move |outcome| {
+            count(&vfs, outcome.as_ref().ok());
+            if let Err(error) = outcome {
+                vfs.note_failure(thread, error);
+            }
+        });
+        let policy = InterruptPolicy::IfKilled(CallingThread(thread));
+        self.tasks.serve(req.unique().0, policy, reply, work, answer);
+    }
+
+    /// Serves a request that returns the inode of a new name.
+    fn serve_entry<F>(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        reply: ReplyEntry,
+        work: impl FnOnce(Arc<Vfs>) -> F,
+    ) where
+        F: Future<Output = Result<Inode, FsError>> + Send + 'static,
+    {
+        self.serve(
+            CallKind::Change.on(parent),
+            req,
+            reply,
+            |vfs| work(vfs.clone()).and_then(|inode| async move { Ok(vfs.for_kernel(inode).await) }),
+            |reply, inode| reply.entry(&TTL, &convert::attributes(&inode), GENERATION),
+        );
+    }
+
+    fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, new: NewInode, reply: ReplyEntry) {
+        if let Some(replay) = self.as_replay(req) {
+            return replay.make(new.kind, reply);
+        }
+        let name = owned(name);
+        self.serve_entry(req, parent, reply, |vfs| async move {
+            vfs.make(parent.0, &name, new).await
+        });
+    }
+}
+
+fn owned(name: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
