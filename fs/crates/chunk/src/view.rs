@@ -51,22 +51,32 @@ pub trait StateView: Send + Sync + 'static {
     /// The files that refer to a chunk.
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError>;
 
-    /// Visits the extents of a file that lie in chunks, each with its chunk and its offset there. No table leads from a
+    /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there. No table leads from a
     /// chunk to its extents, so callers ask about many chunks at once.
-    fn visit_extents(&self, ino: Ino, visit: &mut dyn FnMut(Extent, ChunkId, u32)) -> Result<(), KvError> {
-        let mut from = 0;
-        loop {
-            let page = self.extents(ino, from, PAGE_EXTENTS)?;
-            for extent in &page {
-                from = extent.end();
-                if let Source::Chunk { id, offset } = extent.source {
-                    visit(*extent, id, offset);
+    fn visit_extents(
+        &self,
+        chunks: &BTreeSet<ChunkId>,
+        visit: &mut dyn FnMut(Ino, Extent, ChunkId, u32),
+    ) -> Result<(), KvError> {
+        let mut files = BTreeSet::new();
+        for id in chunks {
+            files.extend(self.chunk_use(*id)?.files.into_iter().map(|(ino, _)| ino));
+        }
+        for ino in files {
+            let mut from = Some(0);
+            while let Some(start) = from {
+                let page = self.extents(ino, start, PAGE_EXTENTS)?;
+                from = page.get(PAGE_EXTENTS - 1).map(Extent::end);
+                for extent in page {
+                    if let Source::Chunk { id, offset } = extent.source
+                        && chunks.contains(&id)
+                    {
+                        visit(ino, extent, id, offset);
+                    }
                 }
             }
-            if page.len() < PAGE_EXTENTS {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     /// Whether no later op can be the first to refer to the chunk. This is so once the chunk is below its

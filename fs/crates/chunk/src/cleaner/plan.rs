@@ -92,21 +92,14 @@ fn find_survivors(
     stages: &BTreeMap<ChunkId, u64>,
     level: u32,
 ) -> Result<Vec<Survivor>, KvError> {
-    let (mut files, mut found) = (BTreeSet::new(), BTreeMap::new());
-    for (id, stage) in stages {
-        files.extend(
-            replicator
-                .view
-                .chunk_use(*id)?
-                .files
-                .into_iter()
-                .map(|(ino, _)| ino),
-        );
-        found.insert((*stage, *id), Vec::new());
-    }
-    let mut count = 0;
-    for ino in files {
-        replicator.view.visit_extents(ino, &mut |expected, id, offset| {
+    let mut found: BTreeMap<_, _> = stages
+        .iter()
+        .map(|(id, stage)| ((*stage, *id), Vec::new()))
+        .collect();
+    let (chunks, mut count) = (stages.keys().copied().collect(), 0);
+    replicator
+        .view
+        .visit_extents(&chunks, &mut |ino, expected, id, offset| {
             let Some(extents) = stages.get(&id).and_then(|stage| found.get_mut(&(*stage, id))) else {
                 return;
             };
@@ -123,7 +116,6 @@ fn find_survivors(
                 count -= found.pop_last().map_or(0, |(_, extents)| extents.len());
             }
         })?;
-    }
     let mut survivors: Vec<Survivor> = Vec::new();
     for ((_, chunk), mut extents) in found {
         extents.sort_by_key(|moved| moved.offset);

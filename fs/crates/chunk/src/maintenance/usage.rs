@@ -179,26 +179,19 @@ impl Maintainer {
         let shared = std::mem::take(&mut open.shared);
         self.blocking(move |maintainer| {
             let (store, view) = (&maintainer.replicator.store, &maintainer.replicator.view);
-            let (mut files, mut chunks) = (BTreeSet::new(), BTreeMap::new());
-            for id in shared {
-                files.extend(view.chunk_use(id)?.files.into_iter().map(|(ino, _)| ino));
-                chunks.insert(id, (0_u64, UsedUnits::default()));
-            }
-            for ino in files {
-                view.visit_extents(ino, &mut |extent, id, offset| {
-                    if let Some((sum, units)) = chunks.get_mut(&id) {
-                        *sum += extent.len;
-                        let end = (u64::from(offset) + extent.len).min(CHUNK_BYTES_MAX.into());
-                        for unit in u64::from(offset) / SURVEY_UNIT_BYTES..end.div_ceil(SURVEY_UNIT_BYTES) {
-                            units[unit as usize / 64] |= 1 << (unit % 64);
-                        }
-                    }
-                })?;
-            }
+            let mut chunks = BTreeMap::<_, (u64, UsedUnits)>::new();
+            view.visit_extents(&shared, &mut |_, extent, id, offset| {
+                let (sum, units) = chunks.entry(id).or_default();
+                *sum += extent.len;
+                let end = (u64::from(offset) + extent.len).min(CHUNK_BYTES_MAX.into());
+                for unit in u64::from(offset) / SURVEY_UNIT_BYTES..end.div_ceil(SURVEY_UNIT_BYTES) {
+                    units[unit as usize / 64] |= 1 << (unit % 64);
+                }
+            })?;
             for (id, (sum, units)) in chunks {
                 let units: u32 = units.iter().map(|bits| bits.count_ones()).sum();
                 // A chunk that has died meanwhile is counted already.
-                if sum > 0 && store.used_bytes(id).is_some() {
+                if store.used_bytes(id).is_some() {
                     store.set_used_bytes(id, sum.min(u64::from(units) * SURVEY_UNIT_BYTES));
                 }
             }
