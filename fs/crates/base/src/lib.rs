@@ -1,6 +1,7 @@
 //! Small tools for all layers: texts for people, tasks, the device and mounts.
 
 pub mod backoff;
+pub mod boot;
 pub mod device;
 pub mod human;
 pub mod manual_clock;

@@ -73,10 +73,9 @@ impl DockerPlugin {
         node: &str,
         shown: Arc<CutOffContainers>,
     ) -> Option<Self> {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let local = LocalNode {
             node: node.to_owned(),
-            boot: boot.trim().replace('-', ""),
+            boot: bramble_base::boot::boot_id("/").replace('-', ""),
         };
         match VolumeMount::at(mount) {
             Ok(volume_mount) => {

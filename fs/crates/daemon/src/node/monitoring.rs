@@ -104,7 +104,8 @@ impl Monitoring {
         let device = blocking::in_place(|| BlockDevice::under(layout.root()));
         let (wear, alerts) = blocking::in_place(|| {
             let memory = MemoryDir::of(layout.root());
-            let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+            // Stored histories have the id with its line end.
+            let boot_id = bramble_base::boot::boot_id("/") + "\n";
             let repaired_at_s = Repairs::new(layout, clock).last_at_s();
             let wear = WearRecorder::open(
                 layout.clone(),

@@ -58,7 +58,7 @@ impl MachineReader {
     /// Empty if the kernel does not tell.
     #[must_use]
     pub fn boot_id(&self) -> String {
-        self.read("proc/sys/kernel/random/boot_id").unwrap_or_default()
+        bramble_base::boot::boot_id(&self.root)
     }
 
     /// Records drops of the voltage, until the node stops.
