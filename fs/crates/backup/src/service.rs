@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
+use bramble_cluster::shared_records::{SharedRecords, write_conflict};
 use raftstore::clock::Clock;
-use raftstore::meta::{MetaStore, SharedRecord, Volume, WHOLE_TREE_LEVEL};
+use raftstore::meta::{MetaStore, RecordCopy, Volume, WHOLE_TREE_LEVEL, record_names};
 
 use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
 use super::outside::{self, OUTSIDE_NAME};
@@ -14,7 +14,6 @@ use super::results::{BackupResults, BackupTask};
 use super::settings::BackupSettings;
 use super::status::{BackupsStatus, VolumeBackupStatus};
 
-const SCHEDULES_RECORD: &str = "snapshot-schedules";
 /// A write fails if another node has written since the read.
 const WRITE_ATTEMPTS_MAX: u32 = 8;
 
@@ -30,11 +29,11 @@ pub struct BackupService {
 
 impl BackupService {
     pub(super) fn settings(&self) -> Result<RecordCopy<BackupSettings>, WireError> {
-        RecordCopy::read(&*self.records, "backup-settings")
+        self.records.copy(record_names::BACKUP_SETTINGS)
     }
 
     pub(super) fn results(&self) -> Result<RecordCopy<BackupResults>, WireError> {
-        RecordCopy::read(&*self.records, "backup-results")
+        self.records.copy(record_names::BACKUP_RESULTS)
     }
 
     /// The volumes that a run saves.
@@ -60,8 +59,8 @@ impl BackupService {
             self.records.refresh().await?;
             let mut results = self.results()?;
             let answer = change(&mut results.value, self.clock.wall().sec);
-            match results.commit(&*self.records).await {
-                Err(_) if attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
+            match self.records.commit(&mut results).await {
+                Err(error) if error == write_conflict() && attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
                 committed => return committed.map(|()| answer),
             }
         }
@@ -85,13 +84,13 @@ impl BackupService {
                 }
             }
             BackupCall::AdoptSchedules(value) => {
-                let old = self.records.read(SCHEDULES_RECORD)?;
+                let old = self.records.read(record_names::SNAPSHOT_SCHEDULES)?;
                 if !old.value.is_empty() {
                     return refuse("this cluster has snapshot schedules already");
                 }
-                let (version, value) = (old.version + 1, value.into());
+
                 self.records
-                    .write(SCHEDULES_RECORD, SharedRecord { version, value })
+                    .write(record_names::SNAPSHOT_SCHEDULES, old.successor(value))
                     .await?;
             }
         }
@@ -121,7 +120,7 @@ impl BackupService {
             reset.await?;
         }
         settings.value = new;
-        settings.commit(&*self.records).await
+        self.records.commit(&mut settings).await
     }
 
     async fn request(&self, task: BackupTask) -> Result<(), WireError> {
@@ -169,7 +168,7 @@ impl BackupService {
             settings,
             results: self.results()?.value,
             volumes: self.volumes()?.into_iter().map(VolumeDefinition::of).collect(),
-            schedules: self.records.read(SCHEDULES_RECORD)?.value.into(),
+            schedules: self.records.read(record_names::SNAPSHOT_SCHEDULES)?.value.into(),
             node: self.node.clone(),
             mount: self.mount.clone(),
             cluster_id: self.cluster_id.clone(),

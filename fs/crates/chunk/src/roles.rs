@@ -5,17 +5,15 @@
 use std::collections::BTreeSet;
 
 use raftstore::kv::KvError;
+use raftstore::meta::record_names::NODES_WITHOUT_DATA;
 use raftstore::meta::{NodeId, Op, Reader, SharedRecord};
 
 /// A cluster that has nodes without data needs this many others.
 pub const DATA_NODES_MIN: usize = 2;
 
-/// One name in each line.
-const RECORD: &str = "nodes_without_data";
-
 /// May include the names of removed nodes.
 pub fn names_without_data(reader: &Reader) -> Result<BTreeSet<String>, KvError> {
-    Ok(names_in(&reader.shared_record(RECORD)?))
+    Ok(names_in(&reader.shared_record(NODES_WITHOUT_DATA)?))
 }
 
 fn names_in(record: &SharedRecord) -> BTreeSet<String> {
@@ -39,7 +37,7 @@ pub fn nodes_without_data(reader: &Reader) -> Result<BTreeSet<NodeId>, KvError> 
 
 /// The operation that gives the node `name` this setting. `None` if it has it already.
 pub fn set_keeps_data(reader: &Reader, name: &str, keeps_data: bool) -> Result<Option<Op>, KvError> {
-    let record = reader.shared_record(RECORD)?;
+    let record = reader.shared_record(NODES_WITHOUT_DATA)?;
     let mut names = names_in(&record);
     if names.contains(name) != keeps_data {
         return Ok(None);
@@ -47,12 +45,6 @@ pub fn set_keeps_data(reader: &Reader, name: &str, keeps_data: bool) -> Result<O
     let nodes = reader.nodes()?;
     names.retain(|known| known != name && nodes.iter().any(|node| node.name == *known));
     names.extend((!keeps_data).then(|| name.to_owned()));
-    let value = Vec::from_iter(names).join("\n").into();
-    Ok(Some(Op::SetRecord {
-        name: RECORD.into(),
-        record: SharedRecord {
-            version: record.version + 1,
-            value,
-        },
-    }))
+    let value = Vec::from_iter(names).join("\n");
+    Ok(Some(record.successor(value).into_op(NODES_WITHOUT_DATA)))
 }

@@ -1,8 +1,6 @@
 //! Reads and changes shared records whose values are JSON.
 
-use raftstore::meta::{Op, SHARED_RECORDS_LEVEL, SharedRecord};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use raftstore::meta::{MetaError, RecordCopy, RecordValue, Refusal, SHARED_RECORDS_LEVEL, SharedRecord};
 
 use super::client::wire::WireError;
 use super::system_changes::SystemChanges;
@@ -39,54 +37,26 @@ impl SharedRecords for SystemChanges {
     }
 
     async fn write(&self, name: &str, record: SharedRecord) -> Result<(), WireError> {
-        self.commit(Op::SetRecord {
-            name: name.into(),
-            record,
-        })
-        .await
+        self.commit(record.into_op(name)).await
     }
 }
 
-/// The JSON value of a shared record, for reading and changing.
-pub struct RecordCopy<T> {
-    pub value: T,
-    name: &'static str,
-    version: u64,
-    committed: T,
+/// The error of a write that another writer has preceded.
+#[must_use]
+pub fn write_conflict() -> WireError {
+    WireError::Refused(MetaError::Refused(Refusal::Busy).to_string())
 }
 
-impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> RecordCopy<T> {
-    pub fn read(records: &dyn SharedRecords, name: &'static str) -> Result<Self, WireError> {
-        let SharedRecord { version, value } = records.read(name)?;
-        let value = match version {
-            0 => T::default(),
-            _ => serde_json::from_slice(&value)
-                .map_err(|error| WireError::Malformed(format!("{name}: {error}")))?,
-        };
-        Ok(Self {
-            committed: value.clone(),
-            value,
-            name,
-            version,
-        })
+impl dyn SharedRecords {
+    pub fn copy<T: RecordValue>(&self, name: &'static str) -> Result<RecordCopy<T>, WireError> {
+        Ok(RecordCopy::decode(name, self.read(name)?)?)
     }
 
-    /// Commits the value if it has changed. Fails if another writer came first.
-    pub async fn commit(&mut self, records: &dyn SharedRecords) -> Result<(), WireError> {
-        if self.value != self.committed {
-            let value =
-                serde_json::to_vec(&self.value).map_err(|error| WireError::Malformed(error.to_string()))?;
-            let version = self.version + 1;
-            records
-                .write(
-                    self.name,
-                    SharedRecord {
-                        version,
-                        value: value.into(),
-                    },
-                )
-                .await?;
-            (self.version, self.committed) = (version, self.value.clone());
+    /// Commits the value if it has changed. Can fail with [`write_conflict`].
+    pub async fn commit<T: RecordValue>(&self, copy: &mut RecordCopy<T>) -> Result<(), WireError> {
+        if let Some(change) = copy.change()? {
+            self.write(copy.name, change.clone()).await?;
+            copy.confirm(change);
         }
         Ok(())
     }

@@ -220,14 +220,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_where_nobody_listens_is_told_from_one_that_is_busy() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let listen = listener.local_addr().unwrap().to_string();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listen = socket.local_addr().unwrap().to_string();
+        assert!(is_refused(&listen).await);
+        let _listener = socket.listen(8).unwrap();
         assert!(
             !is_refused(&listen).await,
             "nobody accepts, but a process is there"
         );
-        drop(listener);
-        assert!(is_refused(&listen).await);
         assert!(!is_refused("no address").await);
     }
 }

@@ -1,7 +1,7 @@
 //! Converts errors to gRPC statuses and back.
 
 use raftstore::kv::KvError;
-use raftstore::meta::NodeId;
+use raftstore::meta::{NodeId, RecordError};
 use rustls::CertificateError;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -105,6 +105,15 @@ impl From<KvError> for WireError {
     /// The callee cannot read its own state now.
     fn from(error: KvError) -> Self {
         Self::NotNow(error.to_string())
+    }
+}
+
+impl From<RecordError> for WireError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Unreadable(error) => error.into(),
+            RecordError::Malformed(name, error) => Self::Malformed(format!("{name}: {error}")),
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use bramble_data_dir::layout::{Store, Takeover};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use raftstore::meta::{
-    ClusterInfo, HIDDEN_SNAPSHOTS_RECORD, Op, REPLICAS_DEFAULT, Reply, SHARED_RECORDS_LEVEL, SharedRecord,
+    ClusterInfo, Op, REPLICAS_DEFAULT, Reply, SHARED_RECORDS_LEVEL, SharedRecord, record_names,
 };
 use raftstore::raft::Member;
 
@@ -78,13 +78,9 @@ pub(crate) async fn found_cluster(
         .await
         .map_err(|error| failed(&error))?;
     if level >= SHARED_RECORDS_LEVEL {
-        let op = Op::SetRecord {
-            name: HIDDEN_SNAPSHOTS_RECORD.into(),
-            record: SharedRecord {
-                version: 1,
-                value: "true".into(),
-            },
-        };
+        let op = SharedRecord::default()
+            .successor("true")
+            .into_op(record_names::SNAPSHOTS_HIDDEN);
         shared
             .leadership
             .propose_system(op)

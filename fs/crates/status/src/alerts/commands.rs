@@ -117,14 +117,14 @@ impl AlertCommands {
             } => {
                 let mut known = self.state.acknowledgements()?;
                 let text = acknowledge::change(&mut known.value, status, &finding, subject.as_deref(), undo)?;
-                known.commit(records).await?;
+                records.commit(&mut known).await?;
                 text
             }
             AlertCommand::ListFindings => acknowledge::list(status),
             AlertCommand::Test => self.test(settings, status).await?,
             AlertCommand::List => list(settings),
         };
-        record.commit(records).await?;
+        records.commit(&mut record).await?;
         Ok(text)
     }
 

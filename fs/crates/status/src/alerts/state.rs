@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::shared_records::{RecordCopy, SharedRecords};
+use bramble_cluster::shared_records::SharedRecords;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use parking_lot::Mutex;
+use raftstore::meta::{RecordCopy, record_names};
 
 use super::history::AlertHistory;
 use super::majority::{MajorityReport, MajorityTimes};
@@ -42,16 +43,16 @@ impl AlertState {
     }
 
     pub(super) fn settings(&self) -> Result<RecordCopy<AlertSettings>, WireError> {
-        RecordCopy::read(&*self.records, "alert-settings")
+        self.records.copy(record_names::ALERT_SETTINGS)
     }
 
     pub(super) fn cluster_history(&self) -> Result<RecordCopy<AlertHistory>, WireError> {
-        RecordCopy::read(&*self.records, "alert-history")
+        self.records.copy(record_names::ALERT_HISTORY)
     }
 
-    /// A record of its own, because an older program drops the fields that it does not know when it changes the settings.
+    /// A record of its own, because a program before version 0.3 drops the fields that it does not know when it changes the settings.
     pub(super) fn acknowledgements(&self) -> Result<RecordCopy<Vec<Acknowledgement>>, WireError> {
-        RecordCopy::read(&*self.records, "alert-acknowledgements")
+        self.records.copy(record_names::ALERT_ACKNOWLEDGEMENTS)
     }
 
     pub(crate) fn majority_report(&self, now_s: u64) -> MajorityReport {

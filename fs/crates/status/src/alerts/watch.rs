@@ -148,7 +148,7 @@ impl AlertWatch {
         let mut history = self.state.cluster_history()?;
         let mut known = self.state.acknowledgements()?;
         known.value.retain(|known| !self.tracker.has_expired(known));
-        known.commit(&*records).await?;
+        records.commit(&mut known).await?;
         // An acknowledged alert closes without a message, so that a worse finding opens a new one.
         history
             .value
@@ -157,7 +157,7 @@ impl AlertWatch {
         self.record(status, settings, &mut history.value, |name| {
             name != FindingKind::NoQuorum.name()
         });
-        history.commit(&*records).await?;
+        records.commit(&mut history).await?;
         self.cluster_outbox
             .send(
                 &*self.sender,
@@ -168,9 +168,9 @@ impl AlertWatch {
                 now_s,
             )
             .await;
-        history.commit(&*records).await?;
+        records.commit(&mut history).await?;
         self.beat(status, settings, &mut history.value, now_s).await;
-        history.commit(&*records).await
+        records.commit(&mut history).await
     }
 
     /// Records the events of the findings that belong into this history.

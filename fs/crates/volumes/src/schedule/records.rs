@@ -4,33 +4,23 @@ use std::collections::BTreeMap;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
+use raftstore::meta::record_names::{SNAPSHOT_LEDGER, SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
 use raftstore::meta::{
-    HIDDEN_SNAPSHOTS_RECORD, MetaError, Op, Reader, Refusal, SHARED_RECORD_BYTES_MAX, SHARED_RECORDS_LEVEL,
-    SharedRecord, VolumeError,
+    MetaError, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX,
+    SHARED_RECORDS_LEVEL, VolumeError,
 };
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::{SnapshotLedger, SnapshotShortage};
 use super::value::ScheduleChoice;
 use crate::{Volumes, VolumesError};
 
-/// The JSON value of a shared record.
-pub(crate) trait ScheduleRecord: Default + Serialize + DeserializeOwned {
-    const NAME: &'static str;
-
-    /// Returns the value and its version.
-    fn read(reader: &Reader) -> Result<(Self, u64), VolumesError> {
-        let SharedRecord { version, value } = reader.shared_record(Self::NAME)?;
-        if version == 0 {
-            return Ok((Self::default(), version));
+impl From<RecordError> for VolumesError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Unreadable(error) => error.into(),
+            RecordError::Malformed(..) => VolumeError::BadOption(error.to_string()).into(),
         }
-        Ok((serde_json::from_slice(&value).map_err(Self::malformed)?, version))
-    }
-
-    fn malformed(error: serde_json::Error) -> VolumesError {
-        let what = format!("the shared record {} is malformed: {error}", Self::NAME);
-        VolumeError::BadOption(what).into()
     }
 }
 
@@ -44,33 +34,23 @@ pub(crate) struct ScheduleTable {
     pub(crate) volumes: BTreeMap<String, String>,
 }
 
-impl ScheduleRecord for ScheduleTable {
-    const NAME: &'static str = "snapshot-schedules";
-}
-
-impl ScheduleRecord for SnapshotLedger {
-    const NAME: &'static str = "snapshot-ledger";
-}
-
-#[derive(Default, Serialize, Deserialize)]
-struct HiddenSnapshots(bool);
-
-impl ScheduleRecord for HiddenSnapshots {
-    const NAME: &'static str = HIDDEN_SNAPSHOTS_RECORD;
-}
-
 impl SnapshotShortage {
     /// Empty if the record cannot be read. The scheduler logs the error.
     #[must_use]
     pub fn read(reader: &Reader) -> Self {
-        SnapshotLedger::read(reader).unwrap_or_default().0.shortage
+        let ledger = reader.record_copy::<SnapshotLedger>(SNAPSHOT_LEDGER);
+        ledger.map(|ledger| ledger.value.shortage).unwrap_or_default()
     }
 }
 
 impl ScheduleTable {
+    pub(crate) fn read(reader: &Reader) -> Result<Self, RecordError> {
+        Ok(reader.record_copy(SNAPSHOT_SCHEDULES)?.value)
+    }
+
     /// Empty if the record cannot be read, because Docker must get its volumes all the same. The scheduler logs the error.
     pub(crate) fn read_or_empty(reader: &Reader) -> Self {
-        Self::read(reader).map(|(table, _)| table).unwrap_or_default()
+        Self::read(reader).unwrap_or_default()
     }
 
     /// The schedule that holds for a volume.
@@ -86,7 +66,7 @@ impl ScheduleTable {
     ) -> Result<(), VolumesError> {
         check_level(reader)?;
         // A volume without an entry gets the schedule, because an earlier attempt may have ended between its two steps.
-        let own = Self::read(reader)?.0.volumes.remove(volume);
+        let own = Self::read(reader)?.volumes.remove(volume);
         if own.is_some() && own != stored_text(choice) && reader.volume(volume)?.is_some() {
             let (name, option) = (volume.to_owned(), "schedule".into());
             return Err(VolumeError::Differs { name, option }.into());
@@ -113,16 +93,9 @@ fn check_level(reader: &Reader) -> Result<(), VolumesError> {
 impl Volumes {
     /// Sets whether the root's listing leaves the directory of the snapshots out.
     pub async fn hide_snapshots(&self, is_hidden: bool) -> Result<(), VolumesError> {
-        loop {
-            let reader = self.reader().await?;
-            check_level(&reader)?;
-            if self
-                .replace_record(&HiddenSnapshots(is_hidden), HiddenSnapshots::read(&reader)?.1)
-                .await?
-            {
-                return Ok(());
-            }
-        }
+        check_level(&self.reader().await?)?;
+        self.change_record(SNAPSHOTS_HIDDEN, |value| *value = is_hidden)
+            .await
     }
 
     /// Gives a volume a schedule of its own, or lets it follow the default again.
@@ -169,34 +142,41 @@ impl Volumes {
     }
 
     async fn change_schedules(&self, change: impl Fn(&mut ScheduleTable)) -> Result<(), VolumesError> {
+        self.change_record(SNAPSHOT_SCHEDULES, change).await
+    }
+
+    async fn change_record<T: RecordValue>(
+        &self,
+        name: &'static str,
+        change: impl Fn(&mut T),
+    ) -> Result<(), VolumesError> {
         // Each repeat follows the success of another writer.
         loop {
-            let (old, version) = ScheduleTable::read(&self.reader().await?)?;
-            let mut table = old.clone();
-            change(&mut table);
-            if table == old || self.replace_record(&table, version).await? {
+            let mut copy = self.reader().await?.record_copy(name)?;
+            change(&mut copy.value);
+            if self.commit_record(&mut copy).await? {
                 return Ok(());
             }
         }
     }
 
-    /// Returns false if another writer has replaced `version` first.
-    pub(super) async fn replace_record<T: ScheduleRecord>(
+    /// Returns false if another writer came first.
+    pub(super) async fn commit_record<T: RecordValue>(
         &self,
-        value: &T,
-        version: u64,
+        copy: &mut RecordCopy<T>,
     ) -> Result<bool, VolumesError> {
-        let value = Bytes::from(serde_json::to_vec(value).map_err(T::malformed)?);
-        if value.len() > SHARED_RECORD_BYTES_MAX {
+        let Some(change) = copy.change()? else {
+            return Ok(true);
+        };
+        if change.value.len() > SHARED_RECORD_BYTES_MAX {
             return Err(VolumeError::TooMany("schedules of single volumes".into()).into());
         }
-        let version = version + 1;
-        let op = Op::SetRecord {
-            name: T::NAME.into(),
-            record: SharedRecord { version, value },
-        };
+        let op = change.clone().into_op(copy.name);
         match self.parts.cluster.submit(op, Bytes::new()).await {
-            Ok(_) => Ok(true),
+            Ok(_) => {
+                copy.confirm(change);
+                Ok(true)
+            }
             Err(BackendError::Meta(MetaError::Refused(Refusal::Busy))) => Ok(false),
             Err(error) => Err(error.into()),
         }

@@ -9,11 +9,11 @@ use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
 use raftstore::clock::Clock;
-use raftstore::meta::{Reader, VolumeError};
+use raftstore::meta::{Reader, RecordCopy, VolumeError, record_names};
 
 use super::ledger::{RunningClock, SnapshotLedger};
 use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
-use super::records::{ScheduleRecord as _, ScheduleTable};
+use super::records::ScheduleTable;
 use crate::{Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -95,7 +95,12 @@ impl SnapshotScheduler {
 
     async fn try_check(&mut self) -> Result<(), VolumesError> {
         let cluster = Arc::clone(&self.volumes.parts.cluster);
-        if cluster.reader().shared_record(ScheduleTable::NAME)?.version == 0 {
+        if cluster
+            .reader()
+            .shared_record(record_names::SNAPSHOT_SCHEDULES)?
+            .version
+            == 0
+        {
             return Ok(());
         }
         if !(self.leads)() {
@@ -109,13 +114,14 @@ impl SnapshotScheduler {
         }
         // A new leader may not have applied the last snapshots of its predecessor yet.
         let reader = self.volumes.reader().await?;
-        let (plan, version) = self.plan(&reader, pressure)?;
+        let (plan, mut ledger) = self.plan(&reader, pressure)?;
         drop(reader);
-        if let Some(ledger) = &plan.ledger {
-            if !self.volumes.replace_record(ledger, version).await? {
+        if let Some(planned) = plan.ledger {
+            ledger.value = planned;
+            if !self.volumes.commit_record(&mut ledger).await? {
                 return Ok(());
             }
-            self.running.read(ledger, version + 1, self.now_s());
+            self.running.read(&ledger.value, ledger.version(), self.now_s());
         }
         for step in plan.steps {
             if (self.leads)() && self.is_allowed_for(&step.volume, step.action) {
@@ -125,27 +131,27 @@ impl SnapshotScheduler {
         Ok(())
     }
 
-    /// Returns the ledger, its version, and the running time.
-    fn read_ledger(&mut self, reader: &Reader) -> Result<(SnapshotLedger, u64, u64), VolumesError> {
-        let (ledger, version) = SnapshotLedger::read(reader)?;
-        let running_s = self.running.read(&ledger, version, self.now_s());
-        Ok((ledger, version, running_s))
+    /// Returns the ledger and the running time.
+    fn read_ledger(&mut self, reader: &Reader) -> Result<(RecordCopy<SnapshotLedger>, u64), VolumesError> {
+        let ledger = reader.record_copy(record_names::SNAPSHOT_LEDGER)?;
+        let running_s = self.running.read(&ledger.value, ledger.version(), self.now_s());
+        Ok((ledger, running_s))
     }
 
-    /// Returns the plan, and the version of the ledger that it is based on.
+    /// Returns the plan, and the ledger that it is based on.
     fn plan(
         &mut self,
         reader: &Reader,
         pressure: SpacePressure,
-    ) -> Result<(SnapshotPlan, u64), VolumesError> {
-        let (ledger, version, running_s) = self.read_ledger(reader)?;
+    ) -> Result<(SnapshotPlan, RecordCopy<SnapshotLedger>), VolumesError> {
+        let (ledger, running_s) = self.read_ledger(reader)?;
         let volumes = scheduled_volumes(reader)?;
         self.volume_pauses
             .retain(|(volume, _), _| volumes.contains_key(volume));
         let may_give_up = self.now_s() >= self.give_up_from_s;
         let input = PlanInput {
             volumes: &volumes,
-            ledger: &ledger,
+            ledger: &ledger.value,
             wall_s: self.clock.wall().sec,
             running_s,
             pressure,
@@ -153,7 +159,7 @@ impl SnapshotScheduler {
                 self.is_allowed_for(volume, action) && (may_give_up || action != SnapshotAction::GiveUp)
             },
         };
-        Ok((plan(&input), version))
+        Ok((plan(&input), ledger))
     }
 
     fn is_allowed_for(&self, volume: &str, action: SnapshotAction) -> bool {
@@ -220,7 +226,7 @@ fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume
         }
         volume.snapshots.insert(snapshot.name);
     }
-    let (table, _) = ScheduleTable::read(reader)?;
+    let table = ScheduleTable::read(reader)?;
     for (name, volume) in &mut volumes {
         // Only a later version can have written a schedule that this one cannot parse.
         volume.schedule = table
