@@ -12,6 +12,7 @@ nav:
   - Bramble: README.md
   - Contents: docs/README.md
   - Start:
+      - Tutorial: docs/TUTORIAL.md
       - Hardware: docs/HARDWARE.md
       - Install: docs/INSTALL.md
       - Example stacks: scripts/stacks/README.md

@@ -23,6 +23,7 @@ jobs:
           - full fuzz
           - full simulation
           - full cluster
+          - full memory
           - full alerts
           - full measurements
           - full aged

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bramble_hosts::HostError;
+
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -73,5 +75,14 @@ impl Error {
     pub fn io(doing: &str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
         let doing = format!("cannot {doing} {}", path.as_ref().display());
         move |source| Self::Io { doing, source }
+    }
+}
+
+impl From<HostError> for Error {
+    fn from(error: HostError) -> Self {
+        match error {
+            HostError::Io { doing, source } => Self::Io { doing, source },
+            HostError::Command { command, what } => Self::Command { command, what },
+        }
     }
 }

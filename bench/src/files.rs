@@ -5,7 +5,6 @@
 )]
 
 use std::fs;
-use std::io::Write as _;
 use std::path::Path;
 
 use crate::{Error, Result};
@@ -33,24 +32,10 @@ pub fn replace(path: &Path, text: &str) -> Result<()> {
     fs::rename(&temporary, path).map_err(Error::io("write", path))
 }
 
-/// Appends to a file, and creates it if it is missing.
-pub fn append(path: &Path, text: &str) -> Result<()> {
-    append_to(path)?
-        .write_all(text.as_bytes())
-        .map_err(Error::io("write", path))
-}
-
 /// Opens a file for appending, and creates it if it is missing.
 pub fn append_to(path: &Path) -> Result<fs::File> {
     let open = fs::OpenOptions::new().create(true).append(true).open(path);
     open.map_err(Error::io("open", path))
-}
-
-/// Creates a sparse file of this size.
-pub fn make_sparse(path: &Path, bytes: u64) -> Result<()> {
-    fs::File::create(path)
-        .and_then(|file| file.set_len(bytes))
-        .map_err(Error::io("make", path))
 }
 
 /// Creates a directory. Fails if it exists.

@@ -2,7 +2,9 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster alerts measurements aged monitoring sites traefik backups spare-card upgrade arm64 guests install"
+FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites traefik backups spare-card upgrade arm64 guests install"
+# The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
+MEMORY_TESTS=' (growth::|limits::a_node_with_many_files)'
 
 # Goes on after a failed part, because a run takes hours.
 full() {
@@ -48,13 +50,29 @@ full_part() {
 full_cluster() {
     need_mounts
     build_cluster dev install_cluster_tools
-    if [ "$part" = cluster ]; then select_cluster 'quick|all|night' "$filter"; else select_cluster "full $part" "$filter"; fi
     case $part in
-        cluster) check_readme ;;
+        cluster | memory) select_cluster 'quick|all|night' "$filter" ;;
+        *) select_cluster "full $part" "$filter" ;;
+    esac
+    case $part in
+        cluster)
+            sed -i -E "/$MEMORY_TESTS/d" "$logs/selected"
+            [ -s "$logs/selected" ] || die "'$filter' belongs to the part memory"
+            check_readme
+            ;;
+        memory)
+            sed -i -E "/$MEMORY_TESTS/!d" "$logs/selected"
+            [ -s "$logs/selected" ] || die "'$filter' belongs to the part cluster"
+            [ -n "${BRAMBLE:-}" ] || cargo build --locked --quiet --workspace --profile packaged --bin bramble
+            export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
+            ;;
         guests) install_guests ;;
         measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
-        sites) install_sites ;;
+        sites)
+            install_sites
+            [ -n "${BRAMBLE_PREVIOUS_PACKAGE:-}" ] || ! grep -q the_update_steps "$logs/selected" || package_previous_release
+            ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)
             [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
@@ -123,6 +141,13 @@ build_previous_release() {
     git archive "$commit" | tar -x -C "$previous"
     (cd "$previous" && cargo build --locked --quiet --target-dir target -p bramble)
     export BRAMBLE_PREVIOUS="$previous/target/debug/bramble"
+}
+
+package_previous_release() {
+    build_previous_release
+    BRAMBLE=$BRAMBLE_PREVIOUS "$previous/scripts/package" --debug --out "$previous/packages"
+    BRAMBLE_PREVIOUS_PACKAGE=$(ls "$previous"/packages/*.deb)
+    export BRAMBLE_PREVIOUS_PACKAGE
 }
 
 # Makes a repository with a temporary key, and installs three nodes from it.

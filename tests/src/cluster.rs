@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bramble_hosts::device::{attach_image, make_image};
+
 use crate::failure::{Watchdog, report_teardown};
 use crate::janitor::Janitor;
 use crate::net::Network;
@@ -271,16 +273,14 @@ impl Cluster {
     }
 
     fn make_image(image: &Path, mib: u64) {
-        fs::File::create(image).unwrap().set_len(mib << 20).unwrap();
-        run("mkfs.ext4", ["-q", "-F", image.to_str().unwrap()]);
+        make_image(image, mib << 20, "").unwrap();
     }
 
     /// Mounts `image` at `base/device`. Returns the loop device.
     fn mount_image(&self, base: &Path, image: &Path) -> String {
-        let device = run("losetup", ["-f", "--show", image.to_str().unwrap()]);
-        self.janitor.add_loop(device.trim());
-        run("mount", [device.trim(), base.join("device").to_str().unwrap()]);
-        device.trim().to_owned()
+        let device = attach_image(&self.janitor.process, image).unwrap();
+        run("mount", [&device, base.join("device").to_str().unwrap()]);
+        device
     }
 
     /// Makes all reads and writes of a node's device fail from now on. Returns an image with what the device held at

@@ -31,7 +31,7 @@ pub const POSTGRESQL: Product = Product {
 
 pub const MARIADB: Product = Product {
     name: "MariaDB",
-    install: "mariadb-install-db --no-defaults --auth-root-authentication-method=normal --datadir=$PWD/initial",
+    install: bramble_hosts::install_mariadb!("--datadir=$PWD/initial"),
     server: "/usr/sbin/mariadbd --no-defaults --skip-networking --datadir=$PWD/data --socket=$PWD/socket --pid-file=$PWD/pid",
     client: "mariadb --no-defaults --unbuffered -N -uroot -S $PWD/socket test",
     abort_signal: "-KILL",

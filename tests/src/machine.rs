@@ -133,14 +133,11 @@ impl<'a> Machine<'a> {
             process,
             init: 0,
         };
-        let children = format!("/proc/{0}/task/{0}/children", booted.process.id());
+
         booted.init = wait_for("systemd to run", PATIENCE, || {
             let ended = booted.process.try_wait().unwrap();
             assert!(ended.is_none(), "{ended:?}\n{}", booted.log());
-            let child = fs::read_to_string(&children).ok()?;
-            let child: u32 = child.split_whitespace().next()?.parse().ok()?;
-            let name = fs::read_to_string(format!("/proc/{child}/comm")).ok()?;
-            (name.trim() == "systemd").then_some(child)
+            bramble_hosts::programs::systemd_below(booted.process.id())
         });
         wait_for("systemd to answer", PATIENCE, || {
             booted.try_run("systemctl list-jobs").then_some(())
@@ -151,8 +148,9 @@ impl<'a> Machine<'a> {
 
     /// The name of the machine's control groups. The janitor removes them, too.
     fn group(&self) -> String {
-        let name = |path: &Path| path.file_name().unwrap().to_str().unwrap().to_owned();
-        format!("{}-{}", name(self.janitor.dir()), name(&self.dir))
+        self.janitor
+            .process
+            .unique_name(self.dir.file_name().unwrap().to_str().unwrap())
     }
 }
 

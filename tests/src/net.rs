@@ -1,12 +1,13 @@
 //! The network between the nodes of a cluster.
 
 use std::net::TcpListener;
-use std::os::fd::AsFd as _;
-use std::path::PathBuf;
+
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use bramble_hosts::network::{add_host, add_switch, enter_netns};
+
 use crate::janitor::Janitor;
-use crate::run::{run, sh};
+use crate::run::run;
 
 const PORT: u16 = 7400;
 
@@ -52,39 +53,14 @@ impl Network {
     /// If that does not work.
     #[must_use]
     pub fn namespaces(janitor: &Janitor, nodes: usize) -> Self {
-        let tag = janitor
-            .dir()
-            .file_name()
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .trim_start_matches("bramble-test-");
-        let switch = format!("brmb-{tag}-switch");
-        add_netns(janitor, &switch);
-        run("ip", ["-n", &switch, "link", "add", "bridge", "type", "bridge"]);
-        run("ip", ["-n", &switch, "link", "set", "bridge", "up"]);
+        let switch = janitor.process.unique_name("switch");
+        add_switch(&janitor.process, &switch).unwrap();
         let network = Self::Namespaces { switch };
         for node in 0..nodes {
-            network.add_host(janitor, node);
+            let (host, ip) = (network.netns(node).unwrap(), network.ip(node));
+            add_host(&janitor.process, &host, &ip, network.switch(), &port_name(node)).unwrap();
         }
         network
-    }
-
-    fn add_host(&self, janitor: &Janitor, node: usize) {
-        let Self::Namespaces { switch } = self else { return };
-        let host = self.netns(node).unwrap();
-        add_netns(janitor, &host);
-        let address = format!("{}/24", self.ip(node));
-        let port = port_name(node);
-        sh(
-            &PathBuf::from("/"),
-            &format!(
-                "ip -n {host} link add eth0 type veth peer name {port} netns {switch}
-                 ip -n {host} addr add {address} dev eth0
-                 ip -n {host} link set eth0 up
-                 ip -n {switch} link set {port} master bridge up"
-            ),
-        );
     }
 
     /// The network namespace of a node, if it has one.
@@ -265,18 +241,11 @@ impl Network {
 
 /// Opens a socket in a network namespace. The socket stays there when the thread ends.
 pub(crate) fn in_netns<T: Send>(name: &str, open: impl FnOnce() -> T + Send) -> T {
-    let netns = std::fs::File::open(format!("/run/netns/{name}")).unwrap();
     let enter = || {
-        rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
+        enter_netns(name).unwrap();
         open()
     };
     std::thread::scope(|scope| scope.spawn(enter).join().unwrap())
-}
-
-fn add_netns(janitor: &Janitor, name: &str) {
-    janitor.add_netns(name);
-    run("ip", ["netns", "add", name]);
-    run("ip", ["-n", name, "link", "set", "lo", "up"]);
 }
 
 fn port_name(node: usize) -> String {

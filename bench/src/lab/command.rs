@@ -1,40 +1,16 @@
-//! Runs other programs.
+//! Runs other programs, and waits for their effects.
 
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::time::Duration;
+
+pub use bramble_hosts::command::{output, run_line};
 
 use crate::clock::{Clock as _, SystemClock};
 use crate::{Error, Result};
 
-/// Runs a program, and returns its standard output. Fails if the program fails; the error has the end of its
-/// output.
+/// Returns the standard output of a program that must succeed.
 pub fn run(command: &mut Command) -> Result<String> {
-    let output = output(command)?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
-    text.push_str(&String::from_utf8_lossy(&output.stderr));
-    let lines: Vec<_> = text.lines().collect();
-    let tail = lines[lines.len().saturating_sub(20)..].join("\n");
-    Err(Error::Command {
-        command: describe(command),
-        what: format!("{}\n{tail}", output.status),
-    })
-}
-
-/// Runs a program until it ends, and returns its output and exit status.
-pub fn output(command: &mut Command) -> Result<Output> {
-    command.stdin(Stdio::null()).output().map_err(|e| Error::Command {
-        command: describe(command),
-        what: e.to_string(),
-    })
-}
-
-/// Runs a command line as [`run`] does. Spaces separate its words; there is no quoting.
-pub fn run_line(line: &str) -> Result<String> {
-    let mut words = line.split_whitespace();
-    run(Command::new(words.next().unwrap_or_default()).args(words))
+    Ok(bramble_hosts::command::run(command)?)
 }
 
 /// Calls `check` until it returns true. Fails after `limit`, or if `check` fails.
@@ -50,12 +26,4 @@ pub fn wait_for(what: &str, limit: Duration, mut check: impl FnMut() -> Result<b
         SystemClock.sleep(Duration::from_millis(200));
     }
     Ok(())
-}
-
-fn describe(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words
-        .map(|word| word.to_string_lossy())
-        .collect::<Vec<_>>()
-        .join(" ")
 }

@@ -2,8 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+pub use bramble_hosts::device::Limits;
+use bramble_hosts::device::{IoGroup, attach_image, make_image};
+use bramble_hosts::janitor::{JanitorProcess, Resource};
+
 use super::command::run_line;
-use super::janitor::{Janitor, Resource};
 use crate::report::HostUse;
 use crate::{Error, Result, files};
 
@@ -16,19 +19,6 @@ pub enum DeviceKind {
     Sd,
     /// No limits: as fast as this machine.
     None,
-}
-
-/// Limits per second.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Write requests and flushes.
-    pub write_requests: u64,
-    /// Read requests.
-    pub read_requests: u64,
-    /// Bytes written.
-    pub write_bytes: u64,
-    /// Bytes read.
-    pub read_bytes: u64,
 }
 
 impl DeviceKind {
@@ -49,8 +39,6 @@ impl DeviceKind {
     }
 }
 
-const CGROUP_V1: &str = "/sys/fs/cgroup/blkio";
-const CGROUP_V2: &str = "/sys/fs/cgroup";
 /// By default, mkfs.ext4 creates one inode for this much space.
 const INODE_SPACE_BYTES: u64 = 16 << 10;
 
@@ -62,19 +50,21 @@ pub struct Device {
     /// Counters from before this device was created. The kernel does not reset them when a loop device is
     /// reused.
     earlier: HostUse,
+    /// The lab's control group. Only cgroup v2 needs one.
+    own_group: Option<IoGroup>,
 }
 
 impl Device {
     /// Creates a device with room for `files` files, and sets its limits. Its data is in a file in `dir`.
     pub fn new(
-        janitor: &Janitor,
+        janitor: &JanitorProcess,
         dir: &Path,
         device_kind: DeviceKind,
         bytes: u64,
         files: u64,
     ) -> Result<Self> {
         let image = dir.join("image");
-        files::make_sparse(&image, bytes)?;
+
         // Without lazy initialisation, ext4 does not write in the background during measurements.
         let inodes = if files > bytes / INODE_SPACE_BYTES / 2 {
             // GlusterFS also needs inodes for its internal directories, at most 65,536.
@@ -82,23 +72,38 @@ impl Device {
         } else {
             String::new()
         };
-        run_line(&format!(
-            "mkfs.ext4 -q -F -E lazy_itable_init=0,lazy_journal_init=0 {inodes} {}",
-            image.display()
-        ))?;
-        let path = run_line(&format!("losetup -f --show {}", image.display()))?
-            .trim()
-            .to_owned();
-        janitor.register(Resource::Loop, &path)?;
+        make_image(
+            &image,
+            bytes,
+            &format!("-E lazy_itable_init=0,lazy_journal_init=0 {inodes}"),
+        )?;
         let mut device = Self {
-            path,
+            path: attach_image(janitor, &image)?,
+            own_group: None,
             earlier: HostUse::default(),
         };
         device.earlier = device.counters()?;
         if let Some(limits) = device_kind.limits() {
-            limit(janitor, &device.number()?, limits)?;
+            device.limit(janitor, limits)?;
         }
         Ok(device)
+    }
+
+    fn limit(&mut self, janitor: &JanitorProcess, limits: Limits) -> Result<()> {
+        let (pid, number, root) = (std::process::id(), self.number()?, IoGroup::root());
+        let group = match &root {
+            Some(root) => root,
+            None => {
+                let group = self
+                    .own_group
+                    .insert(IoGroup::named(&format!("bramble-lab-{pid}"))?);
+                janitor.register(Resource::KernelDirectory, &group.0.to_string_lossy())?;
+                group
+            }
+        };
+        // The limits apply to writeback only for data of processes in the group.
+        group.add_process(pid)?;
+        Ok(group.limit(janitor, &number, limits)?)
     }
 
     fn sysfs(&self, file: &str) -> PathBuf {
@@ -119,7 +124,9 @@ impl Device {
     /// Moves ext4's journal thread into the lab's control group, so that the limits also apply to it. Only
     /// needed with cgroup v2.
     pub fn adopt_kernel_threads(&self) -> Result<()> {
-        let Some(group) = group_v2() else { return Ok(()) };
+        let Some(group) = &self.own_group else {
+            return Ok(());
+        };
         let name = self.path.trim_start_matches("/dev/");
         let threads = run_line("ps -eo pid=,comm=")?;
         let ours = |line: &&str| line.contains(&format!("jbd2/{name}-"));
@@ -128,7 +135,7 @@ impl Device {
             .filter(ours)
             .filter_map(|line| line.split_whitespace().next())
         {
-            files::write(&group.join("cgroup.procs"), pid)?;
+            group.add_process(pid)?;
         }
         Ok(())
     }
@@ -153,53 +160,6 @@ fn counters(text: &str) -> Result<HostUse> {
         })
     };
     read().ok_or_else(|| Error::Usage(format!("cannot read a block device's counters: {text:?}")))
-}
-
-/// The lab's control group, or `None` with cgroup v1. The root group of cgroup v2 cannot have limits.
-fn group_v2() -> Option<PathBuf> {
-    let v1 = Path::new(CGROUP_V1)
-        .join("blkio.throttle.write_iops_device")
-        .exists();
-    (!v1).then(|| Path::new(CGROUP_V2).join(format!("bramble-lab-{}", std::process::id())))
-}
-
-/// Sets the limits of a device for all processes on this machine (cgroup v1), or for those in the lab's group
-/// (v2).
-fn limit(janitor: &Janitor, number: &str, limits: Limits) -> Result<()> {
-    let pid = std::process::id();
-    let Some(group) = group_v2() else {
-        // Limits of the root group also apply to writeback, but only for data of processes in that group.
-        files::write(&Path::new(CGROUP_V1).join("cgroup.procs"), &pid.to_string())?;
-        for (file, limit) in [
-            ("write_iops_device", limits.write_requests),
-            ("read_iops_device", limits.read_requests),
-            ("write_bps_device", limits.write_bytes),
-            ("read_bps_device", limits.read_bytes),
-        ] {
-            let path = Path::new(CGROUP_V1).join(format!("blkio.throttle.{file}"));
-            janitor.register(Resource::Limit, &format!("{} {number} 0", path.display()))?;
-            files::write(&path, &format!("{number} {limit}"))?;
-        }
-        return Ok(());
-    };
-    if !group.exists() {
-        let control = Path::new(CGROUP_V2).join("cgroup.subtree_control");
-        files::write(&control, "+io +memory").map_err(|e| {
-            Error::Usage(format!(
-                "this machine cannot limit the speed of a block device with control groups: {e}"
-            ))
-        })?;
-        files::make_dir(&group)?;
-        files::write(&group.join("cgroup.procs"), &pid.to_string())?;
-    }
-    janitor.register(Resource::KernelDirectory, &group.to_string_lossy())?;
-    files::write(
-        &group.join("io.max"),
-        &format!(
-            "{number} wiops={} riops={} wbps={} rbps={}",
-            limits.write_requests, limits.read_requests, limits.write_bytes, limits.read_bytes
-        ),
-    )
 }
 
 #[cfg(test)]

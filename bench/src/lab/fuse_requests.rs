@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use bramble_hosts::janitor::{JanitorProcess, Resource};
+
 use super::command::run_line;
-use super::janitor::{Janitor, Resource};
 use crate::{Result, files};
 
 const TRACING: &str = "/sys/kernel/tracing";
@@ -16,7 +17,7 @@ pub struct FuseRequests {
 
 impl FuseRequests {
     /// Creates a counter that is switched off.
-    pub fn new(janitor: &Janitor) -> Result<Self> {
+    pub fn new(janitor: &JanitorProcess) -> Result<Self> {
         let tracing = Path::new(TRACING);
         if !tracing.join("instances").exists() {
             run_line(&format!("mount -t tracefs tracefs {TRACING}"))?;

@@ -3,17 +3,17 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
-use std::os::fd::AsFd as _;
+
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-use rustix::thread::LinkNameSpaceType;
+use bramble_hosts::janitor::JanitorProcess;
+use bramble_hosts::network::{add_host, add_netns, add_switch, enter_netns};
 
 use super::command::{run, run_line};
 use super::device::{Device, DeviceKind};
 use super::fuse_requests::FuseRequests;
-use super::janitor::{Janitor, Resource};
 use super::link::{Traffic, traffic};
 use super::processor::cpu_seconds;
 use crate::layer::Directory;
@@ -62,18 +62,16 @@ pub struct Hosts {
     hosts: Vec<Host>,
     fuse_requests: OnceLock<FuseRequests>,
     // Must be dropped last, because it removes the hosts' files and namespaces.
-    janitor: Janitor,
+    janitor: JanitorProcess,
 }
 
 impl Hosts {
     /// Creates `count` hosts. Needs root.
     pub fn new(parent: &Path, system: &str, count: u8, hardware: Hardware) -> Result<Self> {
-        let janitor = Janitor::new(parent, system)?;
+        let janitor = JanitorProcess::start(parent, "lab", None)?;
         let tag = format!("bl{}-{system}", std::process::id());
         let switch = format!("{tag}-switch");
-        add_netns(&janitor, &switch)?;
-        run_line(&format!("ip -n {switch} link add bridge type bridge"))?;
-        run_line(&format!("ip -n {switch} link set bridge up"))?;
+        add_switch(&janitor, &switch)?;
         add_netns(&janitor, &clients_netns(&tag))?;
         let hosts = (1..=count)
             .map(|number| Host::new(&janitor, &tag, number, hardware))
@@ -101,7 +99,7 @@ impl Hosts {
     }
 
     #[must_use]
-    pub fn janitor(&self) -> &Janitor {
+    pub fn janitor(&self) -> &JanitorProcess {
         &self.janitor
     }
 
@@ -153,7 +151,7 @@ impl Drop for Hosts {
 }
 
 impl Host {
-    fn new(janitor: &Janitor, tag: &str, number: u8, hardware: Hardware) -> Result<Self> {
+    fn new(janitor: &JanitorProcess, tag: &str, number: u8, hardware: Hardware) -> Result<Self> {
         let name = format!("{tag}-host{number}");
         let base = janitor.dir().join(format!("host{number}"));
         for dir in [base.clone(), base.join("device"), base.join("mnt")] {
@@ -169,12 +167,8 @@ impl Host {
         let link = hardware.link;
         let ip = format!("10.79.0.{number}");
         let switch = format!("{tag}-switch");
-        add_netns(janitor, &name)?;
+        add_host(janitor, &name, &ip, &switch, &format!("port{number}"))?;
         for line in [
-            format!("ip -n {name} link add eth0 type veth peer name port{number} netns {switch}"),
-            format!("ip -n {name} addr add {ip}/24 dev eth0"),
-            format!("ip -n {name} link set eth0 up"),
-            format!("ip -n {switch} link set port{number} master bridge up"),
             // Each of these limits one direction of the link.
             format!("tc -n {name} qdisc add dev eth0 root tbf rate {link} burst 1mb latency 50ms"),
             format!("tc -n {switch} qdisc add dev port{number} root tbf rate {link} burst 1mb latency 50ms"),
@@ -246,11 +240,7 @@ impl Host {
 
     /// Moves the calling thread into the network of [`Host::client_command`].
     pub fn enter_clients_network(&self) -> Result<()> {
-        let path = Path::new("/run/netns").join(&self.clients);
-        let network = files::open(&path)?;
-        let kind = Some(LinkNameSpaceType::Network);
-        rustix::thread::move_into_link_name_space(network.as_fd(), kind)
-            .map_err(|error| Error::io("enter", &path)(error.into()))
+        Ok(enter_netns(&self.clients)?)
     }
 
     /// Runs a shell script on the host, and returns its output. Fails if the script fails.
@@ -341,7 +331,6 @@ impl Host {
     }
 }
 
-/// Opens a directory in the mount namespace of a process.
 fn path_in(pid: u32, path: &Path) -> PathBuf {
     format!("/proc/{pid}/root{}", path.display()).into()
 }
@@ -390,12 +379,6 @@ fn start_holder(name: &str, number: u8, device: &Device, device_dir: &Path) -> R
     }
     let _ = child.wait();
     Err(Error::Usage(format!("cannot set up {name}; the reason is above")))
-}
-
-fn add_netns(janitor: &Janitor, name: &str) -> Result<()> {
-    janitor.register(Resource::Netns, name)?;
-    run_line(&format!("ip netns add {name}"))?;
-    run_line(&format!("ip -n {name} link set lo up")).map(drop)
 }
 
 fn kib(status: &str, name: &str) -> u64 {

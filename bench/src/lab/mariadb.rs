@@ -82,9 +82,9 @@ impl<'a> Database<'a> {
         // replaces the redo log of 8 MiB with a new one on the measured filesystem. So the measurement begins
         // with a new redo log.
         self.sh(&format!(
-            "mariadb-install-db --no-defaults --user=root --datadir={memory} --auth-root-authentication-method=normal \
-               --skip-test-db --innodb-log-file-size=8M >/dev/null
+            "{install} --datadir={memory} >/dev/null
              cp -r {memory} {data}; rm -r {memory}; find {data} -exec sync {{}} +",
+            install = bramble_hosts::install_mariadb!("--user=root --skip-test-db --innodb-log-file-size=8M"),
             memory = "/run/mariadb",
             data = data.display()
         ))?;

@@ -8,7 +8,7 @@ mod device;
 mod figures;
 mod fuse_requests;
 mod host;
-mod janitor;
+
 mod link;
 mod mariadb;
 mod meter;

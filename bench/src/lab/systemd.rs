@@ -2,9 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use bramble_hosts::janitor::JanitorProcess;
+use bramble_hosts::programs::systemd_below;
+
 use super::command::wait_for;
 use super::host::Host;
-use super::janitor::{Janitor, Resource};
 use super::system::START;
 use crate::{Error, Result, files};
 
@@ -28,7 +30,7 @@ const PACKAGE_FILES: [(&str, &str); 3] = [
 ];
 
 /// Boots systemd. It runs in the host's network namespace, so the host's processor time includes it.
-pub fn boot(janitor: &Janitor, host: &Host, program: &Path) -> Result<()> {
+pub fn boot(janitor: &JanitorProcess, host: &Host, program: &Path) -> Result<()> {
     for (name, text) in PACKAGE_FILES {
         files::write(&host.dir.join(name), text)?;
     }
@@ -36,8 +38,7 @@ pub fn boot(janitor: &Janitor, host: &Host, program: &Path) -> Result<()> {
     // Below the lab's own group, the limits of the devices still apply.
     let group = own_group(&mounts, &files::read(Path::new("/proc/self/cgroup"))?)
         .ok_or_else(|| Error::Usage("systemd needs cgroup v2, which is not mounted".to_owned()))?
-        .join(&host.name);
-    janitor.register(Resource::GroupTree, &group.to_string_lossy())?;
+        .join(janitor.unique_name(&host.name));
     files::make_dir(&group)?;
     let mut command = host.command("/bin/sh");
     let script = r#"echo $$ >"$0/cgroup.procs"
@@ -45,13 +46,9 @@ pub fn boot(janitor: &Janitor, host: &Host, program: &Path) -> Result<()> {
     command.args(["-euc", script]).arg(&group);
     command.args([include_str!("systemd.sh"), "boot"]);
     let parent = host.spawn(command.arg(&host.dir).arg(program))?;
-    let proc = |path: String| files::read(&Path::new("/proc").join(path)).unwrap_or_default();
+
     wait_for("systemd to run", START, || {
-        let child = proc(format!("{parent}/task/{parent}/children"))
-            .trim()
-            .parse()
-            .ok();
-        let init = child.filter(|child: &u32| proc(format!("{child}/comm")).trim() == "systemd");
+        let init = systemd_below(parent);
         if let Some(init) = init {
             host.set_init(init);
         }

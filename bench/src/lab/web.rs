@@ -8,6 +8,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_hosts::programs::{WORDPRESS_CONFIG, WORDPRESS_INSTALLER};
+
 use super::command::{run, wait_for};
 use super::database::Bench;
 use super::host::Host;
@@ -76,34 +78,18 @@ cp -rL /usr/share/wordpress {files}
 mkdir -p {site} /run/lab-apache{number}
 ! {is_bound} || mount --bind {files} {site}
 cat >{site}/wp-config.php <<'END'
-<?php
-define('DB_NAME', 'wordpress');
-define('DB_USER', 'root');
-define('DB_PASSWORD', '');
-define('DB_HOST', 'localhost:{SOCKET}');
-define('WP_HOME', 'http://{ADDRESS}');
-define('WP_SITEURL', 'http://{ADDRESS}');
-define('WP_HTTP_BLOCK_EXTERNAL', true);
-define('DISABLE_WP_CRON', true);
-$table_prefix = 'wp_';
-defined('ABSPATH') || define('ABSPATH', __DIR__ . '/');
-require_once ABSPATH . 'wp-settings.php';
-END
+{WORDPRESS_CONFIG}END
+export DB_SOCKET={SOCKET}
 if [ {number} = 0 ]; then
-mariadb-install-db --no-defaults --user=root --datadir=/run/lab-site-db --skip-test-db \
-    --auth-root-authentication-method=normal >/dev/null
+{install} >/dev/null
 mariadbd --no-defaults --user=root --datadir=/run/lab-site-db --socket={SOCKET} --skip-networking \
     --pid-file=/run/lab-site-db.pid >>{log} 2>&1 </dev/null &
 for _ in $(seq 100); do
-    ! mariadb --socket={SOCKET} -e 'CREATE DATABASE IF NOT EXISTS wordpress' 2>/dev/null || break
+    ! mariadb --socket={SOCKET} -e 'CREATE DATABASE IF NOT EXISTS test' 2>/dev/null || break
     sleep 0.2
 done
-php -r '
-    define("WP_INSTALLING", true);
-    $_SERVER["HTTP_HOST"] = "{ADDRESS}";
-    require "{site}/wp-load.php";
-    require ABSPATH . "wp-admin/includes/upgrade.php";
-    wp_install("Lab", "lab", "lab@example.org", true, "", "lab");' >>{log} 2>&1
+(cd {site} && HTTP_HOST={ADDRESS} php) >>{log} 2>&1 <<'END'
+{WORDPRESS_INSTALLER}END
 fi
 modules=/usr/lib/apache2/modules
 cat >/run/lab-apache{number}/conf <<END
@@ -130,6 +116,7 @@ DirectoryIndex index.php
 END
 apache2 -X -f /run/lab-apache{number}/conf >>{log} 2>&1 </dev/null &
 "#,
+        install = bramble_hosts::install_mariadb!("--user=root --datadir=/run/lab-site-db --skip-test-db"),
         files = files.display(),
         log = host.log.display()
     );

@@ -516,10 +516,7 @@ fn a_disk_with_data_is_refused_and_a_confirmed_one_is_used() {
     let dir = cluster.local_dir("disk");
     let image = dir.join("image");
     fs::File::create(&image).unwrap().set_len(256 << 20).unwrap();
-    let device = run("losetup", ["-f", "--show", image.to_str().unwrap()])
-        .trim()
-        .to_owned();
-    cluster.janitor().add_loop(&device);
+    let device = bramble_hosts::device::attach_image(&cluster.janitor().process, &image).unwrap();
     cluster.janitor().add_mount(node.store.parent().unwrap());
     let fstab = dir.join("fstab").display().to_string();
     let base = ["--listen", "10.77.0.1", "--disk", &device, "--fstab", &fstab];

@@ -1,6 +1,7 @@
 //! WordPress and MariaDB go through all that happens to three Pis. `status` must say OK only while the site answers.
 
 mod home;
+mod manual;
 
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
@@ -56,6 +57,28 @@ impl Blog<'_> {
         self.confirmed.lock().unwrap().clone()
     }
 
+    /// Publishes a post each second, until the result is dropped.
+    fn keep_publishing<'scope>(
+        &'scope self,
+        scope: &'scope std::thread::Scope<'scope, '_>,
+    ) -> mpsc::Sender<()> {
+        let (author, end) = mpsc::channel();
+        scope.spawn(move || {
+            for number in
+                (1..).take_while(|_| end.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Timeout))
+            {
+                if self
+                    .home
+                    .get(&format!("publish.php?n={number}"))
+                    .ends_with("published")
+                {
+                    self.confirmed.lock().unwrap().push(number);
+                }
+            }
+        });
+        author
+    }
+
     /// Waits until all nodes say OK and the site takes posts. Then checks all confirmed posts.
     fn settle(&self, step: &str, nodes: &[BootedMachine<'_>]) {
         let (begun, before, mut wrong) = (Instant::now(), self.posts().len(), Duration::ZERO);
@@ -95,13 +118,21 @@ impl Blog<'_> {
     fn deploy(&self, node: &BootedMachine<'_>) {
         node.run(&format!("cd /mnt/cluster; mkdir html db; tar xf /srv/site.tar.gz; printf %s '{LIST_POSTS}' >html/posts.php; sync .
              docker stack deploy --resolve-image never --compose-file /srv/blog.yml blog"));
+        self.set_up(node, "blog");
+    }
+
+    fn set_up(&self, node: &BootedMachine<'_>, stack: &str) {
         wait_for_ok("WordPress", PATIENCE, || {
             std::thread::sleep(PAUSE);
             let said = self.home.get("install.php");
             if said.ends_with("installed") {
                 Ok(())
             } else {
-                Err((said, status(node), node.run("docker stack ps --no-trunc blog")))
+                Err((
+                    said,
+                    status(node),
+                    node.run(&format!("docker stack ps --no-trunc {stack}")),
+                ))
             }
         });
     }
@@ -188,20 +219,7 @@ fn status_says_ok_only_while_the_site_answers() {
     };
     blog.deploy(&nodes[0]);
     std::thread::scope(|scope| {
-        let (_until_end, end) = mpsc::channel::<()>();
-        scope.spawn(move || {
-            for number in
-                (1..).take_while(|_| end.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Timeout))
-            {
-                if blog
-                    .home
-                    .get(&format!("publish.php?n={number}"))
-                    .ends_with("published")
-                {
-                    blog.confirmed.lock().unwrap().push(number);
-                }
-            }
-        });
+        let _author = blog.keep_publishing(scope);
         blog.settle("the first start", &nodes);
         eprintln!(
             "{}",

@@ -260,16 +260,9 @@ fn mariadb_installs_loads_crashes_and_moves() {
     let cluster = Cluster::shared("mariadb");
     let (data, run_dir) = mariadb_dirs(&cluster, 0);
     sh(&cluster.dir(0), "chmod 755 .; mkdir data; chown nobody data");
-    let datadir = format!("--datadir={}", data.display());
-    run(
-        "mariadb-install-db",
-        [
-            "--no-defaults",
-            "--user=nobody",
-            "--auth-root-authentication-method=normal",
-            "--skip-test-db",
-            &datadir,
-        ],
+    sh(
+        &data,
+        bramble_hosts::install_mariadb!("--user=nobody --skip-test-db --datadir=$PWD"),
     );
     let database = MariaDb::start(&data, &run_dir);
     database.query("create database d; create table d.t (n int primary key auto_increment, x varchar(200)) engine=InnoDB");

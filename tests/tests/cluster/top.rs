@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bramble_hosts::device::{IoGroup, Limits};
 use bramble_tests::docker::DockerHost;
 use bramble_tests::{Cluster, Node, Options, bramble, figure, images, sh, wait_for, wait_for_ok};
 use rustix::fs::OFlags;
@@ -23,25 +24,21 @@ fn with_devices() -> Options {
 /// Limits a daemon to 10 MiB and `requests` writes a second. A program shares the limits if it writes its id to the
 /// returned file. The janitor removes the control group.
 pub(crate) fn throttle(cluster: &Cluster, node: &Node, requests: u32) -> PathBuf {
-    let name = format!(
-        "{}-{}-io",
-        cluster.janitor().dir().file_name().unwrap().display(),
-        node.name
+    let janitor = &cluster.janitor().process;
+    let device = sh(
+        &node.store,
+        "device=$(stat -c %Hd:%Ld .); test -d /sys/dev/block/$device/loop; echo $device",
     );
-    let script = format!(
-        "device=$(stat -c %Hd:%Ld .); test -d /sys/dev/block/$device/loop; cd /sys/fs/cgroup
-         if [ -d blkio ]; then
-             mkdir -p blkio/{name}; cd blkio/{name}
-             echo $device {requests} >blkio.throttle.write_iops_device
-             echo $device 10485760 >blkio.throttle.write_bps_device
-         else
-             echo +io >cgroup.subtree_control; mkdir -p {name}; cd {name}
-             echo $device wiops={requests} wbps=10485760 >io.max
-         fi
-         echo {} >cgroup.procs; pwd",
-        node.pid()
-    );
-    Path::new(sh(&node.store, &script).trim()).join("cgroup.procs")
+    let limits = Limits {
+        write_requests: requests.into(),
+        write_bytes: 10 << 20,
+        read_requests: u32::MAX.into(),
+        read_bytes: u64::MAX,
+    };
+    let group = IoGroup::named(&janitor.unique_name(&format!("{}-io", node.name))).unwrap();
+    group.limit(janitor, device.trim(), limits).unwrap();
+    group.add_process(node.pid()).unwrap();
+    group.0.join("cgroup.procs")
 }
 
 /// Repeats `work` until `check` has returned or failed.

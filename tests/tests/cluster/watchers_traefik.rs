@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bramble_hosts::network::ReservedPort;
 use bramble_tests::{Cluster, Node, Options, assert_in_time, wait_for};
 
 use super::web::Background;
@@ -32,7 +33,8 @@ struct Traefik {
 impl Traefik {
     fn start(cluster: &Cluster, node: &Node) -> Self {
         let program = std::env::var_os("BRAMBLE_TEST_TRAEFIK").expect("run `scripts/test full traefik`");
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let port = ReservedPort::new().unwrap();
+        let address = port.address;
         let mut command = Command::new(program);
         command
             .args([

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use bramble_hosts::programs::{WORDPRESS_CONFIG, WORDPRESS_INSTALLER};
 use bramble_tests::gluster::beside;
 use bramble_tests::run::try_sh;
 use bramble_tests::{Cluster, sh, try_run, wait_for};
@@ -17,22 +18,6 @@ const ADDRESS: &str = "127.0.0.1:8080";
 const UPLOAD_BYTES: u64 = 256 << 10;
 const CLIENT: &str = "mariadb --no-defaults -N -uroot -S socket";
 
-const CONFIG: &str = "<?php
-define('DB_NAME', 'test'); define('DB_USER', 'root'); define('DB_PASSWORD', '');
-define('DB_HOST', getenv('DB_HOST') ?: 'localhost:' . getenv('DB_SOCKET'));
-define('WP_HOME', 'http://' . $_SERVER['HTTP_HOST']); define('WP_SITEURL', WP_HOME);
-define('WP_HTTP_BLOCK_EXTERNAL', true); define('DISABLE_WP_CRON', true);
-$table_prefix = 'wp_';
-require_once ABSPATH . 'wp-settings.php';
-";
-const INSTALL: &str = "<?php
-define('WP_INSTALLING', true);
-function wp_new_blog_notification() {}
-require 'wp-load.php'; require 'wp-admin/includes/upgrade.php';
-add_filter('pre_http_request', fn() => new WP_Error());
-wp_install('Moved site', 'admin', 'admin@example.org', false);
-echo 'installed';
-";
 /// Publishes a post with an upload.
 const PUBLISH: &str = "<?php
 require 'wp-load.php';
@@ -181,17 +166,19 @@ impl Drop for Site<'_> {
 
 /// Puts WordPress into `html`, and an empty database into `db`.
 pub fn unpack(unpacked: &Path, packages: &Path) {
-    sh(unpacked,
+    sh(
+        unpacked,
         &format!(
             "for package in {}/wordpress*.deb; do dpkg-deb -x $package .; done
              mv usr/share/wordpress html; rm -f html/wp-config.php
-             mariadb-install-db --no-defaults --auth-root-authentication-method=normal --user=root --datadir=$PWD/db",
-            packages.display()
+             {}",
+            packages.display(),
+            bramble_hosts::install_mariadb!("--user=root --datadir=$PWD/db")
         ),
     );
     for (name, code) in [
-        ("wp-config.php", CONFIG),
-        ("install.php", INSTALL),
+        ("wp-config.php", WORDPRESS_CONFIG),
+        ("install.php", WORDPRESS_INSTALLER),
         ("publish.php", PUBLISH),
     ] {
         fs::write(unpacked.join("html").join(name), code).unwrap();

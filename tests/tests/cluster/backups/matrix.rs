@@ -1,10 +1,11 @@
 //! Each version of restic with each kind of repository, and the previous release of Bramble.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_hosts::network::ReservedPort;
 use bramble_tests::cluster::second;
 use bramble_tests::{Cluster, Node, Options, sh, wait_for};
 
@@ -12,7 +13,8 @@ use super::{FILL, PATIENCE, SavedVolume, admin, expect, listing, other_disk, tim
 
 /// Starts a server on the loopback address. Returns the `$port` that its command has got.
 fn serve(cluster: &Cluster, dir: &Path, command: &str) -> u16 {
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let port = ReservedPort::new().unwrap();
+    let address = port.address;
     let pid = sh(
         dir,
         &format!("port={}; {command} >>log 2>&1 & echo $!", address.port()),

@@ -17,8 +17,7 @@ const PRODUCTS: [Product; 2] = [
     },
     Product {
         name: "mariadb",
-        install: "mariadb-install-db --no-defaults --auth-root-authentication-method=normal --innodb-log-file-size=8M \
-                  --datadir=$PWD/initial",
+        install: bramble_hosts::install_mariadb!("--innodb-log-file-size=8M --datadir=$PWD/initial"),
         server: "/usr/sbin/mariadbd --no-defaults --skip-networking --innodb-log-file-size=8M --datadir=$PWD/data \
                  --socket=$PWD/socket --pid-file=$PWD/pid",
         ..MARIADB

@@ -53,11 +53,13 @@ impl Home {
         let dir = janitor.dir();
         sh(dir, "mkdir srv image site");
         fs::rename(package::build(&dir.join("package")), dir.join("srv/bramble.deb")).unwrap();
-        fs::copy(
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("stack/blog.yml"),
-            dir.join("srv/blog.yml"),
-        )
-        .unwrap();
+        for stack in ["blog.yml", "tutorial.yml"] {
+            fs::copy(
+                Path::new(env!("CARGO_MANIFEST_DIR")).join("stack").join(stack),
+                dir.join("srv").join(stack),
+            )
+            .unwrap();
+        }
         images::fill(images::PHP, &dir.join("image"));
         wordpress::unpack(&dir.join("site"), &wordpress::packages());
         sh(
@@ -70,7 +72,7 @@ impl Home {
     /// A machine with Docker and two blank disks. `label` tells machines with the same host name apart.
     pub fn blank(&self, label: &str, host: usize) -> Pi<'_> {
         let machine = Machine::new(&self.janitor, label);
-        let group = format!("{}-{label}", self.janitor.dir().file_name().unwrap().display());
+        let group = self.janitor.process.unique_name(label);
         let docker = serde_json::json!({
             "storage-driver": "overlay2",
             "exec-opts": ["native.cgroupdriver=cgroupfs"],
@@ -120,13 +122,18 @@ impl Home {
         booted
     }
 
+    /// Boots a blank machine, and gives its Docker the image of the site.
+    pub fn first_boot<'a>(&self, pi: &'a Pi<'a>) -> BootedMachine<'a> {
+        let booted = self.boot(pi);
+        booted
+            .run("systemctl enable --now docker; docker import /srv/image.tar php; sync -f /var/lib/docker");
+        booted
+    }
+
     /// Boots a blank machine, and runs `command` after the installation.
     pub fn install<'a>(&self, pi: &'a Pi<'a>, command: &str) -> BootedMachine<'a> {
-        let booted = self.boot(pi);
-        booted.run(
-            "systemctl enable --now docker; docker import /srv/image.tar php
-             sync -f /var/lib/docker; dpkg --install /srv/bramble.deb",
-        );
+        let booted = self.first_boot(pi);
+        booted.run("dpkg --install /srv/bramble.deb");
         eprintln!(
             "{}",
             booted.run(&format!("{command} --disk {0} --yes-erase {0}", pi.stick))
