@@ -8,7 +8,7 @@ use raftstore::disk::RealDisk;
 use serde::Deserialize;
 
 use super::machine::Machine;
-use crate::command::{CommandResult, text};
+use crate::command::{CommandResult, path_error, text};
 
 /// Filesystems on which a store can be.
 const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
@@ -248,7 +248,7 @@ fn check_mount_point(at: &Path) -> CommandResult {
             at.display()
         ));
     }
-    let mut entries = std::fs::read_dir(at).map_err(text)?;
+    let mut entries = std::fs::read_dir(at).map_err(path_error("list", at))?;
     match entries.next() {
         None => Ok(()),
         Some(_) => Err(format!(
@@ -295,7 +295,7 @@ fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContent
 
 /// Mounts a filesystem read-only for a moment to see what is in it.
 fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result<DiskContents, String> {
-    let dir = tempfile::tempdir().map_err(text)?;
+    let dir = tempfile::tempdir().map_err(path_error("create a directory in", std::env::temp_dir()))?;
     let at = dir.path().display().to_string();
     if machine
         .run("mount", &["-o", "ro,nosuid,nodev", device, &at])

@@ -51,7 +51,7 @@ use crate::command::own_address::{own_address, source_address};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::token::TokenSource;
-use crate::command::{CommandResult, admin, text};
+use crate::command::{CommandResult, admin, path_error, text};
 use crate::vip::check::DockerArgs;
 
 const FSTAB: &str = "/etc/fstab";
@@ -145,7 +145,7 @@ impl Bootstrap<'_> {
         advice::print_for_machine();
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
         earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
-        let store = std::path::absolute(&*args.store).map_err(text)?;
+        let store = std::path::absolute(&*args.store).map_err(path_error("resolve", &*args.store))?;
         let parent = store.parent().ok_or("--store must not be the root directory")?;
         match &args.disk {
             Some(device) => {

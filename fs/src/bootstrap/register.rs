@@ -12,7 +12,7 @@ use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{text, tree};
+use crate::command::{path_error, text, tree};
 
 /// Name of the file that a machine locks while it joins the Swarm. The lock is valid in the whole cluster,
 /// and ends with the process and with the node's session.
@@ -66,11 +66,11 @@ impl TreeRegister<'_> {
         let draft = format!("{RECORD_NAME}.{}.new", self.name);
         let mut file = self
             .open(&draft, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
-            .map_err(text)?;
+            .map_err(path_error("create", self.mount.join(tree::DIR).join(&draft)))?;
         let line = serde_json::to_string(&record).map_err(text)?;
         writeln!(file, "{line}")
             .and_then(|()| file.sync_all())
-            .map_err(text)?;
+            .map_err(path_error("write", self.mount.join(tree::DIR).join(&draft)))?;
         Ok(draft)
     }
 }

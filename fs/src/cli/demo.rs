@@ -1,7 +1,7 @@
 //! `bramble demo`: three nodes on this machine.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_status::web::WEB_VARIABLE;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
+use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::trusted_dir;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, text};
+use crate::command::{CommandResult, admin, path_error, text};
 
 const NODES: usize = 3;
 /// A node that takes longer to start has failed.
@@ -36,7 +37,8 @@ const MARKER: &str = ".bramble-demo";
 pub(super) fn demo(dir: Option<&Path>) -> CommandResult {
     mount_point::check_privileges().map_err(text)?;
     let default = std::env::temp_dir().join("bramble-demo");
-    let dir = std::path::absolute(dir.unwrap_or(&default)).map_err(text)?;
+    let dir = std::path::absolute(dir.unwrap_or(&default))
+        .map_err(path_error("resolve", dir.unwrap_or(&default)))?;
     let runtime = Runtime::new()?;
     let directory = DemoDirectory::take(&dir)?;
     let result = runtime.block_on(run_until_signal(&directory));
@@ -64,7 +66,7 @@ impl DemoDirectory {
             .create(true)
             .truncate(false)
             .open(&marker)
-            .map_err(text)?;
+            .map_err(path_error("open", &marker))?;
         if lock.try_lock().is_err() {
             return Err(format!(
                 "a demo is running in {}: stop it first, or choose another directory",
@@ -161,9 +163,11 @@ async fn run_until_signal(directory: &DemoDirectory) -> CommandResult {
 }
 
 async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> CommandResult {
-    let addresses = free_addresses()?;
+    let reserved: std::io::Result<(Vec<_>, Vec<_>)> = (0..NODES).map(|_| reserve_port()).collect();
+    let (addresses, _sockets) =
+        reserved.map_err(|error| format!("cannot reserve a port on 127.0.0.1: {error}"))?;
     for n in 1..=NODES {
-        fs::create_dir(directory.mount(n)).map_err(text)?;
+        fs::create_dir(directory.mount(n)).map_err(path_error("create", directory.mount(n)))?;
         let config = Config {
             name: format!("node{n}"),
             listen: addresses[n - 1].into(),
@@ -219,16 +223,13 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
     }
 }
 
-fn free_addresses() -> Result<Vec<SocketAddr>, String> {
-    // All listeners stay open until the last one has its port, so that the ports differ.
-    let listeners: Vec<TcpListener> = (0..NODES)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()
-        .map_err(text)?;
-    listeners
-        .iter()
-        .map(|listener| listener.local_addr().map_err(text))
-        .collect()
+/// While the socket is open, the kernel picks its port for no other program, also while the node restarts.
+fn reserve_port() -> std::io::Result<(SocketAddr, TcpSocket)> {
+    let socket = TcpSocket::new_v4()?;
+    // With this option, a node can listen on the port while this socket stays bound to it.
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    Ok((socket.local_addr()?, socket))
 }
 
 fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
@@ -237,7 +238,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
         .create(true)
         .append(true)
         .open(directory.log(n))
-        .map_err(text)?;
+        .map_err(path_error("open", directory.log(n)))?;
     let program = std::env::current_exe().map_err(text)?;
     Command::new(program)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])

@@ -24,7 +24,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::command::runtime::Runtime;
-use crate::command::text;
+use crate::command::{path_error, text};
 
 /// The daemon's messages are shorter.
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -43,8 +43,8 @@ pub(super) fn run(store: &Path, die_with_parent: bool) -> Result<i32, String> {
     }
     let runtime = Runtime::new()?;
     runtime.block_on(async {
-        let mut parent = Parent::new(store).map_err(text)?;
-        parent.run().await.map_err(text)
+        let mut parent = Parent::new(store).map_err(path_error("prepare a daemon for", store))?;
+        parent.run().await.map_err(path_error("run a daemon for", store))
     })
 }
 

@@ -2,7 +2,6 @@
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use bramble_proto::StatusDetails;
@@ -68,12 +67,7 @@ fn draw(load: Result<LoadView, String>) -> std::io::Result<()> {
 }
 
 fn terminal_size() -> Option<(usize, usize)> {
-    let output = Command::new("stty")
-        .args(["size", "--file=/dev/tty"])
-        .output()
-        .ok()?;
-    let (height, width) = std::str::from_utf8(&output.stdout).ok()?.trim().split_once(' ')?;
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
     // A serial console reports zeros.
-    let number = |word: &str| word.parse().ok().filter(|number| *number > 0);
-    number(height).zip(number(width))
+    (size.ws_row > 0 && size.ws_col > 0).then(|| (size.ws_row.into(), size.ws_col.into()))
 }

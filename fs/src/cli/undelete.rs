@@ -20,7 +20,7 @@ use raftstore::disk::{Disk as _, RealDisk};
 use self::versions::{VersionSearch, VersionSource, stamp_of};
 use super::backup::LocalDaemon;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, text, tree};
+use crate::command::{CommandResult, path_error, text, tree};
 use crate::import::path_copier::PathCopier;
 
 /// Bring back a file or a directory that was deleted or overwritten.
@@ -54,7 +54,10 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
     let daemon = LocalDaemon(&args.store);
     let overview = daemon.call(&BackupCall::Read)?;
     tree::open_root(&overview.mount)?;
-    let mount = overview.mount.canonicalize().map_err(text)?;
+    let mount = overview
+        .mount
+        .canonicalize()
+        .map_err(path_error("resolve", &overview.mount))?;
     let (path, files) = (resolve(&args.path, &mount)?, PathCopier::new().map_err(text)?);
     let inside = path.strip_prefix(&mount).ok().filter(|_| path != mount);
     let search = VersionSearch {
@@ -260,7 +263,10 @@ fn size_text(stamp: &VersionStamp) -> String {
 /// Returns an absolute path without symbolic links above its last name. The path need not exist.
 fn resolve(given: &Path, mount: &Path) -> Result<PathBuf, String> {
     let mut path = PathBuf::new();
-    for part in std::path::absolute(given).map_err(text)?.components() {
+    for part in std::path::absolute(given)
+        .map_err(path_error("resolve", given))?
+        .components()
+    {
         if path.is_symlink() {
             let shown = path.display();
             // A container could send the file to any place on this machine.

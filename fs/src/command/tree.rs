@@ -6,7 +6,7 @@ use std::path::Path;
 use bramble_base::mount::mount_point;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
-use super::text;
+use super::{path_error, text};
 
 /// Directory in the root of the filesystem.
 pub(crate) const DIR: &str = ".bramble";
@@ -16,8 +16,12 @@ const FUSE_MAGIC: u64 = 0x6573_5546;
 /// Opens the root of the filesystem. Fails if it is not mounted, so that nobody writes to the local disk.
 pub(crate) fn open_root(mount: &Path) -> Result<OwnedFd, String> {
     let dir_flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = rustix::fs::open(mount, dir_flags, Mode::empty()).map_err(text)?;
-    let is_fuse = u64::try_from(rustix::fs::fstatfs(&root).map_err(text)?.f_type) == Ok(FUSE_MAGIC);
+    let root = rustix::fs::open(mount, dir_flags, Mode::empty()).map_err(path_error("open", mount))?;
+    let is_fuse = u64::try_from(
+        rustix::fs::fstatfs(&root)
+            .map_err(path_error("examine", mount))?
+            .f_type,
+    ) == Ok(FUSE_MAGIC);
     let kind = mount_point::mounted(mount).map_err(text)?;
     if !is_fuse || kind.as_deref() != Some(mount_point::MOUNT_TYPE) {
         return Err("the filesystem is not mounted".into());
@@ -36,7 +40,7 @@ pub(crate) fn make_dir(root: &OwnedFd) -> rustix::io::Result<()> {
 /// Opens the root of the filesystem, and makes sure that [`DIR`] exists.
 pub(crate) fn open(mount: &Path) -> Result<OwnedFd, String> {
     let root = open_root(mount)?;
-    make_dir(&root).map_err(text)?;
+    make_dir(&root).map_err(path_error("create", mount.join(DIR)))?;
     Ok(root)
 }
 
@@ -44,9 +48,26 @@ pub(crate) fn open(mount: &Path) -> Result<OwnedFd, String> {
 pub(crate) fn lock(mount: &Path, work: &str) -> Result<OwnedFd, String> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = format!("{DIR}/{work}-lock");
-    let file = rustix::fs::openat(open(mount)?, path, flags, Mode::from_raw_mode(0o600)).map_err(text)?;
+    let file = rustix::fs::openat(open(mount)?, &path, flags, Mode::from_raw_mode(0o600))
+        .map_err(path_error("open", mount.join(&path)))?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(format!("another {work} is under way: wait for its end")),
-        locked => locked.map(|()| file).map_err(text),
+        locked => locked
+            .map(|()| file)
+            .map_err(path_error("lock", mount.join(&path))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_the_mount_point() {
+        let error = lock(Path::new("/nonexistent/cluster"), "undelete").unwrap_err();
+        assert!(
+            error.starts_with("cannot open /nonexistent/cluster: No such file"),
+            "{error}"
+        );
     }
 }

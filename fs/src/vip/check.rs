@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use super::paths::keepalived_path;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, text, tree};
+use crate::command::{CommandResult, admin, path_error, text, tree};
 
 /// Limit for the daemon and Docker, which are asked at the same time.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
@@ -131,7 +131,7 @@ async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
 /// can end if the write hangs. The lock prevents a second write meanwhile.
 async fn write(store: &Path) -> CommandResult {
     let config = Config::load(&Layout::new(Arc::new(RealDisk), store)).map_err(text)?;
-    let store = std::path::absolute(store).map_err(text)?;
+    let store = std::path::absolute(store).map_err(path_error("resolve", store))?;
     let state = tokio::time::timeout(LOCK_LIMIT, StateFile::locked(&store)).await;
     let state = state.map_err(|_| "an earlier write to the filesystem still hangs")??;
     if state.is_fresh() {

@@ -28,7 +28,7 @@ pub(crate) use self::shared::SharedVip;
 use crate::command::own_address::own_address;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
-use crate::command::{CommandResult, text};
+use crate::command::{CommandResult, path_error, text};
 
 pub(crate) const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// First words of a configuration that this command has written. It overwrites no other file.
@@ -167,7 +167,7 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
     let own = own_address(&layout, &config)?;
     let mut settings = choose_settings(args, &layout)?;
     settings.password = settings.password_file.as_deref().map(password).transpose()?;
-    let store = std::path::absolute(&*args.store).map_err(text)?;
+    let store = std::path::absolute(&*args.store).map_err(path_error("resolve", &*args.store))?;
     let input = ConfigurationInput {
         interface: match &settings.interface {
             Some(interface) => interface.clone(),

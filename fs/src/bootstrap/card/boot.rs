@@ -33,7 +33,7 @@ use crate::bootstrap::{
 };
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
-use crate::command::{CommandResult, text};
+use crate::command::{CommandResult, path_error, text};
 use crate::vip::check::DockerArgs;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub(crate) fn boot() -> CommandResult {
         adopt_store(machine, root, &layout, &token)?;
     }
     let config = config(store)?;
-    std::fs::create_dir_all(&config.mount).map_err(text)?;
+    std::fs::create_dir_all(&config.mount).map_err(path_error("create", &config.mount))?;
     service::start(machine, StartMode::Systemd, store, &PluginSocket::Auto, &say)?;
     service::wait_healthy(store, StartMode::Systemd, &say)?;
     discard_token(store, root)?;

@@ -23,7 +23,7 @@ use crate::bootstrap::machine::{Machine, ThisMachine};
 use crate::bootstrap::{config, say};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, admin, text, token};
+use crate::command::{CommandResult, admin, path_error, text, token};
 use crate::vip::SharedVip;
 
 const COPY_SOFTWARE: &str = "/usr/lib/bramble/card/copy-software";
@@ -54,7 +54,8 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
     boot.make_writable()?;
     root.make_writable()?;
     discard_token(store, &root.at)?;
-    files::create_private_dir(&RealDisk, &root.at.join(CARD_DIR)).map_err(text)?;
+    files::create_private_dir(&RealDisk, &root.at.join(CARD_DIR))
+        .map_err(path_error("create", root.at.join(CARD_DIR)))?;
     machine.run("sh", &[COPY_SOFTWARE, &root.at.to_string_lossy()])?;
     write(
         &root.at.join(SETUP_FILE),
@@ -226,7 +227,9 @@ impl<'a> CardPartition<'a> {
             });
         }
         // A `TempDir` would delete the card's files if the unmount failed.
-        let at = tempfile::tempdir().map_err(text)?.keep();
+        let at = tempfile::tempdir()
+            .map_err(path_error("create a directory in", std::env::temp_dir()))?
+            .keep();
         let partition = Self {
             machine,
             at,
