@@ -25,8 +25,8 @@ services:
       endpoint_mode: dnsrr
 
 volumes:
-  db: { driver: bramble, driver_opts: { size: 4G } }
-  html: { driver: bramble, driver_opts: { size: 4G } }
+  db: { driver: bramble, driver_opts: { size: 1G } }
+  html: { driver: bramble, driver_opts: { size: 1G } }
 
 secrets:
   wordpress_db_password:

@@ -54,7 +54,8 @@ fn follow_step(step: &str, pis: &[Pi<'_>], nodes: &[BootedMachine<'_>]) -> Strin
                 ("./bramble_*_arm64.deb", "/srv/bramble.deb"),
                 ("192.168.1.11", "10.77.0.1"),
                 ("192.168.1.100", VIP),
-                ("/dev/sda", &pis[index].stick),
+                // Without a terminal, an option answers the question.
+                ("/dev/sda", &format!("{0} --yes-erase {0}", pis[index].stick)),
                 ("TOKEN", token.unwrap_or_default()),
             ];
             let command = replacements
@@ -129,7 +130,7 @@ fn the_update_steps_restart_no_container_and_lose_no_post() {
             _ => format!("--peer 10.77.0.1 --token {}", nodes[0].run("bramble token")),
         };
         node.run(&format!(
-            "dpkg --install /srv/previous.deb; bramble bootstrap {place} --vip {VIP}/24 --disk {}",
+            "dpkg --install /srv/previous.deb; bramble bootstrap {place} --vip {VIP}/24 --disk {0} --yes-erase {0}",
             pi.stick
         ));
     }
