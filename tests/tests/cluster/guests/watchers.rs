@@ -28,19 +28,22 @@ impl MirrorNodes for WatchingGuest<'_> {
     }
 }
 
-/// Otherwise each path walk of a web server on the host costs a request.
-fn assert_root_acl_is_cached(guest: &Guest) {
+/// A kernel that does not cache the root's ACL sends one request for each path walk.
+fn check_path_walks(guest: &Guest, walk_requests_max: u32) {
     let requests = guest.run("reads() { cat /proc/$(systemctl show -P MainPID bramble)/io | sed -n 's/syscr: //p'; }
          sleep 20; before=$(reads); test $before -gt 100
          setpriv --reuid 33 perl -e 'stat q(/mnt/cluster/.) or die for 1..10000'; echo $(($(reads) - before))");
-    assert!(requests.parse::<u32>().unwrap() < 5000, "{requests} requests");
+    assert!(
+        requests.parse::<u32>().unwrap() < walk_requests_max * 10_000 + 5000,
+        "{requests} requests"
+    );
 }
 
-fn mirror_follows(model: &'static GuestModel, kernel: &str) {
+fn mirror_follows(model: &'static GuestModel, kernel: &str, walk_requests_max: u32) {
     let out = tempfile::tempdir().unwrap();
     let guest = Guest::join("guest_mirror", model, &package::build(out.path()));
     assert!(guest.run("uname -r").starts_with(kernel));
-    assert_root_acl_is_cached(&guest);
+    check_path_walks(&guest, walk_requests_max);
     guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
     let stream = guest
         .start(&format!("export tests=/root/tests; {MIRROR_COMMAND}"))
@@ -67,11 +70,11 @@ fn mirror_follows(model: &'static GuestModel, kernel: &str) {
 #[test]
 #[ignore = "needs QEMU"]
 fn a_mirror_follows_on_linux_6_1() {
-    mirror_follows(&AMD64_BOOKWORM, "6.1.");
+    mirror_follows(&AMD64_BOOKWORM, "6.1.", 0);
 }
 
 #[test]
 #[ignore = "needs QEMU"]
 fn a_mirror_follows_on_linux_6_12() {
-    mirror_follows(&AMD64, "6.12.");
+    mirror_follows(&AMD64, "6.12.", 1);
 }
