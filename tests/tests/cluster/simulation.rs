@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use bramble_tests::{Seed, bramble};
+use bramble_tests::{Seed, bramble, brief_or_full};
 
 /// The trace and the report, which has a digest of the time and the bytes of each message.
 fn simulate(seed: u64, options: &[&str]) -> (String, String) {
@@ -26,6 +26,9 @@ fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String)
 #[test]
 fn one_seed_gives_one_run_to_the_last_message() {
     let seed = Seed::new().value;
+    // Without --busy, long idle times take most of a run.
+    let pace = brief_or_full(&["--busy"][..], &[]);
+    let simulate = |seed, options: &[&str]| simulate(seed, &[pace, options].concat());
     let (trace, report) = simulate(seed, &["--trace"]);
     assert!(
         trace.contains("begins: Fault") && report.contains("digest"),
