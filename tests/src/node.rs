@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::run::{describe, try_run};
+use crate::run::{run, try_run};
 use crate::status::Status;
 use crate::{assert_success, wait_for};
 
@@ -338,13 +338,12 @@ impl Node {
         );
     }
 
-    /// Sends the daemon a signal, as in `kill -SIGNAL`.
+    /// Sends the daemon a signal, as in `kill -SIGNAL`. For STOP, waits until the daemon has stopped.
     ///
     /// # Panics
     /// If it does not run.
     pub fn signal(&self, signal: &str) {
-        let output = try_run("kill", [format!("-{signal}"), self.pid().to_string()]);
-        assert!(output.status.success(), "kill: {}", describe(&output));
+        signal_process(self.pid(), signal);
     }
 
     /// Stops the daemon as an administrator does, and waits until it has ended.
@@ -533,4 +532,17 @@ fn proc_field(file: &str, name: &str) -> u64 {
         .find(|line| line.starts_with(name))
         .unwrap_or_else(|| panic!("no {name} in {file}"));
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+pub(crate) fn signal_process(pid: u32, signal: &str) {
+    run("kill", [format!("-{signal}"), pid.to_string()]);
+    if signal == "STOP" {
+        // One thread takes the signal and stops the others. They go on working until it gets the processor.
+        wait_for(&format!("process {pid} to stop"), Duration::from_secs(30), || {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+            threads
+                .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok())
+                .find(|status| status.contains("State:\tT"))
+        });
+    }
 }

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use super::consequences::Consequences;
 use super::handovers::{self, StalledStart, TAKEOVER_STEPS, TakeoverWatch};
 use super::history::{Seconds, now_us};
-use super::machine::{LAG_MAX, LagMonitor, SlowDevice, device_dir, fill, signal};
+use super::machine::{LAG_MAX, LagMonitor, SlowDevice, device_dir, fill};
 use crate::run::{describe, run, sh, try_run};
 use crate::{Cluster, wait_for};
 
@@ -241,7 +241,7 @@ impl<'a> FaultInjector<'a> {
             Fault::RefusedWrite(node) => handovers::refuse_write(self.cluster.node(node)),
             Fault::TwoDaemons(node) => handovers::start_rivals(self.cluster, self.cluster.node(node)),
             Fault::KillAll => self.kill(&[0, 1, 2]),
-            Fault::Stop(node) => signal(self.cluster.node(node), "STOP", 'T'),
+            Fault::Stop(node) => self.cluster.node(node).signal("STOP"),
             Fault::CutOff(node) => {
                 network.cut(node);
                 assert!(!network.reaches((node + 1) % 3, node));
@@ -285,7 +285,7 @@ impl<'a> FaultInjector<'a> {
             | Fault::RefusedWrite(_)
             | Fault::TwoDaemons(_) => {}
             Fault::KillAll => (0..3).for_each(|node| self.start(node)),
-            Fault::Stop(node) => signal(self.cluster.node(node), "CONT", 'S'),
+            Fault::Stop(node) => self.cluster.node(node).signal("CONT"),
             Fault::CutOff(node) => network.heal(node),
             Fault::Link(one, other) => {
                 network.heal_way(one, other);

@@ -6,8 +6,9 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::machine::{device_dir, signal_process};
+use super::machine::device_dir;
 use crate::node::child_of;
+use crate::node::signal_process;
 use crate::run::{describe, run, sh};
 use crate::{Cluster, Node, assert_in_time, wait_for};
 
@@ -79,14 +80,14 @@ impl TakeoverWatch {
 /// Ends the daemon with `end`, and runs `meanwhile` before the next one starts.
 fn between_daemons(node: &Node, end: impl FnOnce(), meanwhile: impl FnOnce()) {
     let daemon = node.pid();
-    signal_process(node.started_pid(), "STOP", 'T');
+    signal_process(node.started_pid(), "STOP");
     end();
     wait_for("the daemon to end", PATIENCE, || {
         let status = fs::read_to_string(format!("/proc/{daemon}/status")).unwrap();
         (status.contains("(zombie)") && status.contains("Threads:\t1\n")).then_some(())
     });
     meanwhile();
-    signal_process(node.started_pid(), "CONT", 'S');
+    signal_process(node.started_pid(), "CONT");
     wait_for("another daemon", PATIENCE, || {
         (node.pid() != daemon).then_some(())
     });

@@ -7,33 +7,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::history::now_us;
+use crate::Node;
 use crate::run::{describe, run, sh, try_sh};
-use crate::{Node, wait_for};
 
 /// Milliseconds for which a slow device hangs, and for which it then responds.
 const SLOW_MS: (u64, u64) = (300, 60);
 
 pub(super) fn device_dir(node: &Node) -> PathBuf {
     node.store.parent().expect("a filesystem of its own").to_owned()
-}
-
-/// Sends a signal to a daemon, and waits until it is stopped (`state` 'T') or not stopped ('S').
-pub(super) fn signal(node: &Node, name: &str, state: char) {
-    signal_process(node.pid(), name, state);
-}
-
-pub(super) fn signal_process(pid: u32, name: &str, state: char) {
-    let pid = pid.to_string();
-    run("kill", [format!("-{name}"), pid.clone()]);
-    wait_for(
-        &format!("process {pid} to take SIG{name}"),
-        Duration::from_secs(10),
-        || {
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-            let found = stat.rsplit(')').next()?.trim().chars().next()?;
-            ((found == 'T') == (state == 'T')).then_some(())
-        },
-    );
 }
 
 /// Fills a device.
