@@ -167,9 +167,13 @@ fn each_outage_gets_its_cause() {
         (0..3).for_each(|index| cluster.start(index));
     };
     outage(&|| cluster.cut_power(), &boot, "All nodes lost power");
-    wait_for_text(
-        node,
-        "events",
-        &format!("LOOK: {} was away 3 times within a day", node.name),
+    // The two outages of all nodes do not count.
+    outage(
+        &|| network.cut(leader),
+        &|| network.heal(leader),
+        &format!(
+            "LOOK: {} was away 3 times within a day. The last time, it lost the network",
+            node.name
+        ),
     );
 }
