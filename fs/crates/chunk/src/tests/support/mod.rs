@@ -126,11 +126,11 @@ impl ChunkCluster {
         Self::with_options(count, &replicator_options())
     }
 
-    /// Its nodes soon ask another node. On a busy machine, they also do so without a fault.
+    /// Its writers soon ask another node. On a busy machine, they also do so without a fault.
     pub fn impatient(count: u64) -> Arc<Self> {
         let options = ReplicatorOptions {
             put_hedge_after: Duration::from_millis(60),
-            read_hedge_after: Duration::from_millis(40),
+
             ..replicator_options()
         };
         Self::with_options(count, &options)
