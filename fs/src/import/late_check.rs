@@ -1,5 +1,6 @@
 //! Checks the source once more, while the stack starts on the copy.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
@@ -21,11 +22,18 @@ pub(super) fn check_unchanged(
     target: &ImportTarget,
     copies: &CopyStates,
 ) -> ImportResult<()> {
+    // Each brick can have its own times, and two hard links can be listed by different bricks. The record has the
+    // stamp of only one of them.
+    let mut unchanged_links = BTreeSet::new();
+    for (path, stamp) in view.listing.iter().filter(|(_, stamp)| stamp.links > 1) {
+        if let Some(state) = copies.get(path).filter(|state| state.source.looks_like(stamp)) {
+            unchanged_links.insert((state.source.ino, stamp.ino));
+        }
+    }
     let differs = |(path, stamp): &(&PathBuf, &FileStamp)| match copies.get(*path) {
+        Some(state) if stamp.links > 1 => !unchanged_links.contains(&(state.source.ino, stamp.ino)),
         Some(state) => {
-            // Each brick can have its own ctime, and two hard links can be listed by different bricks.
-            let has_one_ctime = stamp.is_file() && stamp.links == 1;
-            !state.source.looks_like(stamp) || (has_one_ctime && state.source.ctime != stamp.ctime)
+            !state.source.looks_like(stamp) || (stamp.is_file() && state.source.ctime != stamp.ctime)
         }
         None => !target.is_shared(path),
     };

@@ -116,6 +116,17 @@ fn a_volume_with_shards_and_the_times_of_its_bricks_arrives() {
     fs::create_dir(&source).unwrap();
     sh(&source, ALL_KINDS);
     assert!(pool.brick("gv0", 0).join(".shard").exists());
+    // A hash of each directory selects the brick that lists it, so these links show the times of several bricks.
+    sh(
+        &source,
+        "for _ in $(seq 12); do mkdir below; ln one below; cd below; done",
+    );
+    for index in 0..3 {
+        sh(
+            &pool.brick("gv0", index),
+            &format!("touch -d @1000000000.{index} site/one"),
+        );
+    }
     import(node, &source, &["--volume", "site", "--prepare"]);
     let stop = format!(
         "echo later | dd of={}/sparse bs=1M seek=140 conv=notrunc",
