@@ -12,6 +12,7 @@ use bramble_tests::{Cluster, Node, Options, sh, wait_for};
 use super::{FILL, PATIENCE, SavedVolume, admin, expect, listing, other_disk, time_in};
 
 /// Starts a server on the loopback address. Returns the `$port` that its command has got.
+/// The command must name `dir`, or the janitor does not end the server.
 fn serve(cluster: &Cluster, dir: &Path, command: &str) -> u16 {
     let port = ReservedPort::new().unwrap();
     let address = port.address;
@@ -56,7 +57,7 @@ fn round_trips(suite: &str) {
         &cluster,
         &dir,
         &format!(
-            "{tools}/conda/bin/rclone serve s3 s3 --config /dev/null --addr 127.0.0.1:$port --auth-key test,secret"
+            "{tools}/conda/bin/rclone serve s3 $PWD/s3 --config /dev/null --addr 127.0.0.1:$port --auth-key test,secret"
         ),
     );
     let path = dir.display();
