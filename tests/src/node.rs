@@ -534,7 +534,11 @@ fn proc_field(file: &str, name: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-pub(crate) fn signal_process(pid: u32, signal: &str) {
+/// As [`Node::signal`], for any process.
+///
+/// # Panics
+/// If the process does not exist.
+pub fn signal_process(pid: u32, signal: &str) {
     run("kill", [format!("-{signal}"), pid.to_string()]);
     if signal == "STOP" {
         // One thread takes the signal and stops the others. They go on working until it gets the processor.

@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::machine::device_dir;
-use crate::node::child_of;
-use crate::node::signal_process;
+use crate::node::{child_of, signal_process};
 use crate::run::{describe, run, sh};
 use crate::{Cluster, Node, assert_in_time, wait_for};
 

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use bramble_tests::database::MARIADB;
 use bramble_tests::janitor::Janitor;
 use bramble_tests::load::Worker;
-use bramble_tests::{
-    Cluster, Node, Options, assert_in_time, bramble, brief_or_full, full, run, sh, wait_for,
-};
+use bramble_tests::node::signal_process;
+use bramble_tests::{Cluster, Node, Options, assert_in_time, bramble, brief_or_full, full, sh, wait_for};
 
 use super::{DatabaseServer, PATIENCE, longest_pause};
 use crate::damage::FrozenDevice;
@@ -68,11 +67,11 @@ fn mariadb_waits_for_a_stalled_device_a_stopped_daemon_and_a_late_one() {
         node.signal("CONT");
         check("daemon stopped", SILENCE / 2);
     }
-    let parent = node.started_pid().to_string();
-    run("kill", ["-STOP", &parent]);
+    let parent = node.started_pid();
+    signal_process(parent, "STOP");
     node.signal("KILL");
     sleep(SILENCE);
-    run("kill", ["-CONT", &parent]);
+    signal_process(parent, "CONT");
     check("next daemon late", SILENCE / 2);
     assert!(locked_kib(node) > 0);
 }

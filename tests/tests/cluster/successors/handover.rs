@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
+use bramble_tests::node::signal_process;
 use bramble_tests::run::describe;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run, wait_for,
@@ -83,7 +84,7 @@ fn a_refused_write_of_the_journal_gives_no_error_to_programs() {
         .iter()
         .for_each(|worker| worker.wait_progress(5, PATIENCE));
     let daemon = node.pid();
-    send(node.started_pid(), Signal::STOP);
+    signal_process(node.started_pid(), "STOP");
     let files = fs::read_dir(node.store.join("journal")).unwrap();
     let files: Vec<_> = files
         .filter_map(|entry| File::open(entry.unwrap().path()).ok())
@@ -292,7 +293,7 @@ fn a_second_daemon_for_a_store_or_a_mount_point_does_no_harm() {
     });
     let mut program = start_writer(node);
     // Between two daemons, the store is free and the mount does not answer.
-    send(node.started_pid(), Signal::STOP);
+    signal_process(node.started_pid(), "STOP");
     node.signal("KILL");
     wait_ended(node.pid());
     let as_service = format!("NOTIFY_SOCKET={}", other.notify_socket().display());

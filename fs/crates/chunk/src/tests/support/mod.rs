@@ -130,7 +130,6 @@ impl ChunkCluster {
     pub fn impatient(count: u64) -> Arc<Self> {
         let options = ReplicatorOptions {
             put_hedge_after: Duration::from_millis(60),
-
             ..replicator_options()
         };
         Self::with_options(count, &options)
