@@ -116,7 +116,7 @@ fn a_volume_with_shards_and_the_times_of_its_bricks_arrives() {
     fs::create_dir(&source).unwrap();
     sh(&source, ALL_KINDS);
     assert!(pool.brick("gv0", 0).join(".shard").exists());
-    // A hash of each directory selects the brick that lists it, so these links show the times of several bricks.
+    // A hash of each directory selects the brick that lists it, so these links can show different times.
     sh(
         &source,
         "for _ in $(seq 12); do mkdir below; ln one below; cd below; done",
