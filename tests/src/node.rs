@@ -7,7 +7,10 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::run::{run, try_run};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::run::try_run;
 use crate::status::Status;
 use crate::{assert_success, wait_for};
 
@@ -539,7 +542,9 @@ fn proc_field(file: &str, name: &str) -> u64 {
 /// # Panics
 /// If the process does not exist.
 pub fn signal_process(pid: u32, signal: &str) {
-    run("kill", [format!("-{signal}"), pid.to_string()]);
+    // The program `kill` would first close the test's files, and that waits for a stopped daemon.
+    let number: Signal = format!("SIG{signal}").parse().unwrap();
+    kill(Pid::from_raw(pid.cast_signed()), number).unwrap();
     if signal == "STOP" {
         // One thread takes the signal and stops the others. They go on working until it gets the processor.
         wait_for(&format!("process {pid} to stop"), Duration::from_secs(30), || {

@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use bramble_tests::node::signal_process;
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
 use bramble_tests::{Cluster, Options, assert_in_time};
 use rustix::fs::{
     self as sys, CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom, XattrFlags,
 };
-use rustix::process::{Pid, Signal, kill_process};
 
 const TICK: Duration = Duration::from_millis(10);
 /// Leases stay valid for 4 s without a majority. Then all calls wait.
@@ -133,11 +133,6 @@ fn send_alarms<T>(threads: &[JoinHandle<T>], time: Duration) {
     }
 }
 
-/// Without another program: its start would close this process's files on the waiting mount.
-fn send(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
-}
-
 /// Repeats a call until `stop`. The thread returns its longest wait.
 fn repeat(dir: PathBuf, call: Call, stop: Arc<AtomicBool>) -> JoinHandle<io::Result<Duration>> {
     fs::create_dir(&dir).unwrap();
@@ -174,8 +169,8 @@ fn calls_outlast_handled_signals_and_end_with_their_program() {
         cluster.node((leader + 1) % 3),
         cluster.node((leader + 2) % 3).pid(),
     );
-    let mut shells = [Signal::KILL, Signal::TERM, Signal::QUIT].map(|signal| {
-        let dir = node.path(signal.as_raw().to_string());
+    let mut shells = ["KILL", "TERM", "QUIT"].map(|signal| {
+        let dir = node.path(signal);
         fs::create_dir(&dir).unwrap();
         (signal, shell(&dir.join("file")))
     });
@@ -187,23 +182,23 @@ fn calls_outlast_handled_signals_and_end_with_their_program() {
         .collect();
     send_alarms(&threads, 50 * TICK);
     // The pause of the third node delays the election.
-    send(paused, Signal::STOP);
+    signal_process(paused, "STOP");
     cluster.node(leader).kill9();
     send_alarms(&threads, LEASE_TIME);
     // The kernel tells the daemon only of this first signal.
     shells
         .iter()
-        .for_each(|(_, shell)| send(shell.id(), Signal::USR1));
+        .for_each(|(_, shell)| signal_process(shell.id(), "USR1"));
     send_alarms(&threads, 50 * TICK);
     shells
         .iter()
-        .for_each(|(signal, shell)| send(shell.id(), *signal));
+        .for_each(|(signal, shell)| signal_process(shell.id(), signal));
     send_alarms(&threads, KILL_TIME_MAX);
     let ended = shells
         .each_mut()
         .map(|(_, shell)| shell.try_wait().unwrap().is_some());
     stop.store(true, Ordering::Relaxed);
-    send(paused, Signal::CONT);
+    signal_process(paused, "CONT");
     send_alarms(&threads, Duration::from_secs(60));
 
     let outcomes = CALLS

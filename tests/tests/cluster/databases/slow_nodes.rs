@@ -86,13 +86,11 @@ fn the_first_attempt_gets_the_lock_of_a_node_that_has_hung() {
     wanted.try_lock().unwrap_err();
     // The leader forgets this attempt with the holder's next keep-alive.
     sleep(Duration::from_secs(3));
-    // A program that starts during the stop would hang while it closes `held`.
-    let daemon = rustix::process::Pid::from_raw(slow.pid().cast_signed()).unwrap();
-    rustix::process::kill_process(daemon, rustix::process::Signal::STOP).unwrap();
+    slow.signal("STOP");
     sleep(SILENCE);
     let (had_session, begun) = (!other.log_contains("expiring the session"), Instant::now());
     let (locked, waited) = (wanted.try_lock(), begun.elapsed());
-    rustix::process::kill_process(daemon, rustix::process::Signal::CONT).unwrap();
+    slow.signal("CONT");
     locked.unwrap();
     wait_for("the holder to learn of it", PATIENCE, || {
         slow.log_contains("the session expired").then_some(())

@@ -15,7 +15,6 @@ use bramble_tests::run::describe;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run, wait_for,
 };
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::broken_devices::memory_dir;
 
@@ -33,11 +32,6 @@ fn with_parents(test: &str, nodes: usize) -> OwnCluster {
             ..Options::default()
         },
     )
-}
-
-/// Does not run `kill`: a new program first closes the test's files, and that waits for a daemon.
-fn send(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
 }
 
 fn set_immutable(file: &File, is_immutable: bool) {
@@ -94,7 +88,7 @@ fn a_refused_write_of_the_journal_gives_no_error_to_programs() {
     let ended = std::panic::catch_unwind(|| wait_ended(daemon));
     files.iter().for_each(|file| set_immutable(file, false));
     ended.unwrap();
-    send(node.started_pid(), Signal::CONT);
+    signal_process(node.started_pid(), "CONT");
     assert!(node.log_contains("its device failed to"), "{}", node.log_tail());
     for mut worker in workers {
         worker.wait_progress(5, PATIENCE);
@@ -113,7 +107,7 @@ fn crash_twice(node: &Node, words: &str) {
         assert_in_time!(began.elapsed() < PATIENCE, "{}", node.log_tail());
         std::thread::sleep(Duration::from_micros(200));
     }
-    send(next, Signal::KILL);
+    signal_process(next, "KILL");
 }
 
 #[test]
@@ -321,7 +315,7 @@ fn a_second_daemon_for_a_store_or_a_mount_point_does_no_harm() {
             });
         }
     });
-    send(node.started_pid(), Signal::CONT);
+    signal_process(node.started_pid(), "CONT");
     assert!(program.wait().unwrap().success());
     node.stop();
 
