@@ -202,15 +202,22 @@ impl EventRecorder {
     }
 
     pub(crate) fn presence(&self) -> NodePresence {
-        let file = &self.state.lock().file;
+        let state = self.state.lock();
+        let file = &state.file;
         let absences =
             file.events
                 .absences_of_day(&self.node, file.first_number.unwrap_or(0), self.clock.wall().sec);
         // Only a node that kept running can tell the length.
         let is_unseen = |event: &&NodeEvent| event.kind == EventKind::PowerLoss && event.away_s.is_none();
+        // A failed device looks like a crash until the other nodes have answered. An alert would name the wrong cause.
+        let is_certain = |event: &&NodeEvent| state.is_start_explained || event.number != state.start_number;
         NodePresence {
             up_s: self.since_start_s(self.clock.monotonic()),
-            absences: absences.iter().map(|event| event.kind).collect(),
+            absences: absences
+                .iter()
+                .filter(is_certain)
+                .map(|event| event.kind)
+                .collect(),
             unseen_power_losses: absences.iter().filter(is_unseen).count(),
             events_digest: file.events.digest(),
         }

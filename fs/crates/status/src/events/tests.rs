@@ -78,6 +78,11 @@ impl Rack {
     }
 
     fn start(&mut self, index: usize, origin: StoreOrigin) {
+        self.open_daemon(index, origin);
+        self.pass(10);
+    }
+
+    fn open_daemon(&mut self, index: usize, origin: StoreOrigin) {
         let node = &mut self.nodes[index];
         let start = DaemonStart {
             node: name(index),
@@ -87,7 +92,6 @@ impl Rack {
         };
         let daemon = EventRecorder::open(node.layout.clone(), self.clock.clone(), start);
         (node.daemon, node.answered) = (Some(daemon), None);
-        self.pass(10);
     }
 
     fn daemon(&self, index: usize) -> &EventRecorder {
@@ -299,7 +303,10 @@ fn a_failed_device_is_no_crash() {
     let device = std::mem::replace(&mut rack.nodes[2].layout, blank_store());
     rack.start(2, StoreOrigin::Memory);
     rack.nodes[2].layout = device;
-    rack.start(2, StoreOrigin::Used);
+    rack.open_daemon(2, StoreOrigin::Used);
+    assert_eq!(rack.daemon(2).presence().absences, []);
+    rack.pass(10);
+    assert_eq!(rack.daemon(2).presence().absences, [EventKind::DeviceFailure]);
     assert_eq!(
         rack.texts(),
         ["pi-3 lost the device.", "pi-3 got the device back."]
