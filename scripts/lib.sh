@@ -45,6 +45,17 @@ need_packages_unstarted() {
 # shellcheck disable=SC2016 # apt expands the field
 debian_mirror() { apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1; }
 
+# unpack_debian DIR SUITE ARCH PACKAGES: runs no script of the packages, because that takes minutes in an emulator.
+# shellcheck disable=SC2016 # mmdebstrap's shell expands the variables
+unpack_debian() {
+    rm -rf "$1.new"
+    mirror=$(debian_mirror)
+    mmdebstrap --quiet --mode=root --variant=extract --format=directory --architectures="$3" --include="$4" \
+        --setup-hook='for dir in bin sbin lib lib64; do mkdir -p "$1/usr/$dir"; ln -s "usr/$dir" "$1/$dir"; done' \
+        "$2" "$1.new" ${mirror:+"$mirror"}
+    mv "$1.new" "$1"
+}
+
 rust_version() { cargo --version 2>/dev/null | cut -d' ' -f2; }
 
 # recent_rust VERSION: whether this version can build Bramble.

@@ -34,17 +34,6 @@ build_arm64_fsx() (
         --target-dir "$CARGO_TARGET_DIR/tools-build" --root "$guests" "$FSX"
 )
 
-# unpack_debian DIR SUITE ARCH PACKAGES: runs no script of the packages, because that takes minutes in an emulator.
-# shellcheck disable=SC2016 # mmdebstrap's shell expands the variables
-unpack_debian() {
-    rm -rf "$1.new"
-    mirror=$(debian_mirror)
-    mmdebstrap --quiet --mode=root --variant=extract --format=directory --architectures="$3" --include="$4" \
-        --setup-hook='for dir in bin sbin lib lib64; do mkdir -p "$1/usr/$dir"; ln -s "usr/$dir" "$1/$dir"; done' \
-        "$2" "$1.new" ${mirror:+"$mirror"}
-    mv "$1.new" "$1"
-}
-
 # make_guest KERNEL[.SUFFIX] SUITE ARCH PACKAGES: makes the files kernel, initramfs and card in a directory of that name.
 make_guest() {
     guest=$guests/$1 root=$guests/$1/root
