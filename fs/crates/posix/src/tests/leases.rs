@@ -58,7 +58,9 @@ impl LocalLeader {
             match order {
                 LeaseOrder::Grant { session, id } => {
                     if let Some((holder, grants)) = self.holder(session) {
-                        holder.granted(id, *self.store.applied().borrow());
+                        // The holder reads this index under its own lock, so the borrow must end before the call.
+                        let log_index = *self.store.applied().borrow();
+                        holder.granted(id, log_index);
                         grants.taken_in();
                     }
                 }
