@@ -181,6 +181,13 @@ impl MetaStore {
         self.applied.subscribe()
     }
 
+    /// The current value of [`Self::applied`]. A borrow of that channel blocks the state machine until the caller's
+    /// statement ends, which can deadlock.
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        *self.applied().borrow()
+    }
+
     /// The changes that were refused because they contradict the state.
     #[must_use]
     pub fn unfit_changes(&self) -> UnfitChanges {

@@ -397,12 +397,10 @@ impl SessionKeeper {
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
             confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
         });
-        // The borrow blocks the state machine, so it must end before the statistics take their locks.
-        let applied_index = *self.meta.applied().borrow();
         let request = KeepAliveRequest {
             node_id: self.node,
             session: session.0,
-            applied_index,
+            applied_index: self.meta.applied_index(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             stats: (!is_starting).then(|| self.stats.stats()),
             listen: self.listen.clone(),

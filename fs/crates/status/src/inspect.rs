@@ -459,7 +459,7 @@ impl Inspector {
             last_index: metrics.last_log_index.unwrap_or(0),
             first_index: self.parts.journal.stats().first_index.unwrap_or(0),
             committed_index: metrics.local_committed.map_or(0, |id| id.index),
-            applied_index: *self.parts.meta.applied().borrow(),
+            applied_index: self.parts.meta.applied_index(),
             snapshots_installed: self.parts.installed.load(Ordering::Relaxed),
         }
     }

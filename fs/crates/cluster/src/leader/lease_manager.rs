@@ -101,7 +101,7 @@ impl LeaseManager {
         state.links.clear();
         let sessions = self.meta.reader().sessions()?;
         state.table = Some(LeaseTable::begin(sessions.into_iter().map(|session| session.id)));
-        state.log_floor = *self.meta.applied().borrow();
+        state.log_floor = self.meta.applied_index();
         state.term = term;
         Ok(())
     }
@@ -249,7 +249,7 @@ impl LeaseManager {
     /// Sends the table's orders to the lease holders.
     fn dispatch(&self, state: &mut LeaseState) {
         let Some(table) = &mut state.table else { return };
-        let log_index = state.log_floor.max(*self.meta.applied().borrow());
+        let log_index = state.log_floor.max(self.meta.applied_index());
         loop {
             let orders = table.take_orders();
             if orders.is_empty() {

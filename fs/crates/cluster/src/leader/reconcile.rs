@@ -393,7 +393,7 @@ impl Reconciler {
         let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);
         let leaving = |node| is_being_removed(node) || (node != self.id && liveness.is_lost(node));
         let eligible = placement::eligible(&candidates, leaving, replicas as usize);
-        let current = (*self.meta.applied().borrow(), eligible.clone());
+        let current = (self.meta.applied_index(), eligible.clone());
         if self.placed.as_ref() == Some(&current) {
             return Ok(());
         }

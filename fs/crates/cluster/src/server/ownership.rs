@@ -9,7 +9,7 @@ pub(super) fn refusal(
     caller: NodeId,
     proposal: &Proposal,
 ) -> Result<Option<MetaError>, KvError> {
-    let applied = *meta.applied().borrow();
+    let applied = meta.applied_index();
     let reader = meta.reader();
     let may_use = |id: SessionId| {
         // The id of a session is a log index. `apply` handles ended sessions, but a future one may be of any node.

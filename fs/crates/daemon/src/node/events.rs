@@ -30,7 +30,7 @@ pub(super) fn open(
         StoreOrigin::Recovered
     } else if !storage.warnings.is_empty() {
         StoreOrigin::Repaired
-    } else if storage.journal.stats().first_index.is_none() && *storage.meta.applied().borrow() == 0 {
+    } else if storage.journal.stats().first_index.is_none() && storage.meta.applied_index() == 0 {
         StoreOrigin::Empty
     } else {
         StoreOrigin::Used

@@ -101,7 +101,7 @@ async fn answers_from_before_a_read_do_not_confirm_the_leader() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             follower.answers.send_replace(true);
             until("the commit", async || {
-                Some(*leader.meta().applied().borrow()) > before
+                Some(leader.meta().applied_index()) > before
             })
             .await;
         }

@@ -150,7 +150,7 @@ impl Housekeeping {
 /// the engine may have a deleted row for each synced write.
 fn payload_floor(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
     // Read before the payloads: one that is applied in between has a higher index.
-    let applied = *meta.applied().borrow();
+    let applied = meta.applied_index();
     let oldest = meta
         .reader()
         .live_payloads(last, 1)?

@@ -99,7 +99,7 @@ impl StallDetector {
 
     fn check(&self, leads: bool) -> StallTimes {
         let now = self.clock.monotonic();
-        let applied = *self.meta.applied().borrow();
+        let applied = self.meta.applied_index();
         let is_behind = self.raft.metrics().borrow_watched().last_log_index > Some(applied);
         let mut behind = self.behind.lock();
         let since = behind

@@ -58,9 +58,7 @@ impl LocalLeader {
             match order {
                 LeaseOrder::Grant { session, id } => {
                     if let Some((holder, grants)) = self.holder(session) {
-                        // The holder reads this index under its own lock, so the borrow must end before the call.
-                        let log_index = *self.store.applied().borrow();
-                        holder.granted(id, log_index);
+                        holder.granted(id, self.store.applied_index());
                         grants.taken_in();
                     }
                 }

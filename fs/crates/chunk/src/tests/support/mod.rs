@@ -253,7 +253,7 @@ impl ChunkCluster {
     pub fn catch_up(&self, node: NodeId, by_log: bool) {
         let mut log = self.log();
         log.lagging.remove(&node);
-        let applied = *self.node(node).meta.applied().borrow();
+        let applied = self.node(node).meta.applied_index();
         self.node(node).apply(&log.entries[applied as usize..], by_log);
         if !by_log {
             self.node(node).watcher.applied(applied, &[Event::Reset]);

@@ -129,7 +129,7 @@ impl ClosedStore {
                 return Err(RecoveryError::MetadataDamaged(damaged.why().to_string()));
             }
         };
-        let applied_before = *meta.applied().borrow();
+        let applied_before = meta.applied_index();
         if let Some(journal) = &journal {
             let (_, last) = journal.ends();
             let end = if whole_log { last } else { journal.committed() };

@@ -80,7 +80,7 @@ impl ClosedStore {
             })
             .ok();
         let committed = journal.as_ref().and_then(|journal| journal.committed());
-        if shares_log && committed.is_some_and(|id| id.index > *self.meta.applied().borrow()) {
+        if shares_log && committed.is_some_and(|id| id.index > self.meta.applied_index()) {
             self.warnings.push(format!(
                 "the store of {name} is newer: give that one with --store for the newest files"
             ));
