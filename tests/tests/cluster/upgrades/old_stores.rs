@@ -191,6 +191,11 @@ fn stores_of_f1d4d27_open_whole() {
 }
 
 #[test]
+fn stores_of_3448c528_open_whole() {
+    open_with_clone_and_quota("3448c528");
+}
+
+#[test]
 fn stores_of_c512385_open_whole_and_take_a_new_authority() {
     let cluster = open_all_at_once("c512385");
     let expected = listing(cluster.node(0));
