@@ -1033,6 +1033,9 @@ pub struct NodeStats {
     /// Whether other programs use the device.
     #[prost(bool, tag = "14")]
     pub is_shared: bool,
+    /// Whether the node has started and not yet counted all its garbage. Then `garbage_bytes` is too low.
+    #[prost(bool, tag = "15")]
+    pub is_counting_garbage: bool,
 }
 /// Asks who uses a path below the mount point, and which directories in it have a quota.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

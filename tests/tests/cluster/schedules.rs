@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, sh, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -125,4 +125,44 @@ fn a_device_that_others_fill_costs_no_empty_snapshot() {
         assert!(has_snapshot(), "the snapshot is gone: {status}");
         status.contains("the schedules skip new snapshots.").then_some(())
     });
+}
+
+#[test]
+fn a_blackout_costs_no_snapshot() {
+    let options = Options {
+        device_mib: Some(1024),
+        ..Options::default()
+    };
+    let cluster = Cluster::own("blackout_schedules", options);
+    cluster.wait_voters();
+    let node = cluster.node(0);
+    let snapshots = || node.cli_ok(&["volume", "ls"]).matches("web@").count();
+    let _ = node.cli_ok(&["volume", "create", "web"]);
+    let replace_page = "head -c 3M /dev/urandom >volumes/web/page; sync .";
+    sh(&node.mount, replace_page);
+    let _ = node.cli_ok(&["volume", "set", "web", "--snapshots", "daily:7,weekly:4"]);
+    wait_for("the snapshots", LIMIT, || (snapshots() == 2).then_some(()));
+    let free_mib = || rustix::fs::statvfs(&node.mount).map(|space| (space.f_bavail * space.f_frsize) >> 20);
+    // Each pack keeps most of its chunks, so the garbage stays on the device.
+    let files = (free_mib().unwrap() - 45) / 2;
+    sh(
+        &node.mount,
+        &format!(
+            "for n in $(seq {files}); do head -c 2M /dev/urandom >$n; done; sync .; rm $(seq 1 6 {files}); sync ."
+        ),
+    );
+    // Space is short below 90 MiB.
+    wait_for("free space", LIMIT, || (free_mib().unwrap() > 130).then_some(()));
+    sh(&node.mount, replace_page);
+    cluster.cut_power();
+    (0..2).for_each(|index| cluster.start(index));
+    node.wait_healthy();
+    assert_in_time!(
+        free_mib().unwrap() < 90,
+        "the nodes have counted their garbage too soon"
+    );
+    wait_for("the count of garbage", LIMIT, || {
+        (free_mib().unwrap() > 120).then_some(())
+    });
+    assert_eq!(snapshots(), 2);
 }

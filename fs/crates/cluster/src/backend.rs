@@ -115,9 +115,14 @@ impl NodeBackend {
             .map(|node| (node.id, device(node.id)))
             .partition(|(node, _)| witnesses.contains(node));
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
+        let counting = reported
+            .nodes
+            .iter()
+            .filter(|report| report.stats.is_some_and(|stats| stats.is_counting_garbage));
         Ok(SpaceModel {
             homes,
             without_data,
+            counting: counting.map(|report| report.node_id).collect(),
             copies: self.chunks.durable_copies(replicas)?..=replicas,
             feature_level: reader.feature_level()?,
         })

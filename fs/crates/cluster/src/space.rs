@@ -38,6 +38,8 @@ pub struct SpaceModel {
     /// The nodes with data.
     pub(super) homes: Vec<(NodeId, DeviceReport)>,
     pub(super) without_data: Vec<(NodeId, DeviceReport)>,
+    /// The nodes that have just started, and still report garbage as live data.
+    pub(super) counting: Vec<NodeId>,
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
     pub(super) feature_level: u32,
@@ -84,10 +86,11 @@ impl SpaceModel {
         }
     }
 
-    /// Pressure deletes snapshots, so only the present report of a home is evidence for it.
+    /// Pressure deletes snapshots, so only the present and complete report of a home is evidence for it.
     fn pressure(&self) -> SpacePressure {
-        let of_home = |(_, device): &(NodeId, DeviceReport)| {
-            device.room().map_or(SpacePressure::Low, |room| {
+        let of_home = |(node, device): &(NodeId, DeviceReport)| {
+            let room = device.room().filter(|_| !self.counting.contains(node));
+            room.map_or(SpacePressure::Low, |room| {
                 SpacePressure::of_device(room.capacity_bytes, room.free_bytes())
             })
         };

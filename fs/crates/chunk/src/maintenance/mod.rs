@@ -11,6 +11,7 @@ mod usage;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -110,6 +111,10 @@ pub(super) struct Maintainer {
     scrub_wanted: Notify,
     /// New chunks whose copies have not arrived here yet.
     awaited: Mutex<DelayedChunks>,
+    /// After a start, all chunks count as fully used. The first walk finds the dead ones.
+    has_counted_dead: AtomicBool,
+    /// The first count, with its survey, finds the unused parts of the others.
+    has_counted_live: AtomicBool,
 }
 
 impl Maintainer {
@@ -128,6 +133,8 @@ impl Maintainer {
             scrub: Mutex::default(),
             scrub_wanted: Notify::new(),
             awaited: Mutex::default(),
+            has_counted_dead: AtomicBool::new(false),
+            has_counted_live: AtomicBool::new(false),
             replicator,
             watcher,
             options,
@@ -221,6 +228,14 @@ impl ChunkMaintenance {
             lacks_source: maintainer.progress().has_lost(),
             lacks_room: maintainer.replicator.store.is_full(),
         }
+    }
+
+    /// Whether the store's count of garbage includes all that became garbage before this daemon started.
+    #[must_use]
+    pub fn has_counted_garbage(&self) -> bool {
+        let maintainer = &self.maintainer;
+        maintainer.has_counted_dead.load(Ordering::Relaxed)
+            && maintainer.has_counted_live.load(Ordering::Relaxed)
     }
 
     /// Chunks that this node keeps until all their homes have them.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftstore::kv::KvError;
@@ -103,6 +104,7 @@ impl Maintainer {
             after = next;
             if after.is_none() {
                 self.replicator.foreign.walk_ends(kept);
+                self.has_counted_dead.store(true, Ordering::Relaxed);
                 return kept == 0 && !has_undecided;
             }
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bramble_base::task;
 use raftstore::kv::KvError;
@@ -69,6 +70,8 @@ impl Maintainer {
             };
             let counted = counted.await;
             needs_walk = counted.is_err();
+            // The first survey has no pause before it.
+            self.has_counted_live.fetch_or(counted.is_ok(), Ordering::Relaxed);
             if let Err(error) = counted {
                 tracing::warn!(%error, "cannot count the garbage in chunks");
                 tokio::time::sleep(self.options.retry_after).await;

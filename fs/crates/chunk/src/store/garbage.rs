@@ -1,6 +1,6 @@
 //! Counts the garbage in each pack, and chooses the packs that are worth emptying.
 //!
-//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never allow a deletion.
+//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never drop a chunk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -53,6 +53,21 @@ async fn deleted_chunks_go_on_every_node() {
     drop(maintenance);
 }
 
+#[tokio::test(start_paused = true)]
+async fn garbage_counts_as_known_only_after_the_first_walk() {
+    let cluster = ChunkCluster::new(3);
+    let node = cluster.node(1);
+    let options = crate::MaintenanceOptions {
+        dead_grace: Duration::from_secs(30),
+        ..maintenance_options()
+    };
+    let maintenance = ChunkMaintenance::start(node.replicator.clone(), node.watcher.clone(), options);
+    for (wait_s, is_known) in [(1, false), (30, true)] {
+        tokio::time::sleep(Duration::from_secs(wait_s)).await;
+        assert_eq!(maintenance.has_counted_garbage(), is_known);
+    }
+}
+
 #[tokio::test]
 async fn an_idle_node_releases_a_chunk_that_no_file_has_used() {
     let cluster = ChunkCluster::new(3);

@@ -34,6 +34,7 @@ fn model(homes: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
     SpaceModel {
         homes: (1..).zip(homes.iter().copied()).collect(),
         without_data: (11..).zip(others.iter().copied()).collect(),
+        counting: Vec::new(),
         copies: needed..=3,
         feature_level: FEATURE_LEVEL,
     }
@@ -104,6 +105,18 @@ fn a_small_witness_limits_only_the_writes_of_an_absence() {
         (space.available_bytes, space.pressure),
         (0, SpacePressure::Critical)
     );
+}
+
+#[test]
+fn a_device_is_no_evidence_of_pressure_before_its_garbage_is_counted() {
+    let mut model = model(&[device(10, 0); 3], &[]);
+    for (counting, pressure) in [
+        (vec![1], SpacePressure::Critical),
+        (vec![1, 2], SpacePressure::Low),
+    ] {
+        model.counting = counting;
+        assert_eq!(model.space().pressure, pressure);
+    }
 }
 
 /// The shortage for which the cleaner works, and whether writers slow down.

@@ -56,6 +56,10 @@ impl StatsSource for ProcessStats {
         self.chunks.set_shared(is_shared);
         NodeStats {
             is_shared,
+            is_counting_garbage: !self
+                .maintenance
+                .get()
+                .is_some_and(|maintenance| maintenance.has_counted_garbage()),
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,
             capacity_bytes,

@@ -39,6 +39,8 @@ pub(super) struct PlanInput<'a> {
     pub(super) wall_s: i64,
     pub(super) running_s: u64,
     pub(super) pressure: SpacePressure,
+    /// The lowest pressure of the last minutes. Only this one removes snapshots.
+    pub(super) lasting_pressure: SpacePressure,
     /// Whether the plan may contain this action for this volume.
     pub(super) is_allowed: &'a dyn Fn(&str, SnapshotAction) -> bool,
 }
@@ -203,7 +205,7 @@ impl PlanInput<'_> {
         own: &[OwnSnapshot<'a>],
     ) -> Option<OwnSnapshot<'a>> {
         let ((SpacePressure::Short, [dispensable @ .., _]) | (SpacePressure::Critical, dispensable)) =
-            (self.pressure, own)
+            (self.lasting_pressure, own)
         else {
             return None;
         };

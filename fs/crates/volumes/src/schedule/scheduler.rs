@@ -19,6 +19,9 @@ use crate::{Volumes, VolumesError};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The space of a removed snapshot is free after about 40 seconds.
 const GIVE_UP_INTERVAL_S: u64 = 60;
+/// A shortage removes snapshots only after this time. An older node reports too little space after its start, and
+/// the cleaner may still make room.
+const LASTING_PRESSURE_S: u64 = 180;
 /// Removing a smaller snapshot does not help a full device.
 const HELD_BYTES_MIN: u64 = 1 << 20;
 const RETRY_MIN_S: u64 = 60;
@@ -49,6 +52,8 @@ pub struct SnapshotScheduler {
     pause: SchedulePause,
     volume_pauses: BTreeMap<(String, SnapshotAction), SchedulePause>,
     give_up_from_s: u64,
+    /// Since when this node, as the leader, has seen at least each pressure.
+    pressure_since_s: BTreeMap<SpacePressure, u64>,
 }
 
 impl SnapshotScheduler {
@@ -66,6 +71,7 @@ impl SnapshotScheduler {
             pause: SchedulePause::default(),
             volume_pauses: BTreeMap::new(),
             give_up_from_s: 0,
+            pressure_since_s: BTreeMap::new(),
         }
     }
 
@@ -94,6 +100,8 @@ impl SnapshotScheduler {
     }
 
     async fn try_check(&mut self) -> Result<(), VolumesError> {
+        // A check that does not see the pressure ends its time.
+        let earlier_since_s = std::mem::take(&mut self.pressure_since_s);
         let cluster = Arc::clone(&self.volumes.parts.cluster);
         if cluster
             .reader()
@@ -108,6 +116,12 @@ impl SnapshotScheduler {
             return self.read_ledger(&cluster.reader()).map(drop);
         }
         let pressure = cluster.space().await?.pressure;
+        for level in [SpacePressure::Short, SpacePressure::Critical] {
+            if level <= pressure {
+                let since_s = earlier_since_s.get(&level).copied().unwrap_or(self.now_s());
+                self.pressure_since_s.insert(level, since_s);
+            }
+        }
         // Most checks find nothing to do, and need no message to other nodes for that.
         if self.plan(&cluster.reader(), pressure)?.0 == SnapshotPlan::default() {
             return Ok(());
@@ -155,11 +169,18 @@ impl SnapshotScheduler {
             wall_s: self.clock.wall().sec,
             running_s,
             pressure,
+            lasting_pressure: self.lasting_pressure(),
             is_allowed: &|volume, action| {
                 self.is_allowed_for(volume, action) && (may_give_up || action != SnapshotAction::GiveUp)
             },
         };
         Ok((plan(&input), ledger))
+    }
+
+    fn lasting_pressure(&self) -> SpacePressure {
+        let mut levels = self.pressure_since_s.iter();
+        let highest = levels.rfind(|(_, since_s)| self.now_s() >= **since_s + LASTING_PRESSURE_S);
+        highest.map_or(SpacePressure::Low, |(level, _)| *level)
     }
 
     fn is_allowed_for(&self, volume: &str, action: SnapshotAction) -> bool {

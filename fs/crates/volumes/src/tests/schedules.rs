@@ -9,6 +9,9 @@ use raftstore::meta::{FEATURE_LEVEL, SNAPSHOTS_MAX};
 
 use super::*;
 
+/// After this many checks, ten seconds apart, a shortage counts as lasting.
+const LASTING_CHECKS: u64 = 18;
+
 /// Seconds since 22 December 2026, 14:00 UTC.
 #[derive(Default)]
 struct MovedClock(AtomicU64);
@@ -129,11 +132,32 @@ async fn short_space_costs_one_snapshot_a_minute() {
     }
     assert_eq!(bench.names("web").len(), 5);
     bench.set_free_percent(8);
-    bench.run(12, 10).await;
+    bench.run(LASTING_CHECKS + 12, 10).await;
     bench.set_free_percent(12);
     bench.run(12, 10).await;
     let names = bench.names("web");
     assert_eq!((names.len(), &*names[0]), (3, "hourly-2026-12-22T1600Z"));
+}
+
+#[tokio::test]
+async fn only_a_lasting_shortage_costs_a_snapshot() {
+    let mut bench = ScheduleBench::new("weekly:4").await;
+    bench.write().await;
+    bench.run(1, 10).await;
+    bench.write().await;
+    for turn in 0..4 {
+        // Each new leader, and each new shortage, waits again.
+        bench.leader.store(turn / 2, Ordering::Relaxed);
+        bench.set_free_percent(1);
+        bench.run(LASTING_CHECKS, 10).await;
+        if turn % 2 == 0 {
+            bench.set_free_percent(50);
+            bench.run(1, 10).await;
+        }
+    }
+    assert_eq!(bench.names("web").len(), 1);
+    bench.run(1, 10).await;
+    assert_eq!(bench.names("web").len(), 0);
 }
 
 #[tokio::test]

@@ -50,6 +50,7 @@ impl World {
             wall_s: self.wall_s,
             running_s: self.running.read(&self.ledger, self.version, self.real_s),
             pressure: self.pressure,
+            lasting_pressure: self.pressure,
             is_allowed: &|_, _| true,
         });
         if let Some(ledger) = plan.ledger {
