@@ -16,6 +16,9 @@ pub const RELEASES: [(&str, u32); 5] = [
     ("3448c528", 11),
 ];
 
+/// From this feature level on, shared locks of all kinds need only a shared lease.
+pub const SHARED_LOCKS_LEVEL: u32 = 12;
+
 /// From this feature level on, a shared flock needs only a shared lease, and a batch contains no blocked lock.
 pub const SHARED_FLOCKS_LEVEL: u32 = 11;
 

@@ -411,6 +411,21 @@ pub enum Op {
 }
 
 impl Op {
+    /// For a lock or an unlock: the file, the owner, and the first and the last byte.
+    #[must_use]
+    pub fn lock_change(&self) -> Option<(Ino, LockOwner, u64, u64)> {
+        match *self {
+            Self::Lock { ino, lock } => Some((ino, lock.owner, lock.start, lock.end)),
+            Self::Unlock {
+                ino,
+                owner,
+                start,
+                end,
+            } => Some((ino, owner, start, end)),
+            _ => None,
+        }
+    }
+
     /// Whether the operation may be part of an [`Op::Batch`]: true for flushes, and for operations on names,
     /// attributes, extended attributes and locks.
     #[must_use]

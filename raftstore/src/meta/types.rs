@@ -273,6 +273,18 @@ pub struct Lock {
     pub end: u64,
 }
 
+impl Lock {
+    /// Whether two owners cannot hold these locks at the same time.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.owner.kind == other.owner.kind
+            && self.owner != other.owner
+            && (self.exclusive || other.exclusive)
+            && self.start <= other.end
+            && other.start <= self.end
+    }
+}
+
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {

@@ -178,6 +178,23 @@ fn the_locks_of_a_killed_node_go_to_those_who_wait() {
 }
 
 #[test]
+fn fsync_fails_after_its_lock_is_lost_although_nothing_is_pending() {
+    let cluster = Cluster::own("lost_lock", Options::default());
+    let victim = cluster.follower();
+    let [held, wanted] = [victim, (victim + 1) % 3].map(|node| cluster.node(node).open("file"));
+    flock(&held, FlockOperation::LockExclusive).unwrap();
+    held.sync_all().unwrap();
+    cluster.node(victim).signal("STOP");
+    flock(&wanted, FlockOperation::LockExclusive).unwrap();
+    let synced = thread::spawn(move || held.sync_all());
+    // The daemon finds this request before it learns of the end of its session.
+    thread::sleep(Duration::from_millis(200));
+    cluster.node(victim).signal("CONT");
+    let error = synced.join().unwrap().expect_err("fsync has succeeded");
+    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+}
+
+#[test]
 fn a_waiting_lock_can_be_interrupted() {
     let cluster = Cluster::shared("interrupt");
     let held = cluster.node(0).open("interrupt/file");

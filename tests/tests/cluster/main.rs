@@ -57,6 +57,7 @@ mod package;
 mod processes;
 mod programs;
 mod quick_start;
+mod readers;
 mod recovery;
 mod rekey;
 mod release;

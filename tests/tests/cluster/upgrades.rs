@@ -5,11 +5,13 @@ pub(crate) mod old_stores;
 use std::fs;
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::{bramble, describe};
-use bramble_tests::{Cluster, Node, Options, brief_or_full, run, sh, try_run, wait_for_ok};
+use bramble_tests::sys::{RangeLock, lock_range, try_lock_range};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, run, sh, try_run, wait_for_ok};
+use rustix::process::{Flock, FlockType};
 use serde_json::Value;
 
 use super::successors::Tenant;
@@ -224,4 +226,63 @@ fn nodes_of_two_releases_work_together() {
     }
     workers.iter_mut().for_each(Worker::stop);
     old_stores::check_upgraded(&cluster, &expected, "old");
+}
+
+#[test]
+#[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
+fn nodes_of_two_releases_share_locks() {
+    let installed = Installation::new(&previous_program());
+    let options = Options {
+        program: Some(installed.path()),
+        parents: true,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("mixed_locks", options);
+    installed.install(&bramble());
+    for node in &cluster.nodes()[..2] {
+        node.restart();
+        cluster.wait_healthy();
+        check_lock_handovers(cluster.nodes());
+    }
+}
+
+/// Each kind of lock excludes, shows in `F_GETLK`, and wakes its waiter, between any two nodes.
+fn check_lock_handovers(nodes: &[Node]) {
+    let pairs = nodes
+        .iter()
+        .flat_map(|one| nodes.iter().map(move |other| [one, other]));
+    for pair in pairs.filter(|[one, other]| one.name != other.name) {
+        let [held, wanted] = pair.map(|node| node.open("file"));
+        for (kind, rival) in [
+            (RangeLock::Read, RangeLock::Write),
+            (RangeLock::Write, RangeLock::Read),
+        ] {
+            assert!(try_lock_range(&held, kind, 0, 1));
+            assert!(
+                rustix::process::fcntl_getlk(&wanted, &Flock::from(FlockType::WriteLock))
+                    .unwrap()
+                    .is_some()
+            );
+            assert!(!try_lock_range(&wanted, rival, 0, 1));
+            held.try_lock_shared().unwrap();
+            assert!(wanted.try_lock().is_err());
+            std::thread::scope(|scope| {
+                let waiter =
+                    scope.spawn(|| lock_range(&wanted, rival, 0, 1, true).and_then(|()| wanted.lock()));
+                let began = Instant::now();
+                for unlock in [&|| lock_range(&held, RangeLock::Unlock, 0, 0, false), &|| {
+                    held.unlock()
+                }] as [&dyn Fn() -> _; 2]
+                {
+                    std::thread::sleep(Duration::from_millis(200));
+                    assert!(!waiter.is_finished());
+                    unlock().unwrap();
+                }
+                waiter.join().unwrap().unwrap();
+                assert_in_time!(began.elapsed() < Duration::from_secs(3), "the waiter woke late");
+            });
+            wanted.unlock().unwrap();
+            assert!(try_lock_range(&wanted, RangeLock::Unlock, 0, 0));
+        }
+    }
 }

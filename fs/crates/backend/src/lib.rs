@@ -207,7 +207,7 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
-    /// As [`Backend::refresh`] of a file. Also shows the shared flocks that other nodes have taken or released in memory.
+    /// As [`Backend::refresh`] of a file. Also shows the shared locks that other nodes have taken or released in memory.
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
         self.refresh(ReadSet::whole(&[ino])).await
     }
@@ -250,6 +250,9 @@ pub struct ReadSet<'a> {
 }
 
 impl<'a> ReadSet<'a> {
+    /// No inode. Such a read needs only a session whose leases are valid.
+    pub const SESSION: Self = Self::whole(&[]);
+
     /// The contents, names and attributes of these inodes.
     #[must_use]
     pub const fn whole(inodes: &'a [Ino]) -> Self {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bramble_backend::ReadSet;
 use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, Inode, LockKind};
 
 use super::{FsError, LockRange, LockRequest, Vfs};
@@ -39,10 +38,17 @@ impl Vfs {
 
     /// ETXTBSY if another node runs the file.
     pub(super) async fn check_not_running(&self, inode: &Inode) -> Result<(), FsError> {
-        if inode.mode & 0o111 == 0 {
+        // The search for marks recalls all leases of the file. So it spares the many data files with the mode 777.
+        let is_data = async || {
+            self.read(inode.ino, 0, 4)
+                .await
+                .is_ok_and(|magic| magic != ELF_MAGIC)
+        };
+        if inode.mode & 0o111 == 0 || Box::pin(is_data()).await {
             return Ok(());
         }
         for _ in 0..BUSY_CHECKS_MAX {
+            self.backend.refresh_shared_locks(inode.ino).await?;
             let session = self.backend.session();
             let locks = self.backend.reader().locks(inode.ino)?;
             let mut owners = locks.iter().map(|lock| lock.owner);
@@ -53,7 +59,6 @@ impl Vfs {
             };
             self.backend.end_if_silent(runner.session).await?;
             tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
-            self.refresh(ReadSet::whole(&[inode.ino])).await?;
         }
         Err(FsError::Running)
     }

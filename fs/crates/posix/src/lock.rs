@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftstore::meta::{Ino, Lock, LockKind, LockOwner, MetaError, Op, Reply, SessionId};
 use tokio::sync::OwnedMutexGuard;
 
-use super::lock_table::{ActiveHolder, Edge, LockHolder, Waiting, conflict};
+use super::lock_table::{ActiveHolder, Edge, LockHolder, Waiting};
 use super::{FsError, LockRange, Vfs};
 
 /// A lock that a process on this node requests or queries.
@@ -86,21 +86,31 @@ impl Vfs {
     /// Returns the conflicting lock if there is one.
     async fn try_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let lock = self.lock_of(request);
-        // Propose the lock only if it may be granted. Otherwise, programs that poll for a lock would fill the
-        // log.
-        if self.conflicting(request.ino, &lock)?.is_some() {
-            self.refresh(ReadSet::whole(&[request.ino])).await?;
-            let mut blocker = self.conflicting(request.ino, &lock)?;
-            if blocker.is_some_and(|held| held.owner.kind == LockKind::Flock && !held.exclusive) {
-                // Its holder may have released it in memory.
-                self.backend.refresh_shared_locks(request.ino).await?;
-                blocker = self.conflicting(request.ino, &lock)?;
-            }
-            if let Some(blocker) = blocker {
-                return Ok(Some(blocker));
-            }
+        // As on Linux, a refused flock gives up its owner's old lock. Only `apply` does both in one step.
+        let converts = request.kind == LockKind::Flock && self.holds(request.ino, lock.owner)?;
+        // Otherwise propose the lock only if it may be granted, or programs that poll for a lock would fill the log.
+        if !converts
+            && self.conflicting(request.ino, &lock)?.is_some()
+            && let Some(blocker) = self.present_blocker(request).await?
+        {
+            return Ok(Some(blocker));
         }
         self.propose_lock(request).await
+    }
+
+    /// The lock that blocks `request` now, on any node.
+    async fn present_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        self.refresh(ReadSet::whole(&[request.ino])).await?;
+        let lock = self.lock_of(request);
+        let blocker = self.conflicting(request.ino, &lock)?;
+        // Other nodes take and release shared locks in memory.
+        let is_certain =
+            blocker.is_some_and(|held| held.exclusive || held.owner.session == lock.owner.session);
+        if is_certain || !request.exclusive {
+            return Ok(blocker);
+        }
+        self.backend.refresh_shared_locks(request.ino).await?;
+        self.conflicting(request.ino, &self.lock_of(request))
     }
 
     async fn lock_waiting(
@@ -118,7 +128,7 @@ impl Vfs {
             wake.as_mut().enable();
             let is_granted = tokio::select! {
                 biased;
-                is_granted = self.try_in_turn(request, &waiting) => is_granted?,
+                is_granted = self.try_as_waiter(request, &waiting) => is_granted?,
                 () = &mut interrupted, if was_blocked => return Err(FsError::Interrupted),
             };
             if is_granted {
@@ -129,16 +139,15 @@ impl Vfs {
             tokio::select! {
                 biased;
                 () = &mut interrupted => return Err(FsError::Interrupted),
-                _ = tokio::time::timeout(poll, wake) => {}
+                () = wake => {}
+                // All waiters poll together, so the holder's node loses its lease only once.
+                () = task::next_round(poll) => {}
             }
         }
     }
 
     /// Tries once to take the lock. Returns false if it is not available now.
-    async fn try_in_turn(&self, request: &LockRequest, waiting: &Waiting) -> Result<bool, FsError> {
-        if !waiting.is_next() {
-            return Ok(false);
-        }
+    async fn try_as_waiter(&self, request: &LockRequest, waiting: &Waiting) -> Result<bool, FsError> {
         // Propose the lock even if this node sees a conflict. So the holder's node learns that somebody
         // waits.
         let Some(blocker) = self.propose_lock(request).await? else {
@@ -163,7 +172,7 @@ impl Vfs {
         for step in steps {
             let locks = self.backend.reader().file_locks(step.ino)?;
             let mut held = locks.of_owner(step.blocker, step.lock.start, step.lock.end);
-            if !held.any(|held| conflict(&held, &step.lock)) {
+            if !held.any(|held| held.conflicts_with(&step.lock)) {
                 return Ok(false);
             }
         }
@@ -172,10 +181,9 @@ impl Vfs {
 
     /// Returns a lock that conflicts with `request`, from any node of the cluster.
     pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        self.refresh(ReadSet::whole(&[request.ino])).await?;
         loop {
             let blocker = match self.wal_index_blocker(request).await? {
-                None => self.conflicting(request.ino, &self.lock_of(request))?,
+                None => self.present_blocker(request).await?,
                 blocker => blocker,
             };
             match blocker {
@@ -266,10 +274,10 @@ impl Vfs {
     /// The last descriptor of a handle was closed. Locks that were taken through it and still exist belong to
     /// the open file itself, so they are released.
     pub(super) async fn unlock_handle(&self, ino: Ino, handle: u64) -> Result<(), FsError> {
-        for holder in self.locks.holders_through(ino, handle) {
-            self.release_locks(holder, LockRange::WHOLE).await?;
-        }
-        Ok(())
+        // All at once: the kernel can give the tokens to its next open file, whose requests must wait for these turns.
+        let holders = self.locks.holders_through(ino, handle).into_iter();
+        let releases = holders.map(|holder| self.release_locks(holder, LockRange::WHOLE));
+        futures::future::join_all(releases).await.into_iter().collect()
     }
 
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
@@ -296,7 +304,7 @@ impl Vfs {
         };
         match task::outlive_caller(proposal.run()).await? {
             LockOutcome::Granted(grant) => {
-                // Two nodes can pass the first check together. The file's exclusive lease orders their grants, so the
+                // Two nodes can pass the first check together. Each check makes the other node commit its locks, so the
                 // later node sees the earlier lock here.
                 let blocker = self.wal_index_blocker(request).await?;
                 match blocker {
@@ -374,6 +382,7 @@ impl LockProposal {
             let session = self.backend.session();
             let lock = self.request.lock(session);
             let before = self.held_within(&lock)?;
+            self.active.may_be_granted();
             let op = Op::Lock { ino, lock };
             match self.backend.submit_within(Some(session), op, Bytes::new()).await {
                 Ok(Reply::Done) if self.active.granted(session) => {

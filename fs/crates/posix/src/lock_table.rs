@@ -1,8 +1,8 @@
-//! What this node knows about locks and open files: which owners may hold locks, which requests wait and in
-//! which order, and which open files have lost their session. Closing a file without locks costs nothing.
+//! What this node knows about locks and open files: which owners may hold locks, which requests wait, and which
+//! open files have lost their session. Closing a file without locks costs nothing.
 //!
-//! The locks themselves are replicated state. Waiting is local: each inode has a queue. Of several
-//! conflicting waiters on this node, only the first one asks the cluster.
+//! The locks themselves are replicated state. Waiting is local: each inode has a list of waiters. Only a
+//! held lock blocks a request, never another waiter.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -14,8 +14,8 @@ use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{Ino, Lock, LockKind, LockOwner, SessionId};
 use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
 
+use super::FsError;
 use super::open_handles::{OpenHandle, OpenHandles};
-use super::{FsError, LockRange};
 
 /// How many owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
@@ -495,6 +495,16 @@ impl ActiveHolder {
         self.table.lock().held.get(&self.holder)?.session
     }
 
+    /// Must be called before a lock is proposed. If the daemon ends before [`ActiveHolder::granted`] and the program
+    /// is killed, only this record lets the next daemon release the lock.
+    pub(super) fn may_be_granted(&self) {
+        if let Some(held) = self.table.lock().held.get(&self.holder)
+            && held.session.is_none()
+        {
+            self.table.log.lock_owner(self.holder.logged(), held.handle);
+        }
+    }
+
     /// The holder was granted a lock under `session`. Returns false if the session has ended since, and the
     /// lock with it.
     pub(super) fn granted(&self, session: SessionId) -> bool {
@@ -514,10 +524,8 @@ impl ActiveHolder {
 
     /// The holder has no locks. Must be called in its turn.
     pub(super) fn freed(&self) {
-        if let Some(held) = self.table.lock().held.get_mut(&self.holder)
-            && held.session.take().is_some()
-        {
-            self.table.log.lock_owner_gone(self.holder.logged());
+        if let Some(held) = self.table.lock().held.get_mut(&self.holder) {
+            held.session = None;
         }
     }
 
@@ -539,6 +547,7 @@ impl Drop for ActiveHolder {
             held.users -= 1;
             if held.users == 0 && held.session.is_none() {
                 inner.held.remove(&self.holder);
+                self.table.log.lock_owner_gone(self.holder.logged());
             }
         }
     }
@@ -554,22 +563,6 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Whether no earlier waiter on this node wants a conflicting lock.
-    pub(super) fn is_next(&self) -> bool {
-        let inner = self.table.lock();
-        let Some(queue) = inner.waiting.get(&self.ino) else {
-            return true;
-        };
-        let Some(mine) = queue.waiters.iter().find(|waiter| waiter.id == self.id) else {
-            return true;
-        };
-        !queue
-            .waiters
-            .iter()
-            .take_while(|waiter| waiter.id != self.id)
-            .any(|earlier| conflict(&earlier.lock, &mine.lock))
-    }
-
     /// Records that `blocker` has a lock that conflicts with `mine`. Returns the cycle if `blocker` waits for
     /// the owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so the
     /// caller must check each edge.
@@ -613,22 +606,9 @@ impl Drop for Waiting {
         let mut inner = self.table.lock();
         if let Some(queue) = inner.waiting.get_mut(&self.ino) {
             queue.waiters.retain(|waiter| waiter.id != self.id);
-            queue.changed.notify_waiters();
             if queue.waiters.is_empty() {
                 inner.waiting.remove(&self.ino);
             }
         }
     }
-}
-
-/// Whether two owners cannot hold these locks at the same time.
-pub(super) fn conflict(a: &Lock, b: &Lock) -> bool {
-    let range = |lock: &Lock| LockRange {
-        start: lock.start,
-        end: lock.end,
-    };
-    a.owner.kind == b.owner.kind
-        && a.owner != b.owner
-        && (a.exclusive || b.exclusive)
-        && range(a).overlaps(range(b))
 }

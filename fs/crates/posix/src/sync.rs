@@ -1,6 +1,6 @@
 //! fsync, and how fsync and close report lost changes.
 
-use bramble_backend::{LossMark, SyncWhat};
+use bramble_backend::{LossMark, ReadSet, SyncWhat};
 use raftstore::meta::{Ino, ROOT_INO};
 
 use super::lock_table::Changer;
@@ -15,19 +15,27 @@ impl Vfs {
     /// was opened. Through a handle that was open for writing when this node lost its session, each call
     /// fails.
     pub async fn sync(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        let what = sync_what(ino);
         // Read first, so that two concurrent calls both report a loss.
         let since = self.reported(ino, handle);
-        let synced = self.backend.sync(what).await;
-        let mut lost = None;
-        if let Some(losses) = self.backend.losses() {
-            let (upto, cause) = losses.report(what, since);
-            self.locks.set_reported(ino, handle, upto);
-            lost = cause;
-        }
+        let synced = self.backend.sync(sync_what(ino)).await;
+        let reported = self.report_losses(ino, handle, since);
         synced?;
-        if let Some(cause) = lost {
-            return Err(FsError::Lost(cause));
+        reported?;
+        if self.backend.is_fresh(ReadSet::SESSION) {
+            return Ok(());
+        }
+        // Without pending changes, no commit has shown that the session still has its locks.
+        self.backend.refresh(ReadSet::SESSION).await?;
+        self.report_losses(ino, handle, since)
+    }
+
+    fn report_losses(&self, ino: Ino, handle: Option<u64>, since: LossMark) -> Result<(), FsError> {
+        if let Some(losses) = self.backend.losses() {
+            let (upto, cause) = losses.report(sync_what(ino), since);
+            self.locks.set_reported(ino, handle, upto);
+            if let Some(cause) = cause {
+                return Err(FsError::Lost(cause));
+            }
         }
         self.locks.check(ino, Changer::through(handle))
     }

@@ -97,12 +97,6 @@ impl LockRange {
         start: 0,
         end: u64::MAX,
     };
-
-    /// Whether the ranges have a byte in common.
-    #[must_use]
-    pub fn overlaps(self, other: Self) -> bool {
-        self.start <= other.end && other.start <= self.end
-    }
 }
 
 /// What statfs reports.

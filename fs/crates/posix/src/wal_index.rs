@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bramble_backend::ReadSet;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::meta::{Ino, Lock, LockKind};
@@ -80,7 +79,7 @@ impl Vfs {
         if !is_sqlite_request {
             return Ok(None);
         }
-        self.refresh(ReadSet::whole(&[request.ino])).await?;
+        self.backend.refresh_shared_locks(request.ino).await?;
         let Some(held) = self.foreign_in_use_lock(request.ino)? else {
             return Ok(None);
         };

@@ -245,7 +245,6 @@ impl WriteBehindShared {
             gate.keep_closed();
             return answer;
         }
-        self.state().remove_contended_lock(&op);
         let changed = gate.pinned.inodes.clone();
         let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);
         drop(gate);
@@ -677,7 +676,11 @@ impl Observer for LeasedBackend {
         let mut state = self.shared.state();
         for event in events {
             match event {
-                Event::LockWanted { ino, by } if state.session != Some(*by) => state.add_contended_lock(*ino),
+                Event::LockWanted { ino, by } => {
+                    let is_own = state.session == Some(*by);
+                    state.lock_waits.note_blocked(*ino, is_own, self.shared.now());
+                }
+                Event::LockFreed { ino } => state.lock_waits.note_freed(*ino),
                 // Another node had to return its lease before the kernel wrote back mapped pages. These are
                 // committed without a lease, so they change what this node's kernel has cached.
                 Event::Data { ino, by } if state.session != Some(*by) => {

@@ -23,6 +23,7 @@ mod flush_requests;
 mod flusher;
 mod freed_space;
 mod guards;
+mod lock_waits;
 mod log_entries;
 mod memory_budget;
 mod new_names;

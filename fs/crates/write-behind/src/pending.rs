@@ -2,16 +2,18 @@
 //! acknowledged, the overlay that shows their effect, and the written bytes of each file.
 
 mod batch;
+mod locks;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, BatchItem, Event, FileState, Ino, Inode, Lock, LockKind, MetaError, NO_PROJECT, Op, Overlay,
-    ProjectId, Proposal, Reader, RenameMode, Reply, SetTime, Usage,
+    AttrChange, BatchItem, Event, FileState, Ino, Inode, Lock, MetaError, NO_PROJECT, Op, Overlay, ProjectId,
+    Proposal, Reader, RenameMode, Reply, SetTime, Usage,
 };
 
 pub(super) use self::batch::{Batch, Entry, StoreJob, WaitingName};
@@ -20,12 +22,10 @@ use self::usage::PendingUsage;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use bramble_backend::Unflushed;
 use bramble_backend::lease::leased_project;
-use bramble_backend::mount_log::MountLog;
+use bramble_backend::mount_log::{MountLog, result_of};
 
 /// Estimated memory for a queued change, in addition to its rows in the overlay.
 const QUEUED_BYTES: usize = 256;
-/// How many queued changes are searched for a lock that a new unlock undoes.
-const INVERSE_SEARCH_MAX: usize = 64;
 
 #[derive(Debug)]
 struct Queued {
@@ -37,30 +37,8 @@ struct Queued {
     /// The inodes whose records the change modifies.
     inodes: Vec<Ino>,
     item: BatchItem,
-    /// The lock or unlock that undoes this change completely, if there is one.
-    inverse: Option<Box<Op>>,
-}
-
-impl Queued {
-    /// Whether `later` must stay behind this change. A lock that has ended does not matter for other owners.
-    fn orders(&self, later: &Op) -> bool {
-        match (&self.item.op, later) {
-            (
-                Op::Lock {
-                    ino,
-                    lock: Lock { owner, .. },
-                }
-                | Op::Unlock { ino, owner, .. },
-                Op::Unlock {
-                    ino: file,
-                    owner: unlocker,
-                    ..
-                },
-            ) => ino == file && owner == unlocker,
-            (Op::Lock { ino, .. } | Op::Unlock { ino, .. }, Op::Lock { ino: file, .. }) => ino == file,
-            _ => false,
-        }
-    }
+    /// For a lock or an unlock: all locks that its owner had on the file before, unless they are many.
+    earlier_locks: Option<Box<[Lock]>>,
 }
 
 /// The files whose written bytes a flush covers.
@@ -222,8 +200,9 @@ impl Pending {
     /// Whether changes of names or attributes are in the queue. Locks do not count: they need not survive a
     /// crash.
     pub(super) fn has_names(&self) -> bool {
-        let is_lock = |op: &Op| matches!(op, Op::Lock { .. } | Op::Unlock { .. });
-        self.queue.iter().any(|queued| !is_lock(&queued.item.op))
+        self.queue
+            .iter()
+            .any(|queued| queued.item.op.lock_change().is_none())
     }
 
     /// Whether all changes up to `number` are committed. Written bytes count only for `files`.
@@ -273,7 +252,7 @@ impl Pending {
     }
 
     /// Applies a change in memory, to be committed later. `inodes` are those that it touches. A refused
-    /// change has no effect.
+    /// change has no effect. The queue and the mount log get the result, never the request.
     pub(super) fn change(
         &mut self,
         proposal: &Proposal,
@@ -282,21 +261,24 @@ impl Pending {
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
         let named = self.dirty_files_named_by(&proposal.op)?;
-        let inverse = self.inverse_of(&proposal.op)?;
+        let earlier_locks = self.locks_of_owner(&proposal.op)?;
         let (reply, events) = match self.overlay.apply(number, proposal)? {
             Ok(done) => done,
             Err(error) => return Ok(Err(error)),
         };
         self.number = number;
+        let Some(result) = result_of(&proposal.op, &reply) else {
+            self.drop_committed_rows();
+            return Ok(Ok((reply, events)));
+        };
+        self.log
+            .change(number, proposal.time, inodes, &result, &proposal.payload, &reply);
         // This reads only rows that the change has just put into the overlay.
         let effect = usage::effect_of(&proposal.op, &reply, &self.overlay.reader())?;
         if let Some((project, added)) = effect {
             self.projects.entry(project).or_default().enqueue(added);
         }
-        if reply == Reply::Done && self.cancel_lock_change(&proposal.op) {
-            return Ok(Ok((reply, events)));
-        }
-        if let Some(op) = self.keep_bytes(proposal, &reply, now) {
+        if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now) {
             let inodes = changed_records(&op, &reply, inodes);
             self.touched.extend(inodes.iter().map(|ino| (*ino, number)));
             self.queue.push_back(Queued {
@@ -308,64 +290,16 @@ impl Pending {
                     time: proposal.time,
                     op,
                 },
-                inverse: inverse.filter(|_| reply == Reply::Done).map(Box::new),
+                earlier_locks,
             });
             for (ino, state) in named {
                 if self.edit(ino, |file| file.attach_to_name(number, state)) == Some(true) {
                     self.names.insert((number, ino));
                 }
             }
+            self.cancel_undone_locks(&proposal.op)?;
         }
         Ok(Ok((reply, events)))
-    }
-
-    /// The lock or unlock that would undo `op` completely.
-    fn inverse_of(&self, op: &Op) -> Result<Option<Op>, KvError> {
-        let (ino, owner, start, end) = match op {
-            Op::Lock { ino, lock } => (*ino, lock.owner, lock.start, lock.end),
-            Op::Unlock {
-                ino,
-                owner,
-                start,
-                end,
-            } => (*ino, *owner, *start, *end),
-            _ => return Ok(None),
-        };
-        let locks = self.overlay.reader().file_locks(ino)?;
-        let mut held = locks.of_owner(owner, start, end);
-        Ok(match (op, held.next(), held.next()) {
-            (Op::Lock { .. }, None, _) => Some(Op::Unlock {
-                ino,
-                owner,
-                start,
-                end,
-            }),
-            (Op::Unlock { .. }, Some(lock), None) if (lock.start, lock.end) == (start, end) => {
-                Some(Op::Lock { ino, lock })
-            }
-            _ => None,
-        })
-    }
-
-    /// If `op` undoes the newest queued lock or unlock that it must follow, removes that one from the queue. The
-    /// cluster need not know of either. Databases lock and unlock the same bytes for each transaction.
-    fn cancel_lock_change(&mut self, op: &Op) -> bool {
-        if !matches!(op, Op::Lock { .. } | Op::Unlock { .. }) {
-            return false;
-        }
-        let waiting = self.queue.iter().enumerate().skip(self.batched);
-        let mut newest = waiting.rev().take(INVERSE_SEARCH_MAX);
-        let Some((index, _)) = newest
-            .find(|(_, queued)| queued.orders(op))
-            .filter(|(_, queued)| queued.inverse.as_deref() == Some(op))
-        else {
-            return false;
-        };
-        self.queue.remove(index);
-        self.drop_committed_rows();
-        // No batch may follow. The next daemon must not repeat these changes without their lease.
-        self.log.queue_committed(self.committed);
-        true
     }
 
     /// The files that get a name through `op` and have uncommitted bytes, with their present attributes.
@@ -382,16 +316,16 @@ impl Pending {
 
     /// Keeps the bytes that a change writes or truncates with their file. Returns what remains of the change
     /// for the queue.
-    fn keep_bytes(&mut self, proposal: &Proposal, reply: &Reply, now: Duration) -> Option<Op> {
-        match (&proposal.op, reply) {
+    fn keep_bytes(&mut self, op: Op, payload: &Bytes, reply: &Reply, now: Duration) -> Option<Op> {
+        match (&op, reply) {
             (Op::Write { .. }, Reply::Written { offset, inode }) => {
-                let data = proposal.payload.clone();
+                let data = payload.clone();
                 self.edit_file(inode, now, |file, change| file.write(change, *offset, data));
                 None
             }
             (Op::SetAttr { ino, change }, Reply::Inode(inode)) => {
                 let Some(size) = change.size else {
-                    return Some(proposal.op.clone());
+                    return Some(op);
                 };
                 self.edit_file(inode, now, |file, change| file.truncate(change, size));
                 // The file's bytes are committed with its size, times and mode. So only what the caller has
@@ -408,17 +342,7 @@ impl Pending {
                     change: rest,
                 })
             }
-            // Another lock owner on this node holds the lock, so nothing has changed. With flock something
-            // has: a blocked flock first gives up the lock that its owner held.
-            (Op::Lock { ino, lock }, Reply::Blocked(_)) => {
-                (lock.owner.kind == LockKind::Flock).then_some(Op::Unlock {
-                    ino: *ino,
-                    owner: lock.owner,
-                    start: lock.start,
-                    end: lock.end,
-                })
-            }
-            (op, _) => Some(op.clone()),
+            _ => Some(op),
         }
     }
 
@@ -565,9 +489,8 @@ impl Pending {
         for (ino, file) in still_dirty {
             self.log.file_committed(ino, file.oldest_number());
         }
-        self.log.queue_committed(upto);
-        self.log.batch_done();
         self.drop_overlay_rows(self.newest_unqueued());
+        self.log.batch_done();
     }
 
     /// Updates `touched` after `queued` has left the queue.
@@ -581,8 +504,12 @@ impl Pending {
 
     /// Drops the overlay's rows of all changes up to this number. Rows of files with uncommitted bytes stay.
     fn drop_overlay_rows(&mut self, upto: u64) {
+        if upto > self.committed {
+            // The leases of these changes can end now, so the next daemon must not repeat them.
+            self.log.queue_committed(upto);
+            self.committed = upto;
+        }
         let dirty = &self.dirty;
-        self.committed = self.committed.max(upto);
         self.overlay
             .committed(self.committed, |ino| dirty.contains_key(&ino));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bramble_backend::lease::cache::{Closing, ForgetStep};
 use bramble_backend::lease::{
-    HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, ToLeader, is_range, leased_project,
+    HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader, is_range, leased_project,
 };
 use bramble_base::task;
 use raftstore::meta::{FileKind, Ino, SessionId};
@@ -17,7 +17,7 @@ use super::pending::Files;
 /// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
 /// pages into the cache.
 const FORGET_TRIES: u32 = 8;
-/// A busy lease stays for at most this time after its recall.
+/// A run of changes delays a recall for at most this time, and so do locks.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
 const HOLD_PAUSE: Duration = Duration::from_millis(2);
@@ -112,8 +112,9 @@ impl LeaseHolder for WriteBehindHolder {
 /// 1. Make the kernel drop the file's pages. It may write some of them back, so the lease can still be used.
 /// 2. Make the kernel forget names and attributes.
 /// 3. Let no new call use the lease, and wait for those that use it.
-/// 4. Commit the changes that were made under it.
-/// 5. Release it.
+/// 4. Give young locks time to end, once.
+/// 5. Commit the changes that were made under it.
+/// 6. Release it.
 async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
     shared.hold_while_busy(ino).await;
     let mut tries = 0;
@@ -134,6 +135,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
             RecallStep::PagesCached => {}
             RecallStep::InUse => changed.await,
             RecallStep::Cached => shared.forget_kernel_answers(ino, Duration::MAX).await,
+            RecallStep::Flush(_) if shared.begin_drain(ino) => shared.await_young_locks(ino).await,
             RecallStep::Flush(files) => {
                 if let Some(kernel_cache) = shared.kernel_cache().filter(|_| leased_project(ino).is_none()) {
                     kernel_cache.note_forced_commit(ino);
@@ -180,6 +182,35 @@ impl WriteBehindShared {
             }
             tokio::time::sleep(time).await;
         }
+    }
+
+    /// A lock that ends before the hand-over needs no commit. A committed one would last for several commits, and
+    /// would overlap with those of the next readers. So new lock owners wait, and young locks get time to end.
+    /// Returns false if there are no such locks, or if they have had their time.
+    fn begin_drain(&self, ino: Ino) -> bool {
+        self.has_young_lock(ino) && self.state().leases.drain(ino)
+    }
+
+    async fn await_young_locks(&self, ino: Ino) {
+        self.reopen(ino);
+        let drained = async {
+            while self.has_young_lock(ino) {
+                tokio::time::sleep(HOLD_PAUSE).await;
+            }
+        };
+        let _ = tokio::time::timeout(HOLD_TIME_MAX, drained).await;
+    }
+
+    fn has_young_lock(&self, ino: Ino) -> bool {
+        let (state, mode) = (self.state(), LeaseMode::Exclusive);
+        let newest_at = state.pending.newest_lock_at(ino);
+        // A reader that wants to write waits for this hand-over itself.
+        newest_at.is_some_and(|at| self.now() < at + HOLD_TIME_MAX)
+            && (state.leases.mode_of(ino) == Some(mode)
+                || !state
+                    .leases
+                    .requested()
+                    .any(|lease| *lease == Lease { ino, mode }))
     }
 
     /// Returns once the kernel has forgotten all names and attributes that rely on the lease of `ino`, or at

@@ -22,10 +22,8 @@ pub(super) fn note(losses: &Losses, reader: &Reader, op: &Op, error: MetaError) 
         return;
     }
     tracing::error!(op = op.to_string(), %error, "the cluster has refused a change that this node had acknowledged");
-    // fsync does not cover locks.
-    if !matches!(op, Op::Lock { .. } | Op::Unlock { .. }) {
-        losses.add(inodes, names, BackendError::Meta(error));
-    }
+    // A program that has lost a lock gets the error, too: another one may have changed the file.
+    losses.add(inodes, names, BackendError::Meta(error));
 }
 
 fn is_deleted(reader: &Reader, ino: Ino) -> Result<bool, KvError> {

@@ -4,7 +4,7 @@ use bramble_backend::lease::{Lease, LeaseMode, project_lease};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     AttrChange, Data, Dirent, FileKind, Ino, LockKind, NO_PROJECT, Op, ROOT_INO, Reader, SHARED_FLOCKS_LEVEL,
-    SNAPSHOTS_DIRECTORY, SessionId, VolumeOp,
+    SHARED_LOCKS_LEVEL, SNAPSHOTS_DIRECTORY, VolumeOp,
 };
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
@@ -12,7 +12,7 @@ use raftstore::meta::{
 const QUEUED_EXTENTS_MAX: usize = 4096;
 
 /// Far below the limit of a file's locks, which the queues of all nodes must not pass together.
-const SHARED_FLOCKS_MAX: usize = 128;
+const SHARED_LOCKS_MAX: usize = 128;
 
 /// How a change reaches the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,13 +34,8 @@ pub(super) struct RequiredLeases {
 }
 
 /// The leases that `op` needs, judging by `reader`. The result is reliable only while this node holds these
-/// leases. `is_contended` says whether another node waits for a lock on the file.
-pub(super) fn of(
-    op: &Op,
-    reader: &Reader,
-    session: SessionId,
-    is_contended: bool,
-) -> Result<RequiredLeases, KvError> {
+/// leases.
+pub(super) fn of(op: &Op, reader: &Reader) -> Result<RequiredLeases, KvError> {
     let mut leases = LeaseList::default();
     let route = match op {
         Op::Create {
@@ -105,19 +100,13 @@ pub(super) fn of(
             leases.add_exclusive(*ino);
             Route::Queue
         }
-        Op::Lock { ino, .. } | Op::Unlock { ino, .. } if !is_contended && is_shared_flock(op, reader)? => {
-            leases.add_shared(*ino);
-            Route::Queue
-        }
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
-            leases.add_exclusive(*ino);
-            // If other nodes hold locks on this file or wait for one, they must see the change at once.
-            let foreign = reader.file_locks(*ino)?.has_other_session(session);
-            if is_contended || foreign {
-                Route::Direct
+            if changes_only_shared_locks(op, reader)? {
+                leases.add_shared(*ino);
             } else {
-                Route::Queue
+                leases.add_exclusive(*ino);
             }
+            Route::Queue
         }
         Op::Write { ino, .. } | Op::Fallocate { ino, .. } | Op::Flush { ino, .. } => {
             leases.add_exclusive(*ino);
@@ -148,21 +137,21 @@ pub(super) fn of(
     })
 }
 
-/// Whether `op` takes a free shared flock, or releases one. Only an exclusive flock conflicts with these. Its request
-/// recalls all shared leases, and so makes all nodes commit theirs.
-fn is_shared_flock(op: &Op, reader: &Reader) -> Result<bool, KvError> {
-    let is_shared = match op {
-        Op::Lock { ino, lock } if lock.owner.kind == LockKind::Flock && !lock.exclusive => {
-            let locks = reader.file_locks(*ino)?;
-            locks.count() < SHARED_FLOCKS_MAX && !locks.has_owner(lock.owner) && locks.blocker(lock).is_none()
-        }
-        Op::Unlock { ino, owner, .. } if owner.kind == LockKind::Flock => reader
-            .file_locks(*ino)?
-            .of_owner(*owner, 0, u64::MAX)
-            .all(|held| !held.exclusive),
-        _ => false,
+/// Only an exclusive lock conflicts with shared ones. Its request recalls all shared leases, and so makes all nodes
+/// commit theirs.
+fn changes_only_shared_locks(op: &Op, reader: &Reader) -> Result<bool, KvError> {
+    let Some((ino, owner, start, end)) = op.lock_change() else {
+        return Ok(false);
     };
-    Ok(is_shared && reader.feature_level()? >= SHARED_FLOCKS_LEVEL)
+    let level_min = match owner.kind {
+        LockKind::Flock => SHARED_FLOCKS_LEVEL,
+        LockKind::Posix | LockKind::Execution => SHARED_LOCKS_LEVEL,
+    };
+    let locks = reader.file_locks(ino)?;
+    Ok(!matches!(op, Op::Lock { lock, .. } if lock.exclusive)
+        && locks.count() < SHARED_LOCKS_MAX
+        && locks.of_owner(owner, start, end).all(|held| !held.exclusive)
+        && reader.feature_level()? >= level_min)
 }
 
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! The leases and pending changes of one node. One lock protects them, so each function here decides in one
 //! step.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,12 @@ use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses
 use bytes::Bytes;
 use raftstore::clock::Timestamp;
 use raftstore::kv::KvError;
-use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, RenameMode, Reply, SessionId};
+use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId};
 
 use super::WriteBehindOptions;
 use super::file_runs::RecentRuns;
 use super::flush_requests::FlushRequests;
+use super::lock_waits::LockWaits;
 use super::memory_budget::MemoryBudget;
 use super::pending::Pending;
 use super::preallocation;
@@ -27,9 +28,6 @@ use super::queue_limit::QueueLimit;
 use super::refusals;
 use super::required_leases::{self, Route};
 
-/// Inodes that are remembered because other nodes wait for their locks. If this node forgets one, the other
-/// node gets the lock a little later, when it asks again.
-const CONTENDED_LOCKS_MAX: usize = 1024;
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
 /// Pause after a search that left too many leases. A search through fewer leases is cheap enough without it.
@@ -102,11 +100,13 @@ pub(super) struct WriteBehindState {
     pub(super) leases: LeaseCache,
     pub(super) pending: Pending,
     reader: Reader,
+    /// Reads the committed state alone.
+    base: Reader,
     /// Inodes that a direct change is about to touch. Until it has ended, no other change may touch them.
     gated: BTreeSet<Ino>,
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
-    contended_locks: HashSet<Ino>,
+    pub(super) lock_waits: LockWaits,
     /// Files that programs sync, the most recent one last.
     pub(super) synced: VecDeque<Ino>,
     /// The mean duration of the last batches.
@@ -144,10 +144,11 @@ impl WriteBehindState {
             losses: Arc::new(Losses::new(Arc::clone(&log))),
             log,
             reader: pending.reader(),
+            base: base.clone(),
             pending,
             gated: BTreeSet::new(),
             reserved_inodes: 0..0,
-            contended_locks: HashSet::new(),
+            lock_waits: LockWaits::default(),
             synced: VecDeque::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,
@@ -374,14 +375,6 @@ impl WriteBehindState {
         self.reserved_inodes.is_empty()
     }
 
-    /// Remembers that another node waits for a lock on this inode.
-    pub(super) fn add_contended_lock(&mut self, ino: Ino) {
-        if self.contended_locks.len() >= CONTENDED_LOCKS_MAX {
-            self.contended_locks.clear();
-        }
-        self.contended_locks.insert(ino);
-    }
-
     /// Whether [`WriteBehindState::check_read`] would allow the read. Requests nothing.
     pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> bool {
         let is_fresh = self.failure().is_ok()
@@ -446,12 +439,7 @@ impl WriteBehindState {
                 other => other,
             });
         }
-        let required = required_leases::of(
-            requested.op,
-            &self.reader,
-            session,
-            self.is_lock_contended(requested.op),
-        )?;
+        let required = required_leases::of(requested.op, &self.reader)?;
         if required.route == Route::Unleased {
             return Ok(Attempt::Unleased);
         }
@@ -478,13 +466,15 @@ impl WriteBehindState {
             Some(_) => {}
         }
         inodes.extend(required.project.map(|lease| lease.ino));
-        if inodes.iter().any(|ino| self.gated.contains(ino)) {
+        if inodes.iter().any(|ino| self.gated.contains(ino))
+            || self.must_await_drain(requested.op, requested.pinned)?
+        {
             return Ok(Attempt::Wait);
         }
         if let Some(attempt) = self.check_new_names(requested.op)? {
             return Ok(attempt);
         }
-        if required.route == Route::Direct {
+        if required.route == Route::Direct || self.is_urgent_lock_change(requested.op, requested.now)? {
             return Ok(self.gate(session, inodes));
         }
         if !self.has_room(requested) {
@@ -515,11 +505,36 @@ impl WriteBehindState {
         }
     }
 
-    fn is_lock_contended(&self, op: &Op) -> bool {
-        match op {
-            Op::Lock { ino, .. } | Op::Unlock { ino, .. } => self.contended_locks.contains(ino),
-            _ => false,
+    /// Whether another node must learn at once of this lock or unlock.
+    fn is_urgent_lock_change(&self, op: &Op, now: Duration) -> Result<bool, KvError> {
+        let Some((ino, owner, start, end)) = op.lock_change() else {
+            return Ok(false);
+        };
+        if let Op::Lock { lock, .. } = op
+            && let Some(blocker) = self.reader.file_locks(ino)?.blocker(lock)
+            && blocker.owner.session != owner.session
+            && !self.lock_waits.is_announced(ino, now)
+        {
+            return Ok(true);
         }
+        // Other nodes can wait only for committed locks.
+        Ok(self.lock_waits.is_wanted_elsewhere(ino)
+            && self
+                .base
+                .file_locks(ino)?
+                .of_owner(owner, start, end)
+                .next()
+                .is_some())
+    }
+
+    /// Whether `op` would give a file one more lock owner, while its lease waits for the present ones.
+    fn must_await_drain(&self, op: &Op, pinned: &[Ino]) -> Result<bool, KvError> {
+        Ok(match op {
+            Op::Lock { ino, lock } if self.leases.is_draining(*ino) && !pinned.contains(ino) => {
+                !self.reader.file_locks(*ino)?.has_owner(lock.owner)
+            }
+            _ => false,
+        })
     }
 
     /// Whether the kernel may write back pages of a mapping under a recalled shared lease.
@@ -542,13 +557,6 @@ impl WriteBehindState {
     pub(super) fn ungate(&mut self, inodes: &[Ino]) {
         for ino in inodes {
             self.gated.remove(ino);
-        }
-    }
-
-    /// The cluster has answered an unlock, so the nodes that waited for the lock know of it.
-    pub(super) fn remove_contended_lock(&mut self, op: &Op) {
-        if let Op::Unlock { ino, .. } = op {
-            self.contended_locks.remove(ino);
         }
     }
 
@@ -629,7 +637,6 @@ impl WriteBehindState {
             Ok(done) => done,
             Err(error) => return Ok(Attempt::Refused(error)),
         };
-        self.record(&proposal, inodes, &reply);
         self.note_renamed(&proposal.op, requested.now);
         if let Op::SetAttr { ino, change } = &proposal.op
             && change.size == Some(0)
@@ -645,18 +652,6 @@ impl WriteBehindState {
         self.leases
             .note_change(inodes.iter().copied(), self.pending.number(), requested.now);
         Ok(Attempt::Done(reply, events))
-    }
-
-    /// Records the last change in the mount's log.
-    fn record(&self, proposal: &Proposal, inodes: &[Ino], reply: &Reply) {
-        self.log.change(
-            self.pending.number(),
-            proposal.time,
-            inodes,
-            &proposal.op,
-            &proposal.payload,
-            reply,
-        );
     }
 
     /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes again.
@@ -689,9 +684,12 @@ impl WriteBehindState {
                 op: change.op.clone(),
                 payload: payload.map_err(BackendError::stopped)?,
             };
-            match self.pending.change(&proposal, &change.inodes, now)? {
-                Ok((reply, _)) => self.record(&proposal, &change.inodes, &reply),
-                Err(error) => refusals::note(&self.losses, &self.reader, &change.op, error),
+            let refusal = match self.pending.change(&proposal, &change.inodes, now)? {
+                Ok((Reply::Blocked(_), _)) => Some(Refusal::Busy.into()),
+                answer => answer.err(),
+            };
+            if let Some(error) = refusal {
+                refusals::note(&self.losses, &self.reader, &change.op, error);
             }
             self.leases
                 .note_change(change.inodes.iter().copied(), self.pending.number(), now);

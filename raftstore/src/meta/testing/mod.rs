@@ -38,6 +38,11 @@ struct Progress {
 impl LocalMeta {
     /// Creates a cluster with a root directory, a node and its session.
     pub fn new() -> Result<Self, KvError> {
+        Self::at_level(FEATURE_LEVEL)
+    }
+
+    /// As [`LocalMeta::new`], with the feature level of an older release.
+    pub fn at_level(level: u32) -> Result<Self, KvError> {
         let progress = Progress {
             log_index: 0,
             session: SessionId::SYSTEM,
@@ -58,7 +63,6 @@ impl LocalMeta {
             replicas: 1,
         };
         expect_done(&local.system(Op::InitCluster(info))?.1)?;
-        let level = FEATURE_LEVEL;
         expect_done(&local.system(Op::SetFeatureLevel { level })?.1)?;
         let add = Op::AddNode {
             name: "local".into(),

@@ -95,6 +95,8 @@ impl HeldLease {
 struct Recall {
     /// The mode that this node keeps, if any. It is below the mode of the lease.
     keep: Option<LeaseMode>,
+    /// Only programs that have locks on the file may take further ones.
+    draining: bool,
     /// New calls must not use the lease.
     closing: bool,
 }
@@ -571,10 +573,30 @@ impl LeaseCache {
             }
             None => {
                 let closing = is_range(ino);
-                held.recall = Some(Recall { keep, closing });
+                held.recall = Some(Recall {
+                    keep,
+                    draining: false,
+                    closing,
+                });
                 true
             }
         }
+    }
+
+    /// Until a recalled lease is released, only programs that have locks on its file may take further ones.
+    /// Returns false if that was so before.
+    pub fn drain(&mut self, ino: Ino) -> bool {
+        let recall = self.held.get_mut(&ino).and_then(|held| held.recall.as_mut());
+        recall.is_some_and(|recall| !std::mem::replace(&mut recall.draining, true))
+    }
+
+    pub fn mode_of(&self, ino: Ino) -> Option<LeaseMode> {
+        Some(self.held.get(&ino)?.mode)
+    }
+
+    pub fn is_draining(&self, ino: Ino) -> bool {
+        let recall = self.held.get(&ino).and_then(|held| held.recall);
+        recall.is_some_and(|recall| recall.draining)
     }
 
     /// Lets no new call use a recalled lease, and returns whether it can be released. If this node keeps a

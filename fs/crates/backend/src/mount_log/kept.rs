@@ -7,7 +7,7 @@ use raftstore::meta::{AttrChange, Ino, MetaError, Op, Reply, SessionId, SetTime,
 use super::losses::KeptLosses;
 use super::record::{
     ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner,
-    Record,
+    Record, result_of,
 };
 
 /// Answers that a request got before the daemon ended, with the operations that they answer.
@@ -81,6 +81,9 @@ impl KeptMount {
                 }
                 self.changes.insert(change.number, change);
             }
+            Record::Cancelled(changes) => changes
+                .iter()
+                .for_each(|number| drop(self.changes.remove(number))),
             Record::QueueCommitted(upto) => self.queue_committed = self.queue_committed.max(upto),
             Record::FileCommitted(ino, below) => self.set_file_committed(ino, below),
             Record::Batch(batch) => {
@@ -234,13 +237,36 @@ impl KeptMount {
                 ..LoggedChange::clone(change)
             })
         });
-        again.collect()
+        let mut again: Vec<_> = again.collect();
+        self.keep_committed_modes(&mut again);
+        again
+    }
+
+    /// A repeated write must not clear setuid after a later chmod that has committed. Nor may that chmod run again,
+    /// because an ACL may have changed the mode since.
+    fn keep_committed_modes(&self, again: &mut [LoggedChange]) {
+        let mut with_mode = BTreeSet::new();
+        for logged in again.iter_mut().rev() {
+            match &mut logged.op {
+                Op::Write {
+                    ino, kill_suid_sgid, ..
+                } => *kill_suid_sgid &= !with_mode.contains(ino),
+                Op::SetAttr { ino, change } if logged.number <= self.queue_committed => {
+                    if change.mode.take().is_some() {
+                        with_mode.insert(*ino);
+                    }
+                    change.kill_suid_sgid &= !with_mode.contains(ino);
+                }
+                _ => {}
+            }
+        }
     }
 
     /// The part of `change` that must be made again. `written` has the files whose earlier writes are repeated.
     fn repeated_op(&self, change: &LoggedChange, written: &mut BTreeSet<Ino>) -> Option<Op> {
         let uncommitted = self.uncommitted(change);
-        let mut again = change.op.clone();
+        // Version 0.3 has also recorded requests that were refused.
+        let mut again = result_of(&change.op, &change.reply)?;
         match &mut again {
             Op::Write { ino, at, .. } if uncommitted.bytes => {
                 written.insert(*ino);
@@ -294,8 +320,7 @@ impl KeptMount {
             if uncommitted.bytes {
                 files.extend(&change.inodes);
             }
-            let is_lock = matches!(change.op, Op::Lock { .. } | Op::Unlock { .. });
-            if uncommitted.queued && !is_lock {
+            if uncommitted.queued && change.op.lock_change().is_none() {
                 others.extend(&change.inodes);
             }
         }

@@ -36,7 +36,9 @@ pub use self::losses::{KeptLoss, KeptLosses, LossRecord, LossSubject};
 pub use self::memory_file::Announced;
 use self::memory_file::MemoryFile;
 pub use self::origin::{for_batch, for_request, number_of, present_request, repeated_request};
-pub use self::record::{Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner};
+pub use self::record::{
+    Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner, result_of,
+};
 use self::record::{LoggedPayload, Record};
 
 /// A log that has grown by this much is replaced, if it has also doubled.
@@ -295,6 +297,11 @@ impl MountLog {
         });
     }
 
+    /// These changes of locks have undone each other, and will never commit.
+    pub fn cancelled(&self, changes: Vec<u64>) {
+        self.append(Record::Cancelled(changes));
+    }
+
     /// All queued changes up to this number are committed.
     pub fn queue_committed(&self, upto: u64) {
         self.append(Record::QueueCommitted(upto));
@@ -399,7 +406,9 @@ impl MountLog {
         // So that `answered` follows, which removes the answers from the log.
         origin::changing_request();
         let index = answers.iter().position(|(made, _)| is_same(made, op))?;
-        Some(answers.remove(index).1)
+        // A lock can safely be requested twice. Its first answer may be outdated: the blocker may have left, or the
+        // last daemon may have taken the lock back.
+        op.lock_change().is_none().then(|| answers.remove(index).1)
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) enum LoggedPayload {
     },
 }
 
-/// A change that was acknowledged before it was committed.
+/// A change that was acknowledged before it was committed. `op` is its result, so it cannot be refused when it is repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     /// The daemon numbers its changes from 1 on.
@@ -50,6 +50,24 @@ pub struct LoggedChange {
     pub op: Op,
     pub reply: Reply,
     pub(super) payload: LoggedPayload,
+}
+
+/// The change that `op` has made, if it got this reply. `None` if it has changed nothing.
+#[must_use]
+pub fn result_of(op: &Op, reply: &Reply) -> Option<Op> {
+    match (op, reply) {
+        // A blocked flock gives up the lock that its owner held.
+        (Op::Lock { ino, lock }, Reply::Blocked(_)) => {
+            (lock.owner.kind == LockKind::Flock).then_some(Op::Unlock {
+                ino: *ino,
+                owner: lock.owner,
+                start: lock.start,
+                end: lock.end,
+            })
+        }
+        (Op::Create { .. }, Reply::Existing(_)) => None,
+        _ => Some(op.clone()),
+    }
 }
 
 /// A batch that is about to be proposed.
@@ -102,8 +120,10 @@ pub(super) enum Record {
     Decided(u64, Option<Reply>),
     /// A request has got this answer to one of its operations, and has not been answered itself.
     Answer(u64, Box<(Op, Reply)>),
-    /// Follows [`DISGUISE`] in its frame.
+    /// Follows [`DISGUISE`] in its frame, as all later variants do.
     Loss(LossRecord),
+    /// These changes of locks have undone each other, and will never commit.
+    Cancelled(Vec<u64>),
 }
 
 /// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has. An older daemon
@@ -116,7 +136,7 @@ const DISGUISE: Record = Record::Decided(ANSWERED, None);
 /// The bytes of a record in the log: length, checksum, contents.
 pub(super) fn frame(record: &Record) -> Result<Vec<u8>, postcard::Error> {
     let mut bytes = vec![0; HEAD_BYTES];
-    if matches!(record, Record::Loss(_)) {
+    if matches!(record, Record::Loss(_) | Record::Cancelled(_)) {
         bytes = postcard::to_extend(&DISGUISE, bytes)?;
     }
     bytes = postcard::to_extend(record, bytes)?;

@@ -379,24 +379,24 @@ async fn a_repeated_request_gets_its_first_answers() {
 #[test]
 fn attributes_follow_the_writes_that_are_repeated() {
     let (log, file) = MountLog::create().unwrap();
-    let set = |size, mode| Op::SetAttr {
+    let set = |size, mtime_s: Option<i64>| Op::SetAttr {
         ino: 5,
         change: AttrChange {
             size,
-            mode,
+            mtime: mtime_s.map(|sec| raftstore::meta::SetTime::At(Timestamp { sec, nsec: 0 })),
             ..AttrChange::default()
         },
     };
     let reply = Reply::Inode(inode(5));
-    change(&log, 1, &set(None, Some(0o600)), b"", &reply);
-    change(&log, 2, &set(Some(3), Some(0o640)), b"", &reply);
-    change(&log, 3, &set(None, Some(0o644)), b"", &reply);
+    change(&log, 1, &set(None, Some(1)), b"", &reply);
+    change(&log, 2, &set(Some(3), Some(2)), b"", &reply);
+    change(&log, 3, &set(None, Some(3)), b"", &reply);
     log.queue_committed(3);
     let ops = |earlier: &EarlierLog| -> Vec<Op> {
         let changes = earlier.mount.uncommitted_changes().into_iter();
         changes.map(|change| change.op).collect()
     };
-    assert_eq!(ops(&reopen(&file)), [set(Some(3), None), set(None, Some(0o644))]);
+    assert_eq!(ops(&reopen(&file)), [set(Some(3), None), set(None, Some(3))]);
     log.file_committed(5, 3);
     assert!(ops(&reopen(&file)).is_empty());
 }

@@ -9,7 +9,7 @@ use super::super::lock_table::LockTable;
 use super::super::{LockRange, LockRequest};
 use super::*;
 
-fn request(ino: Ino, token: u64, kind: LockKind, start: u64, end: u64) -> LockRequest {
+pub(super) fn request(ino: Ino, token: u64, kind: LockKind, start: u64, end: u64) -> LockRequest {
     LockRequest {
         ino,
         handle: token,
@@ -21,7 +21,7 @@ fn request(ino: Ino, token: u64, kind: LockKind, start: u64, end: u64) -> LockRe
     }
 }
 
-fn posix(ino: Ino, token: u64) -> LockRequest {
+pub(super) fn posix(ino: Ino, token: u64) -> LockRequest {
     request(ino, token, LockKind::Posix, 0, u64::MAX)
 }
 
@@ -36,8 +36,8 @@ pub(super) async fn waiting(
 ) -> tokio::task::JoinHandle<Result<(), FsError>> {
     let vfs = vfs.clone();
     let task = tokio::spawn(async move { vfs.lock(request, true).await });
-    // The holder of a busy lease answers the recall only after a timer has expired.
-    for pause_ms in [0, 5] {
+    // The holder of a young lock answers the recall only after a timer has expired.
+    for pause_ms in [0, 70, 5] {
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         for _ in 0..50 {
             tokio::task::yield_now().await;
@@ -98,6 +98,44 @@ async fn a_waiter_gets_the_lock_when_the_other_node_gives_it_up() {
         refused(one.lock(lock(ino, 1), false).await, libc::EAGAIN);
         other.unlock(&lock(ino, 2)).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_holder_never_waits_for_its_own_waiter() {
+    let (_cluster, one, _) = two_nodes();
+    let ino = file(&one, "f").await;
+    for lock in [posix, flock] {
+        let shared = |token| LockRequest {
+            exclusive: false,
+            ..lock(ino, token)
+        };
+        one.lock(shared(1), false).await.unwrap();
+        let waiter = waiting(&one, lock(ino, 2)).await;
+        // The holder repeats its lock, converts it twice, and takes a second shared one.
+        for call in [shared(1), lock(ino, 1), shared(1), shared(3)] {
+            let granted = tokio::time::timeout(Duration::from_secs(5), one.lock(call, true));
+            granted.await.expect("only a held lock may block").unwrap();
+        }
+        for token in [1, 3] {
+            one.unlock(&lock(ino, token)).await.unwrap();
+        }
+        soon(waiter).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_refused_flock_gives_up_the_lock_of_its_owner() {
+    let (_cluster, one, other) = two_nodes();
+    let ino = file(&one, "f").await;
+    for (vfs, token) in [(&one, 1), (&other, 2)] {
+        let shared = LockRequest {
+            exclusive: false,
+            ..flock(ino, token)
+        };
+        vfs.lock(shared, false).await.unwrap();
+    }
+    refused(one.lock(flock(ino, 1), false).await, libc::EAGAIN);
+    other.lock(flock(ino, 2), false).await.unwrap();
 }
 
 #[tokio::test]

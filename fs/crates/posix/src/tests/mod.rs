@@ -9,6 +9,7 @@ mod free_space;
 mod full_devices;
 mod leases;
 mod load;
+mod lock_leases;
 mod locks;
 mod mapped;
 mod model;

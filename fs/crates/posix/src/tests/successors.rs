@@ -8,13 +8,13 @@ use bramble_backend::{Backend, BackendError, Propose as _, QuorumTimeout};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, Fallocate, Observer, Op, RenameMode};
+use raftstore::meta::{AttrChange, Fallocate, LockKind, Observer, Op, RenameMode, XattrMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
 use super::leases::{LocalLeader, leased_vfs};
-use super::locks::flock;
+use super::locks::{flock, request};
 use super::*;
 use crate::LockRequest;
 use crate::testing::LocalBackend;
@@ -294,6 +294,91 @@ fn open_files_and_locks_outlive_daemons() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
+}
+
+#[test]
+fn a_request_that_gave_up_gets_no_lock_from_the_next_daemon() {
+    let cluster = cluster();
+    let mut node = Node::new(&cluster, &LocalLeader::new(cluster.store()));
+    let ino = node.run(async |vfs| {
+        let ino = file(vfs, "file").await;
+        vfs.lock(flock(ino, 1), false).await.unwrap();
+        refused(vfs.lock_until(flock(ino, 2), async {}).await, libc::EINTR);
+        vfs.unlock(&flock(ino, 1)).await.unwrap();
+        vfs.lock(flock(ino, 1), false).await.unwrap();
+        let byte = |token| request(ino, token, LockKind::Posix, 0, 0);
+        vfs.lock(byte(1), false).await.unwrap();
+        refused(vfs.lock_until(byte(2), async {}).await, libc::EINTR);
+        vfs.unlock(&byte(1)).await.unwrap();
+        ino
+    });
+    for _ in 0..2 {
+        node.crash();
+        let held = node.run(async |vfs| vfs.backend.reader().locks(ino).unwrap());
+        assert_eq!(held, [flock(ino, 1).lock(node.inner.session())]);
+    }
+}
+
+#[test]
+fn the_next_daemon_repeats_no_unlock_that_needed_no_commit() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    let (ino, other) = node.run(async |vfs| {
+        (
+            file(vfs, "file").await,
+            leased_vfs(&cluster, &leader, small_limits()),
+        )
+    });
+    let byte = |token, at| request(ino, token, LockKind::Posix, at, at);
+    node.run(async |vfs| {
+        cluster.set_quorum(false);
+        vfs.make(ROOT_INO, b"new", new(FileKind::Regular, 0o644))
+            .await
+            .unwrap();
+        let commit = tokio::time::timeout(Duration::from_millis(50), vfs.sync(ROOT_INO, None));
+        assert!(commit.await.is_err(), "the commit must stay in flight");
+        vfs.lock(byte(1, 0), false).await.unwrap();
+        vfs.unlock(&byte(1, 0)).await.unwrap();
+        cluster.set_quorum(true);
+        other.lock(byte(2, 100), false).await.unwrap();
+        vfs.lock(byte(1, 0), false).await.unwrap();
+    });
+    node.crash();
+    let held = node.run(async |vfs| vfs.backend.reader().locks(ino).unwrap());
+    assert!(held.contains(&byte(1, 0).lock(node.inner.session())), "{held:?}");
+}
+
+#[test]
+fn a_repeated_write_undoes_no_later_change_of_the_mode() {
+    /// The owner may read and write, and the group may read.
+    const ACL: &[u8] =
+        b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x04\0\x04\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
+    let cluster = cluster();
+    let mut node = Node::new(&cluster, &LocalLeader::new(cluster.store()));
+    let ino = node.run(async |vfs| {
+        let (ino, synced) = (file(vfs, "file").await, file(vfs, "synced").await);
+        cluster.set_chunks_flow(false);
+        let by_user = WriteRequest {
+            kill_suid_sgid: true,
+            ..at(ino, 0, &[7; 5000])
+        };
+        vfs.write(by_user).await.unwrap();
+        let chmod = AttrChange {
+            mode: Some(0o4777),
+            ..AttrChange::default()
+        };
+        vfs.setattr(ino, chmod).await.unwrap();
+        let set_acl = vfs.set_xattr(ino, b"system.posix_acl_access", ACL.into(), XattrMode::Set, false);
+        set_acl.await.unwrap();
+        vfs.sync(synced, None).await.unwrap();
+        assert_eq!(stat(vfs, ino).await.mode, 0o4640);
+        ino
+    });
+    for _ in 0..2 {
+        node.crash();
+        assert_eq!(node.run(async |vfs| stat(vfs, ino).await.mode), 0o4640);
+    }
 }
 
 async fn write_through(vfs: &Vfs, ino: Ino, handle: u64) -> Result<Written, FsError> {
