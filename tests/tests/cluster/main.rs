@@ -89,4 +89,5 @@ mod watchers;
 mod watchers_traefik;
 mod web;
 mod whole_trees;
+mod whole_writes;
 mod wordpress;

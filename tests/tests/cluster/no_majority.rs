@@ -1,7 +1,10 @@
-//! Without a majority, all commands give the same reason as `status`.
+//! Without a majority, all commands give the same reason as `status`, and the administrator can still look around.
 
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
+use bramble_tests::run::try_sh;
 use bramble_tests::{Cluster, Options, assert_in_time, wait_for};
 
 const REASON: &str = "Only 1 of 3 nodes answers, and 2 are needed.";
@@ -54,4 +57,57 @@ fn each_command_names_the_missing_majority() {
             assert_eq!(text.contains("can still take effect"), *command != "volume ls");
         }
     }
+}
+
+/// Changes a mapped page twice a second, as SQLite does in WAL mode.
+const MAPPER: &str = "import mmap, time
+file = open('mapped', 'w+b'); file.truncate(4096); pages = mmap.mmap(file.fileno(), 0)
+while True: pages[0] = 1; pages[1] = 2; time.sleep(0.5)";
+
+#[test]
+fn tools_answer_and_a_killed_program_with_a_mapping_ends() {
+    let options = Options {
+        namespaces: true,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("no_majority_tools", options);
+    let node = cluster.node(0);
+    let mut mapper = Command::new("python3");
+    let mut mapper = mapper
+        .args(["-c", MAPPER])
+        .current_dir(&node.mount)
+        .spawn()
+        .unwrap();
+    cluster.janitor().add_pid(mapper.id());
+    wait_for("the mapping", Duration::from_secs(30), || {
+        let maps = std::fs::read_to_string(format!("/proc/{}/maps", mapper.id())).unwrap();
+        maps.contains("/mapped").then_some(())
+    });
+    std::thread::sleep(Duration::from_secs(1));
+    cluster.network().cut_all();
+    // Leases stay valid for 4 s.
+    std::thread::sleep(Duration::from_secs(6));
+    mapper.kill().unwrap();
+    let run = |tool: &str| {
+        let script = format!("timeout -s KILL 8 {tool} {}", node.mount.display());
+        try_sh(Path::new("/"), &script).status.success()
+    };
+    let tools = ["df", "mountpoint", "ls -ld", "sync -f", "ls"];
+    let answers = std::thread::scope(|scope| {
+        let threads = tools.map(|tool| scope.spawn(move || run(tool)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let has_ended = mapper.try_wait().unwrap().is_some();
+    cluster.network().heal_all();
+    mapper.wait().unwrap();
+    assert!(!answers[4], "a listing must wait for the majority");
+    // An outage of all links loses nothing.
+    assert_eq!(
+        std::fs::read(cluster.node(1).path("mapped")).unwrap()[..3],
+        [1, 2, 0]
+    );
+    assert_in_time!(
+        has_ended && answers[..4] == [true; 4],
+        "the program has ended: {has_ended}; {tools:?} have answered: {answers:?}"
+    );
 }

@@ -101,6 +101,16 @@ pub enum SyncWhat {
     Everything,
 }
 
+/// Why the kernel sends bytes of its page cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageWrite {
+    /// A program calls `write`.
+    Call,
+    /// A mapping has changed them. No signal ends this request, and a killed program cannot exit before it. So a node
+    /// with the file's exclusive lease takes the pages also without a majority. They commit or are lost with its session.
+    Mapping,
+}
+
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
     /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
@@ -122,6 +132,11 @@ pub trait Backend: Propose {
 
     /// Whether [`Backend::refresh`] would return at once. Costs less than calling it.
     fn is_fresh(&self, _read_set: ReadSet<'_>) -> bool {
+        false
+    }
+
+    /// Whether only this node can change the file for as long as its session lasts. The session may have ended.
+    fn has_exclusive_lease(&self, _ino: Ino) -> bool {
         false
     }
 
@@ -153,11 +168,11 @@ pub trait Backend: Propose {
         payload: Bytes,
     ) -> Result<Reply, BackendError>;
 
-    /// Submits pages of a mapping that the kernel writes back, under `session` if one is given. The kernel
-    /// must write them back before this node can release its lease of the file. So this call does not wait
-    /// for a lease that other nodes wait for.
+    /// Submits bytes of cached pages, under `session` if one is given. The kernel must write them back before this
+    /// node can release its lease of the file. So this call does not wait for a lease that other nodes wait for.
     async fn write_back(
         &self,
+        _pages: PageWrite,
         session: Option<SessionId>,
         op: Op,
         payload: Bytes,

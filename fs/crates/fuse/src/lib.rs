@@ -20,6 +20,7 @@ mod request_times;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod write_queue;
 
 pub use mount::{MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount};
 pub use replay::calls as replay_process;

@@ -18,17 +18,8 @@ use tokio::time::Instant;
 use super::calling_thread::CallingThread;
 use super::reply::Refuse;
 
-/// Data of requests in progress, bytes. Reads and writes may each use this much.
-const DATA_BYTES_MAX: usize = 4 << 20;
-
-/// Data of writes that wait for memory, bytes.
-const WAITING_BYTES_MAX: usize = 8 << 20;
-
-/// How much of a write is accepted when too many writes wait. Threads that read requests must never wait:
-/// without a quorum, no memory becomes free, and nobody could read the interrupts of programs that are
-/// killed. The program writes the rest with its next call. This is more than databases write at a time: some
-/// of them take a short write for a full disk.
-const PART_BYTES: usize = 64 << 10;
+/// Data of reads in progress, bytes.
+const READ_BYTES_MAX: u32 = 4 << 20;
 
 /// When a signal ends a request.
 #[derive(Debug, Clone)]
@@ -63,8 +54,6 @@ pub(super) struct Tasks {
     running: Arc<Mutex<RunningRequests>>,
     has_deferred: AtomicBool,
     read_bytes: Arc<Semaphore>,
-    write_bytes: Arc<Semaphore>,
-    waiting_bytes: Arc<Semaphore>,
 }
 
 impl Tasks {
@@ -74,9 +63,7 @@ impl Tasks {
             log,
             running: Arc::default(),
             has_deferred: AtomicBool::new(false),
-            read_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
-            write_bytes: Arc::new(Semaphore::new(DATA_BYTES_MAX)),
-            waiting_bytes: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+            read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX as usize)),
         }
     }
 
@@ -146,77 +133,8 @@ impl Tasks {
         }
     }
 
-    /// Reserves memory for the data of a write. This runs on a thread that reads requests, before the data is
-    /// copied. So it does not wait: if no memory is free, the write's own task waits for it.
-    pub(super) fn write_room(&self, len: usize, kind: WriteKind) -> WriteRoom {
-        if let Ok(permit) = self.write_bytes.clone().try_acquire_many_owned(permits(len)) {
-            return WriteRoom {
-                len,
-                permit: RoomPermit::Reserved(permit),
-            };
-        }
-        let waiting = self
-            .waiting_bytes
-            .clone()
-            .try_acquire_many_owned(permits(len))
-            .ok();
-        let len = match kind {
-            WriteKind::Call if waiting.is_none() => len.min(PART_BYTES),
-            _ => len,
-        };
-        WriteRoom {
-            len,
-            permit: RoomPermit::Pending {
-                waiting,
-                memory: self.write_bytes.clone(),
-            },
-        }
-    }
-
     pub(super) fn read_room(&self) -> ReadRoom {
         ReadRoom(self.read_bytes.clone())
-    }
-}
-
-/// Whether a write may be accepted in part.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WriteKind {
-    /// A program's call. The program writes the rest with its next call.
-    Call,
-    /// Pages that the kernel writes back. It sends few at a time, and does not repeat them.
-    Pages,
-}
-
-/// Memory for the data of a write.
-pub(super) struct WriteRoom {
-    /// Bytes of the write that are accepted.
-    pub(super) len: usize,
-    permit: RoomPermit,
-}
-
-enum RoomPermit {
-    /// The memory is reserved.
-    Reserved(OwnedSemaphorePermit),
-    /// The write must wait for memory.
-    Pending {
-        /// Its share of [`WAITING_BYTES_MAX`], while it waits.
-        waiting: Option<OwnedSemaphorePermit>,
-        /// The memory that it waits for.
-        memory: Arc<Semaphore>,
-    },
-}
-
-impl WriteRoom {
-    /// Waits for the memory. Dropping the permit frees it.
-    pub(super) async fn take(self) -> Option<OwnedSemaphorePermit> {
-        match self.permit {
-            RoomPermit::Reserved(permit) => Some(permit),
-            RoomPermit::Pending { waiting, memory } => {
-                let permit = memory.acquire_many_owned(permits(self.len)).await.ok();
-                drop(waiting);
-                permit
-            }
-        }
     }
 }
 
@@ -226,13 +144,8 @@ pub(super) struct ReadRoom(Arc<Semaphore>);
 impl ReadRoom {
     /// Waits for this much memory. Dropping the permit frees it.
     pub(super) async fn take(self, bytes: u32) -> Option<OwnedSemaphorePermit> {
-        let bytes = permits(usize::try_from(bytes).unwrap_or(usize::MAX));
-        self.0.acquire_many_owned(bytes).await.ok()
+        self.0.acquire_many_owned(bytes.min(READ_BYTES_MAX)).await.ok()
     }
-}
-
-fn permits(bytes: usize) -> u32 {
-    u32::try_from(bytes.min(DATA_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
 /// Whether a request failed only because this daemon is about to end, and another one will continue the mount. The kernel
@@ -287,6 +200,7 @@ fn lock(running: &Mutex<RunningRequests>) -> MutexGuard<'_, RunningRequests> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::write_queue::{ACTIVE_BYTES_MAX, WriteQueue};
     use bramble_backend::BackendError;
 
     /// Takes the place of the kernel.
@@ -303,13 +217,11 @@ mod tests {
     #[tokio::test]
     async fn a_write_that_waits_for_room_can_be_interrupted() {
         let tasks = Tasks::new(Handle::current(), Arc::default());
-        let all = tasks.write_room(DATA_BYTES_MAX, WriteKind::Call).take().await;
+        let queue = WriteQueue::default();
+        let all = queue.accept(&vec![0; ACTIVE_BYTES_MAX], false).start().await;
         let (answer, answered) = oneshot::channel();
-        let room = tasks.write_room(1 << 20, WriteKind::Call);
-        let work = async move {
-            let _room = room.take().await;
-            Ok(())
-        };
+        let write = queue.accept(&vec![0; 1 << 20], false);
+        let work = async move { write.start().await.map(drop) };
         let told = Arc::new(Notify::new());
         tokio::time::pause();
         tasks.serve(
@@ -321,7 +233,7 @@ mod tests {
         );
         assert!(tasks.interrupt(7));
         assert_eq!(answered.await, Ok(libc::EINTR));
-        assert_eq!(tasks.waiting_bytes.available_permits(), WAITING_BYTES_MAX);
+        assert_eq!(queue.waiting_bytes(), 0);
         drop(all);
         // A request that waits for a lock is notified of the signal. Its process lives, so it decides itself.
         let (answer, answered) = oneshot::channel();
@@ -366,21 +278,5 @@ mod tests {
                 assert!(begun.elapsed() <= wait + delay + Duration::from_secs(1));
             }
         }
-    }
-
-    #[tokio::test]
-    async fn when_too_many_writes_wait_a_part_of_a_call_is_taken() {
-        let tasks = Tasks::new(Handle::current(), Arc::default());
-        let all = tasks.write_room(DATA_BYTES_MAX, WriteKind::Call).take().await;
-        let waiting: Vec<_> = (0..8)
-            .map(|_| tasks.write_room(1 << 20, WriteKind::Call))
-            .collect();
-        assert!(waiting.iter().all(|room| room.len == 1 << 20));
-        let small = tasks.write_room(4096, WriteKind::Call);
-        let part = tasks.write_room(1 << 20, WriteKind::Call);
-        let pages = tasks.write_room(1 << 20, WriteKind::Pages);
-        assert_eq!((small.len, part.len, pages.len), (4096, PART_BYTES, 1 << 20));
-        drop((all, waiting));
-        assert!(part.take().await.is_some() && pages.take().await.is_some());
     }
 }

@@ -27,6 +27,10 @@ impl Vfs {
             Some(_) => self.fence(ino, Changer::through(handle))?,
             None => self.fence_now(),
         };
+        // A later write-back would replace the time. During a truncation, the kernel holds write-backs up.
+        if change.mtime.is_some() && change.size.is_none() {
+            self.collect_changed_pages(ino).await;
+        }
         let changes_owner = change.uid.is_some() || change.gid.is_some();
         let mut cut_bytes = 0;
         if changes_owner || change.size.is_some() {

@@ -46,6 +46,9 @@ pub enum FsError {
     /// EIO: the file changed faster than it could be read.
     #[error("the file kept changing while it was read")]
     Unstable,
+    /// EIO.
+    #[error("the data of a waiting write cannot be read from its temporary file: {0}")]
+    Spill(std::io::ErrorKind),
 }
 
 impl FsError {
@@ -67,7 +70,7 @@ impl FsError {
             Self::Running => libc::ETXTBSY,
             Self::BeyondEnd => libc::ENXIO,
             Self::BufferTooSmall => libc::ERANGE,
-            Self::UnexpectedReply(_) | Self::Unstable | Self::SessionLost => libc::EIO,
+            Self::UnexpectedReply(_) | Self::Unstable | Self::Spill(_) | Self::SessionLost => libc::EIO,
         }
     }
 

@@ -203,7 +203,8 @@ impl Vfs {
 
     /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
-        self.refresh(ReadSet::whole(&[ino])).await?;
+        // The kernel never caches the root's listing, so its entries are fresh in any case.
+        self.refresh_or_keep_root(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
         if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {
             return Err(Refusal::Stale.into());

@@ -11,13 +11,16 @@ use super::{Caller, FsError, Vfs, WriteRequest};
 /// Largest range that one copy op shares, bytes. The copy of a huge file must not block all other ops.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
+/// lseek reports only holes of whole blocks, as ext4 does. `cp` makes several calls for each hole.
+const HOLE_BLOCK_BYTES: u64 = 4096;
+
 /// What fallocate can do.
 pub type FallocateMode = Fallocate;
 
 /// What lseek searches for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seek {
-    /// The next byte that was written.
+    /// The next block with a byte that was written.
     Data,
     /// The next hole. The end of the file counts as one.
     Hole,
@@ -67,16 +70,12 @@ impl Vfs {
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
     pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
-        let mut knows_holes = true;
-        if self.may_have_changed_pages(ino) {
-            // The kernel writes changed pages back before it drops them.
-            self.invalidations().push(ino);
-            knows_holes = self.invalidations().wait_delivered(ino).await;
-        }
+        let knows_holes = self.collect_changed_pages(ino).await;
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let size = present(&reader, ino)?.size;
-        if !self.backend.unflushed(ino, offset, size).is_empty() {
+        let block_of = |at: u64| at - at % HOLE_BLOCK_BYTES;
+        if !self.backend.unflushed(ino, block_of(offset), size).is_empty() {
             // Only extents show holes, so the pending bytes must be committed first.
             self.backend.sync(SyncWhat::Inode(ino)).await?;
         }
@@ -87,7 +86,8 @@ impl Vfs {
             // A hole may count as data, but data must never count as a hole.
             return Ok(if what == Seek::Data { offset } else { size });
         }
-        let mut at = offset;
+        // The search has read the extents before `at`, and found data in all blocks before `data_end`.
+        let (mut at, mut data_end) = (block_of(offset), block_of(offset));
         // Most searches end at the first or second extent, and `cp` makes two for each piece of a sparse file.
         let mut page_extents = 2;
         loop {
@@ -95,11 +95,12 @@ impl Vfs {
             let more = extents.len() >= page_extents;
             page_extents = self.limits.extents_max.min(4 * page_extents);
             for extent in extents {
-                let written = extent.source != Source::Zero;
+                at = extent.end().max(at);
                 match what {
-                    Seek::Data if written => return Ok(extent.offset.max(at)),
-                    Seek::Hole if !written || extent.offset > at => return Ok(at),
-                    Seek::Data | Seek::Hole => at = extent.end().max(at),
+                    Seek::Hole if block_of(extent.offset) > data_end => return Ok(data_end.max(offset)),
+                    _ if extent.source == Source::Zero => {}
+                    Seek::Data => return Ok(block_of(extent.offset).max(offset)),
+                    Seek::Hole => data_end = at.next_multiple_of(HOLE_BLOCK_BYTES),
                 }
             }
             if !more || at >= size {
@@ -108,7 +109,7 @@ impl Vfs {
         }
         match what {
             Seek::Data => Err(FsError::BeyondEnd),
-            Seek::Hole => Ok(at.min(size)),
+            Seek::Hole => Ok(data_end.clamp(offset, size)),
         }
     }
 
@@ -134,10 +135,8 @@ impl Vfs {
         let original = present(&self.backend.reader(), source_ino)?;
         // `cp` asks for a huge length, and then once more at the end of the file.
         let left_bytes = len.min(original.size.saturating_sub(source_offset));
-        let has_holes = left_bytes > 0 && original.allocated_bytes < original.size;
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
-            && !has_holes
         {
             let request = WriteRequest {
                 ino: target_ino,

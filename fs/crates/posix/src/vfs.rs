@@ -8,14 +8,14 @@ use async_trait::async_trait;
 use bramble_backend::mount_log::{KeptMount, MountLog, present_request};
 use bramble_backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
-    KernelNotifier, LossMark, ReadSet,
+    KernelNotifier, LossMark, PageWrite, ReadSet,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::meta::{
-    CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, Reader, Refusal, Reply,
-    SessionId,
+    CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, ROOT_INO, Reader, Refusal,
+    Reply, SessionId,
 };
 
 use super::free_space::SpaceAccount;
@@ -37,6 +37,8 @@ use super::{FsError, Invalidations, OpenInodes};
 pub(super) const LOOKUP_TRIES: u32 = 16;
 /// How long [`Vfs::show_new_name`] waits for programs that change the same directory.
 const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
+/// A node without valid leases waits this long before it shows the last known attributes of the root.
+const ROOT_WAIT: Duration = Duration::from_millis(500);
 
 /// The session in which a call began. Its changes must not be made under a later session: while this node was
 /// cut off, other nodes may have changed the same files. `None` if no session was open then.
@@ -272,6 +274,21 @@ impl Vfs {
         self.backend.refresh(read_set).await
     }
 
+    /// As [`Vfs::refresh`]. But if the set is the root, and this node's leases have run out, the last known state
+    /// will do. So `df` and `mountpoint` answer without a majority.
+    pub(super) async fn refresh_or_keep_root(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
+        let mut refresh = std::pin::pin!(self.refresh(read_set));
+        if !read_set.inodes().eq([ROOT_INO]) || self.backend.is_fresh(read_set) {
+            return refresh.await;
+        }
+        loop {
+            match tokio::time::timeout(ROOT_WAIT, &mut refresh).await {
+                Err(_) if self.backend.is_fresh(ReadSet::SESSION) => {}
+                outcome => return outcome.unwrap_or(Ok(())),
+            }
+        }
+    }
+
     /// Returns the inode with this name in `parent`. Also knows `.` and `..`.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Inode, FsError> {
         let found = self.find_name(parent, name).await?;
@@ -327,7 +344,7 @@ impl Vfs {
 
     /// Returns the inode, even if it has no name any more.
     pub async fn getattr(&self, ino: Ino) -> Result<Inode, FsError> {
-        self.refresh(ReadSet::attributes(&[ino])).await?;
+        self.refresh_or_keep_root(ReadSet::attributes(&[ino])).await?;
         present(&self.backend.reader(), ino)
     }
 
@@ -391,6 +408,15 @@ impl Vfs {
         self.locks.is_written(ino) && self.invalidations.is_cached(ino)
     }
 
+    /// Makes the kernel write such pages back, as it does before it drops them. Returns false if that takes too long.
+    pub(super) async fn collect_changed_pages(&self, ino: Ino) -> bool {
+        if !self.may_have_changed_pages(ino) {
+            return true;
+        }
+        self.invalidations.push(ino);
+        self.invalidations.wait_delivered(ino).await
+    }
+
     /// For a change of the file's bytes that begins now. Fails if `by` must not make it.
     pub(super) fn fence(&self, ino: Ino, by: Changer) -> Result<Fence, FsError> {
         // Before the check, so that the fence never has a later session than the check.
@@ -410,9 +436,15 @@ impl Vfs {
         fence.explain(self.backend.submit_within(fence.0, op, payload).await)
     }
 
-    /// As [`Vfs::submit_fenced`], for mapped pages that the kernel writes back.
-    pub(super) async fn submit_pages(&self, fence: Fence, op: Op, payload: Bytes) -> Result<Reply, FsError> {
-        fence.explain(self.backend.write_back(fence.0, op, payload).await)
+    /// As [`Vfs::submit_fenced`], for bytes of the kernel's page cache.
+    pub(super) async fn submit_pages(
+        &self,
+        pages: PageWrite,
+        fence: Fence,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, FsError> {
+        fence.explain(self.backend.write_back(pages, fence.0, op, payload).await)
     }
 
     /// As [`Vfs::submit_fenced`], for an op without a payload that returns an inode. Truncating and

@@ -1,6 +1,6 @@
 //! Writing: small writes travel in the log, larger ones are stored as chunks first.
 
-use bramble_backend::{ChunkGuard, ReadSet};
+use bramble_backend::{ChunkGuard, PageWrite, ReadSet};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
@@ -105,8 +105,12 @@ impl Vfs {
         };
         // During the call, the kernel keeps these pages locked. But it must drop them before this node can
         // return the lease that another node may want.
-        let reply = if request.from_mapping || request.is_cached {
-            self.submit_pages(fence, op, request.data).await?
+        let reply = if request.from_mapping {
+            self.submit_pages(PageWrite::Mapping, fence, op, request.data)
+                .await?
+        } else if request.is_cached {
+            self.submit_pages(PageWrite::Call, fence, op, request.data)
+                .await?
         } else {
             self.submit_fenced(fence, op, request.data).await?
         };
@@ -169,7 +173,9 @@ impl Vfs {
     /// Another node may have truncated the file. Mapped bytes beyond the new end are dropped.
     async fn clamp_to_size(&self, request: &mut WriteRequest) -> Result<(), FsError> {
         request.append = false;
-        self.refresh(ReadSet::whole(&[request.ino])).await?;
+        if !self.backend.has_exclusive_lease(request.ino) {
+            self.refresh(ReadSet::whole(&[request.ino])).await?;
+        }
         let size = self.size(request.ino)?;
         let room = usize::try_from(size.saturating_sub(request.offset)).unwrap_or(usize::MAX);
         request.data.truncate(room);

@@ -10,7 +10,7 @@ use bramble_backend::lease::{Lease, LeaseMode, REQUEST_LEASES_MAX, range_of};
 use bramble_backend::mount_log::{EarlierLog, MountLog};
 use bramble_backend::{
     Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
-    Losses, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
+    Losses, PageWrite, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
 };
 use bramble_base::task;
 use bytes::Bytes;
@@ -262,17 +262,14 @@ impl WriteBehindShared {
         required_session: Option<SessionId>,
         op: Op,
         payload: Bytes,
-        writes_back: bool,
+        pages: Option<PageWrite>,
     ) -> Result<Reply, BackendError> {
         if let Some(reply) = self.log.earlier_answer(&op) {
             return Ok(reply);
         }
         let mut waits_left = QUOTA_WAITS_MAX;
         loop {
-            match self
-                .submit_once(required_session, &op, &payload, writes_back)
-                .await
-            {
+            match self.submit_once(required_session, &op, &payload, pages).await {
                 Err(BackendError::Meta(MetaError::Refused(Refusal::QuotaExceeded))) if waits_left > 0 => {
                     let may_free_more = Box::pin(self.wait_for_freed_space(&op)).await?;
                     waits_left = if may_free_more { waits_left - 1 } else { 0 };
@@ -287,14 +284,14 @@ impl WriteBehindShared {
         required_session: Option<SessionId>,
         op: &Op,
         payload: &Bytes,
-        writes_back: bool,
+        pages: Option<PageWrite>,
     ) -> Result<Reply, BackendError> {
         let done = self.attempt(|state, pinned| {
             let attempt = state.attempt(&RequestedChange {
                 required_session,
                 op,
                 payload,
-                writes_back,
+                pages,
                 pinned,
                 time: self.clock.wall(),
                 now: self.now(),
@@ -506,7 +503,7 @@ impl LeasedBackend {
 impl Propose for LeasedBackend {
     async fn submit(&self, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(None, op, payload, false))
+            .wait_for(self.shared.submit(None, op, payload, None))
             .await
     }
 }
@@ -536,6 +533,12 @@ impl Backend for LeasedBackend {
         self.shared.state().is_fresh(read_set, now, applied)
     }
 
+    fn has_exclusive_lease(&self, ino: Ino) -> bool {
+        let (mode, applied) = (LeaseMode::Exclusive, self.shared.applied());
+        let since = self.shared.state().leases.usable([Lease { ino, mode }], &[]);
+        since.is_some_and(|since| since <= applied)
+    }
+
     fn note_entry(&self, directory: Ino, entry: Dirent) {
         self.shared.state().runs.entries.note(directory, entry);
     }
@@ -555,18 +558,19 @@ impl Backend for LeasedBackend {
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, false))
+            .wait_for(self.shared.submit(session, op, payload, None))
             .await
     }
 
     async fn write_back(
         &self,
+        pages: PageWrite,
         session: Option<SessionId>,
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, true))
+            .wait_for(self.shared.submit(session, op, payload, Some(pages)))
             .await
     }
 

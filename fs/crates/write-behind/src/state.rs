@@ -11,7 +11,7 @@ use bramble_backend::lease::{
     CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader, leased_project,
 };
 use bramble_backend::mount_log::{EarlierLog, MountLog};
-use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
+use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, PageWrite, ReadSet};
 use bytes::Bytes;
 use raftstore::clock::Timestamp;
 use raftstore::kv::KvError;
@@ -73,8 +73,8 @@ pub(super) struct RequestedChange<'a> {
     pub(super) required_session: Option<SessionId>,
     pub(super) op: &'a Op,
     pub(super) payload: &'a Bytes,
-    /// Whether the kernel writes back pages of a mapping.
-    pub(super) writes_back: bool,
+    /// Set if the bytes come from the kernel's page cache.
+    pub(super) pages: Option<PageWrite>,
     /// Inodes whose leases the caller has pinned.
     pub(super) pinned: &'a [Ino],
     /// Wall clock, for timestamps.
@@ -423,7 +423,7 @@ impl WriteBehindState {
             (Some(session), required) if required.is_none_or(|required| required == session) => session,
             _ => return Ok(Attempt::Wait),
         };
-        if !self.is_valid(requested.now) {
+        if !self.is_valid(requested.now) && requested.pages != Some(PageWrite::Mapping) {
             return Ok(Attempt::Wait);
         }
         if let Some((op, payload)) = &preallocation::as_write(requested.op, &self.reader)? {
@@ -452,7 +452,7 @@ impl WriteBehindState {
         };
         visited.iter().for_each(|lease| self.runs.note_use(*lease));
         match self.leases.usable(all, requested.pinned) {
-            None if requested.writes_back && self.may_write_back(&required.leases, requested.applied) => {
+            None if requested.pages.is_some() && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, inodes));
             }
             None => {
@@ -577,9 +577,10 @@ impl WriteBehindState {
         if let Op::Write { ino, .. } = requested.op
             && self.synced.contains(ino)
             && fits(self.pending.active_bytes_of(*ino), self.options.synced_bytes_max)
+            // Not the present budget: it can shrink below the bytes that other programs have written already.
             && fits(
                 self.pending.dirty_bytes(),
-                self.budget.dirty_bytes + self.options.synced_bytes_max,
+                self.options.dirty_bytes_max + self.options.synced_bytes_max,
             )
         {
             // This write adds nothing to the queue, so the queue may be full.

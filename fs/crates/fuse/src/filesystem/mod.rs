@@ -30,6 +30,7 @@ use super::replay::{REFUSAL, ReplayCallers, ReplayRequest};
 use super::reply::Refuse;
 use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks};
+use super::write_queue::WriteQueue;
 
 /// The kernel must not cache attributes that a change returns.
 const TTL: Duration = Duration::ZERO;
@@ -41,6 +42,7 @@ pub(super) struct BrambleFilesystem {
     vfs: Arc<Vfs>,
     readers: Readers,
     tasks: Tasks,
+    writes: WriteQueue,
     replayers: Arc<ReplayCallers>,
     lock_processes: Arc<LockProcesses>,
     kernel_locks: Arc<KernelLocks>,
@@ -64,6 +66,7 @@ impl BrambleFilesystem {
             vfs,
             readers: Readers::default(),
             tasks: Tasks::new(runtime.clone(), log),
+            writes: WriteQueue::default(),
             replayers,
             direct,
         }

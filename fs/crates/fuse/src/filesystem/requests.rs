@@ -28,7 +28,7 @@ use crate::convert;
 use crate::readers::has_request;
 use crate::reply::Refuse;
 use crate::request_times::CallKind;
-use crate::tasks::{InterruptPolicy, WriteKind};
+use crate::tasks::InterruptPolicy;
 
 fn caller(req: &Request) -> Caller {
     // A kernel that allows mounts with mapped ids sends no ids, on any mount.
@@ -440,22 +440,16 @@ impl Filesystem for BrambleFilesystem {
         reply: ReplyWrite,
     ) {
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let kind = if from_mapping {
-            WriteKind::Pages
-        } else {
-            WriteKind::Call
-        };
-        let room = self.tasks.write_room(data.len(), kind);
-        let len = room.len;
+        let (queued, len) = (self.writes.accept(data, from_mapping), data.len());
         // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
         let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
         let bypasses_cache = convert::fopen_flags(flags.0, self.direct).contains(FopenFlags::FOPEN_DIRECT_IO);
-        let request = WriteRequest {
+        let request = move |data| WriteRequest {
             ino: ino.0,
             handle: fh.0,
             owner: lock_owner.map(|owner| owner.0),
             offset,
-            data: Bytes::copy_from_slice(&data[..len]),
+            data,
             append: flags.0 & libc::O_APPEND != 0 && !from_mapping,
             from_mapping,
             is_cached: !from_mapping && !bypasses_cache,
@@ -473,11 +467,10 @@ impl Filesystem for BrambleFilesystem {
             req,
             reply,
             |vfs| async move {
-                let _room = room.take().await;
-                let ino = request.ino;
-                let written = vfs.write(request).await?;
+                let (data, _turn) = queued.start().await?;
+                let written = vfs.write(request(data)).await?;
                 if synchronous {
-                    vfs.sync(ino, Some(fh.0)).await?;
+                    vfs.sync(ino.0, Some(fh.0)).await?;
                 }
                 // Mapped bytes beyond the end of a truncated file are dropped. That is not an error.
                 Ok(if from_mapping { len } else { written.len })

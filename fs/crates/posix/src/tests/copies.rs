@@ -40,14 +40,14 @@ async fn ranges_of_one_file_must_not_overlap() {
 async fn a_small_copy_waits_for_no_commit() {
     let (cluster, _, one, _) = super::leases::leased_pair();
     let (source, target) = (file(&one, "a").await, file(&one, "b").await);
-    write(&one, source, 0, b"small").await;
-    for (offset, expected) in [(0, 5), (5, 0)] {
+    write(&one, source, 2, b"small").await;
+    for (offset, expected) in [(0, 7), (7, 0)] {
         let copied = one
             .copy_range((source, offset), (target, offset), 1 << 30, ROOT)
             .await;
         assert_eq!(copied.unwrap(), expected);
     }
-    assert_eq!(&read_all(&one, target).await[..], b"small");
+    assert_eq!(&read_all(&one, target).await[..], b"\0\0small");
     assert!(
         cluster
             .reader()

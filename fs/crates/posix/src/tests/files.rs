@@ -135,24 +135,27 @@ async fn mapped_pages_never_make_a_file_longer() {
 async fn holes_and_data_are_told_apart() {
     let (_cluster, one, _) = two_nodes();
     let ino = file(&one, "f").await;
-    one.setattr(ino, size(5000)).await.unwrap();
-    for block in [1, 3, 4, 5, 6, 7, 8] {
-        write(&one, ino, block * 100, &[1; 100]).await;
+    const BLOCK: u64 = 4096;
+    one.setattr(ino, size(50 * BLOCK + 10)).await.unwrap();
+    // The gaps between the blocks 3 to 8 are no holes, although some are longer than a block.
+    for (block, offset) in [(1, 100), (3, 0), (4, 3000), (5, 0), (6, 3000), (7, 5), (8, 5)] {
+        write(&one, ino, block * BLOCK + offset, &[1; 100]).await;
     }
-    one.fallocate(ino, Fallocate::Allocate, 2000, 100, ROOT)
+    one.fallocate(ino, Fallocate::Allocate, 20 * BLOCK, 100, ROOT)
         .await
         .unwrap();
     let seek = |offset, what| one.seek(ino, offset, what);
     assert_eq!(seek(0, Seek::Hole).await.unwrap(), 0);
-    assert_eq!(seek(0, Seek::Data).await.unwrap(), 100);
-    assert_eq!(seek(150, Seek::Data).await.unwrap(), 150);
-    assert_eq!(seek(150, Seek::Hole).await.unwrap(), 200);
-    assert_eq!(seek(300, Seek::Hole).await.unwrap(), 900);
-    refused(seek(900, Seek::Data).await, libc::ENXIO);
-    assert_eq!(seek(2000, Seek::Hole).await.unwrap(), 2000);
-    refused(seek(5000, Seek::Hole).await, libc::ENXIO);
-    write(&one, ino, 4990, &[1; 10]).await;
-    assert_eq!(seek(4990, Seek::Hole).await.unwrap(), 5000);
+    assert_eq!(seek(0, Seek::Data).await.unwrap(), BLOCK);
+    assert_eq!(seek(BLOCK + 300, Seek::Data).await.unwrap(), BLOCK + 300);
+    assert_eq!(seek(BLOCK + 300, Seek::Hole).await.unwrap(), 2 * BLOCK);
+    assert_eq!(seek(3 * BLOCK, Seek::Hole).await.unwrap(), 9 * BLOCK);
+    refused(seek(9 * BLOCK, Seek::Data).await, libc::ENXIO);
+    assert_eq!(seek(20 * BLOCK + 1, Seek::Hole).await.unwrap(), 20 * BLOCK + 1);
+    refused(seek(50 * BLOCK + 10, Seek::Hole).await, libc::ENXIO);
+    write(&one, ino, 50 * BLOCK + 5, &[1]).await;
+    assert_eq!(seek(9 * BLOCK, Seek::Data).await.unwrap(), 50 * BLOCK);
+    assert_eq!(seek(50 * BLOCK, Seek::Hole).await.unwrap(), 50 * BLOCK + 10);
 }
 
 #[tokio::test]

@@ -1,0 +1,138 @@
+//! Holds the data of writes until it is their turn. Load delays a write, and never shortens it.
+//!
+//! The threads that read requests must never wait for memory. Without a majority, none becomes free, and nobody could
+//! read the interrupts of programs that are killed. So each write is accepted whole, and data beyond the limits waits
+//! in a temporary file. The kernel writes such a file to its device only if memory is short or the wait is long.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use bramble_posix::FsError;
+use bytes::Bytes;
+use rustix::fs::{Mode, OFlags};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Data of large writes that the filesystem works on.
+pub(super) const ACTIVE_BYTES_MAX: usize = 4 << 20;
+/// Data of large writes that wait for their turn in memory.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+/// A write of at most this size needs no turn, so a database does not wait behind uploads.
+const SMALL_WRITE_BYTES_MAX: usize = 64 << 10;
+/// Not /tmp, which can be in memory.
+const SPILL_DIRECTORY: &str = "/var/tmp";
+
+pub(super) struct WriteQueue {
+    active: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+}
+
+impl Default for WriteQueue {
+    fn default() -> Self {
+        Self {
+            active: Arc::new(Semaphore::new(ACTIVE_BYTES_MAX)),
+            waiting: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+        }
+    }
+}
+
+/// The data of a write, and its share of [`ACTIVE_BYTES_MAX`].
+type StartedWrite = (Bytes, Option<OwnedSemaphorePermit>);
+
+pub(super) enum QueuedWrite {
+    Started(StartedWrite),
+    Waiting(Arc<Semaphore>, WaitingData),
+}
+
+pub(super) enum WaitingData {
+    /// With its share of [`WAITING_BYTES_MAX`].
+    Memory(Bytes, Option<OwnedSemaphorePermit>),
+    Spilled(File, usize),
+}
+
+impl WriteQueue {
+    /// Copies the data of a request. Pages of a mapping need no turn: the kernel sends few at a time, and a recall
+    /// may wait for them.
+    pub(super) fn accept(&self, data: &[u8], from_mapping: bool) -> QueuedWrite {
+        let copy = || Bytes::copy_from_slice(data);
+        if from_mapping || data.len() <= SMALL_WRITE_BYTES_MAX {
+            return QueuedWrite::Started((copy(), None));
+        }
+        let share = |limit: &Arc<Semaphore>| limit.clone().try_acquire_many_owned(permits(data.len())).ok();
+        if let Some(turn) = share(&self.active) {
+            return QueuedWrite::Started((copy(), Some(turn)));
+        }
+        let waiting = match share(&self.waiting) {
+            Some(room) => WaitingData::Memory(copy(), Some(room)),
+            None => spill(data).unwrap_or_else(|error| {
+                tracing::debug!(%error, "a waiting write stays in memory, because {SPILL_DIRECTORY} refuses it");
+                WaitingData::Memory(copy(), None)
+            }),
+        };
+        QueuedWrite::Waiting(self.active.clone(), waiting)
+    }
+
+    #[cfg(test)]
+    pub(super) fn waiting_bytes(&self) -> usize {
+        WAITING_BYTES_MAX - self.waiting.available_permits()
+    }
+}
+
+impl QueuedWrite {
+    /// Waits for the turn of this write. The turn ends when the permit is dropped.
+    pub(super) async fn start(self) -> Result<StartedWrite, FsError> {
+        let (active, waiting) = match self {
+            Self::Started(started) => return Ok(started),
+            Self::Waiting(active, waiting) => (active, waiting),
+        };
+        match waiting {
+            WaitingData::Memory(data, _room) => {
+                let turn = active.acquire_many_owned(permits(data.len())).await.ok();
+                Ok((data, turn))
+            }
+            WaitingData::Spilled(file, len) => {
+                let turn = active.acquire_many_owned(permits(len)).await.ok();
+                let read = tokio::task::spawn_blocking(move || {
+                    let mut data = vec![0; len];
+                    file.read_exact_at(&mut data, 0).map(|()| data)
+                });
+                let data = read.await.unwrap_or_else(|error| Err(error.into()));
+                Ok((data.map_err(|error| FsError::Spill(error.kind()))?.into(), turn))
+            }
+        }
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes.min(ACTIVE_BYTES_MAX)).unwrap_or(u32::MAX)
+}
+
+fn spill(data: &[u8]) -> io::Result<WaitingData> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(SPILL_DIRECTORY, flags, Mode::RUSR | Mode::WUSR)?);
+    file.write_all(data)?;
+    Ok(WaitingData::Spilled(file, data.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_write_keeps_all_its_bytes_and_small_ones_pass() {
+        let queue = WriteQueue::default();
+        let writes = Vec::from_iter((0..30).map(|byte| queue.accept(&vec![byte; 1 << 20], false)));
+        assert_eq!(queue.waiting_bytes(), WAITING_BYTES_MAX);
+        for (len, from_mapping) in [(4096, false), (1 << 20, true)] {
+            let started = queue.accept(&vec![0; len], from_mapping).start().now_or_never();
+            assert_eq!(started.expect("it needs no turn").unwrap().0.len(), len);
+        }
+        for (write, byte) in writes.into_iter().zip(0..) {
+            assert!(write.start().await.unwrap().0 == vec![byte; 1 << 20]);
+        }
+        assert_eq!(queue.waiting_bytes(), 0);
+    }
+}
