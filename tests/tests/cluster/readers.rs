@@ -1,10 +1,13 @@
 //! Programs that only read a database cost no commits, use the kernel's cache, and let a writer in.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, Options, assert_in_time, sh};
+use bramble_tests::sys::{RangeLock, lock_range};
+use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for_ok};
 
 use crate::replicas::log_index;
 
@@ -64,4 +67,38 @@ fn short_readers_on_all_nodes_let_a_writer_in() {
         entries < 20 && longest < Duration::from_secs(2),
         "{entries} log entries, and a wait of {longest:?}"
     );
+}
+
+#[test]
+fn a_warm_database_reads_from_the_kernels_cache_and_sees_other_nodes() {
+    const PAGES: u64 = 512;
+    let cluster = Cluster::shared("warm_database");
+    sh(
+        &cluster.dir(0),
+        &format!("head -c {} /dev/zero >db; sync db", PAGES * 4096),
+    );
+    let [one, other] = [0, 1].map(|node| cluster.node(node).open("warm_database/db"));
+    let sum = |file: &File| -> u64 {
+        let mut page = [0; 4096];
+        let firsts = (0..PAGES).map(|number| file.read_exact_at(&mut page, number * 4096).map(|()| page[0]));
+        firsts.map(|first| u64::from(first.unwrap())).sum()
+    };
+    for round in 0..3 {
+        wait_for_ok("a scan from the cache", Duration::from_secs(30), || {
+            let before = cluster.node(0).io().read_calls;
+            assert_eq!(sum(&one), 2 * round);
+            let requests = cluster.node(0).io().read_calls - before;
+            if requests < PAGES / 10 {
+                Ok(())
+            } else {
+                Err(format!("{requests} requests"))
+            }
+        });
+        for (file, page) in [(&one, 2 * round), (&other, 2 * round + 1)] {
+            lock_range(file, RangeLock::Write, 0, 0, true).unwrap();
+            file.write_all_at(&[1; 4096], page * 4096).unwrap();
+            lock_range(file, RangeLock::Unlock, 0, 0, true).unwrap();
+        }
+    }
+    assert_eq!([&one, &other].map(sum), [6, 6]);
 }

@@ -36,6 +36,8 @@ pub struct OpenFlags {
     pub kill_suid_sgid: bool,
     /// New files of the caller belong to root only because its mount maps the ids.
     pub is_mapped_root: bool,
+    /// O_APPEND, O_DIRECT, O_SYNC or O_DSYNC. The page cache would only harm such writes.
+    pub avoids_cache: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub struct OpenedFile {
     /// The inode at the time of the open.
     pub inode: Inode,
     pub cache: OpenCache,
+    /// The kernel should use its page cache, although the file is open for writing.
+    pub is_database: bool,
 }
 
 /// What the kernel does with its pages of a file or directory when a program opens it.
@@ -70,7 +74,7 @@ pub struct WriteRequest {
     pub append: bool,
     /// The data comes from changed pages of a mapping. Such a write must not extend the file.
     pub from_mapping: bool,
-    /// The kernel keeps the bytes in its page cache, as kernels before 6.6 do.
+    /// The kernel keeps the bytes in its page cache: for a database, and before Linux 6.6.
     pub is_cached: bool,
     /// Clear setuid, and setgid if group-executable.
     pub kill_suid_sgid: bool,

@@ -192,6 +192,8 @@ impl Vfs {
             }
             let open = OpenHandle {
                 writes: open.writes,
+                // The mount log lacks this mark, so each read of an open database asks for its attributes.
+                has_cached_writes: false,
                 opened_after: open.opened_after,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),
@@ -365,10 +367,10 @@ impl Vfs {
     /// Returns how long the kernel may cache an answer that was read since `stamp`.
     #[must_use]
     pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
-        // An asynchronous write makes the kernel drop attributes when it begins, not when it ends. If the
+        // An asynchronous write bypasses the page cache. It makes the kernel drop attributes when it begins, not when it ends. If the
         // kernel cached attributes that it requested in between, other programs would not see the write.
         let mut attributes = answer.read_set().attributes.iter();
-        if attributes.any(|ino| self.locks.is_written(*ino)) || self.replay.needs_lookup(&answer) {
+        if attributes.any(|ino| self.locks.is_written_directly(*ino)) || self.replay.needs_lookup(&answer) {
             return CachePermit::none();
         }
         self.backend.cache_permit(answer, stamp)
@@ -391,6 +393,7 @@ impl Vfs {
     pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool, opened_after: SessionId) -> u64 {
         let open = OpenHandle {
             writes,
+            has_cached_writes: false,
             opened_after,
             reported: self.mark_for_open(ino),
             earlier_losses: self

@@ -1,6 +1,6 @@
 //! Writing: small writes travel in the log, larger ones are stored as chunks first.
 
-use bramble_backend::{ChunkGuard, PageWrite, ReadSet};
+use bramble_backend::{ChunkGuard, KernelCache as _, KernelEntry, PageWrite, ReadSet};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
@@ -25,6 +25,10 @@ impl Vfs {
         if request.is_cached {
             self.invalidations().mark_cached(ino);
             return self.write_bytes(fence, request).await;
+        }
+        if self.locks.set_cached_writes(ino, request.handle, false) {
+            // The program has set O_DIRECT after its open. The kernel may have cached attributes during this write.
+            self.forget(vec![KernelEntry::Attributes(ino)]).await;
         }
         let end = request.offset.saturating_add(request.data.len() as u64);
         let guard = self.mapped_pages.begin_write(ino, request.offset..end);

@@ -11,11 +11,11 @@ use bramble_backend::mount_log;
 use bramble_posix::{Caller, FsError, LockRequest, Seek, Vfs, WriteRequest};
 use bytes::Bytes;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr,
-    Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
+    RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
 use raftstore::meta::{AttrChange, FileKind, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
 
@@ -313,8 +313,7 @@ impl Filesystem for BrambleFilesystem {
             return replay.open(reply);
         }
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
-        let fopen_flags = convert::fopen_flags(flags.0, self.direct);
-        let thread = req.pid();
+        let (direct, thread) = (self.direct, req.pid());
         let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.unique().0));
         self.serve(
             CallKind::Open.on(ino),
@@ -328,7 +327,7 @@ impl Filesystem for BrambleFilesystem {
             move |reply, file| {
                 reply.opened(
                     FileHandle(file.handle),
-                    convert::with_cache(fopen_flags, file.cache),
+                    convert::file_flags(flags.0, direct, &file),
                 )
             },
         );
@@ -350,7 +349,7 @@ impl Filesystem for BrambleFilesystem {
         let new = new_inode(owner, FileKind::Regular, mode, umask);
         let mut open_flags = convert::open_flags(flags, kill_suid_sgid);
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
-        let fopen_flags = convert::fopen_flags(flags, self.direct);
+        let direct = self.direct;
         self.serve(
             CallKind::Change.on(parent),
             req,
@@ -362,7 +361,7 @@ impl Filesystem for BrambleFilesystem {
                     &convert::attributes(&file.inode),
                     GENERATION,
                     FileHandle(file.handle),
-                    convert::with_cache(fopen_flags, file.cache),
+                    convert::file_flags(flags, direct, &file),
                 );
             },
         );
@@ -443,7 +442,8 @@ impl Filesystem for BrambleFilesystem {
         let (queued, len) = (self.writes.accept(data, from_mapping), data.len());
         // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
         let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
-        let bypasses_cache = convert::fopen_flags(flags.0, self.direct).contains(FopenFlags::FOPEN_DIRECT_IO);
+        // As with reads, a request for the page cache has no lock owner.
+        let bypasses_cache = lock_owner.is_some();
         let request = move |data| WriteRequest {
             ino: ino.0,
             handle: fh.0,

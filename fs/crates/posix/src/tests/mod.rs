@@ -157,6 +157,7 @@ const READ_WRITE: OpenFlags = OpenFlags {
     exclusive: false,
     kill_suid_sgid: false,
     is_mapped_root: false,
+    avoids_cache: false,
 };
 
 const READ: OpenFlags = OpenFlags {
