@@ -12,10 +12,10 @@ install_guests() {
     export BRAMBLE_TEST_GUESTS="$guests"
     # With its own libraries, the same QEMU runs on each Debian, and replaces no installed package.
     [ -d "$guests/qemu" ] || unpack_debian "$guests/qemu" trixie amd64 qemu-system-arm,qemu-system-x86
-    if grep -q -E 'guests::(faults|watchers)::' "$logs/selected"; then
+    if grep -q -E 'guests::(faults|twins|watchers)::' "$logs/selected"; then
         make_guest amd64 trixie amd64 mariadb-server-core,mariadb-client-core
     fi
-    if grep -q guests::watchers:: "$logs/selected"; then
+    if grep -q -E 'guests::(twins|watchers)::' "$logs/selected"; then
         make_guest amd64.bookworm bookworm amd64 procps
     fi
     if grep -q guests::arm64:: "$logs/selected"; then

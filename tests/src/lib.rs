@@ -40,6 +40,7 @@ pub mod run;
 pub mod seed;
 pub mod status;
 pub mod sys;
+pub mod twins;
 pub mod watcher;
 
 pub use cluster::{Cluster, Options, OwnCluster, SharedCluster};

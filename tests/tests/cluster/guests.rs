@@ -7,6 +7,7 @@ use bramble_tests::{sh, wait_for};
 
 mod arm64;
 mod faults;
+mod twins;
 mod watchers;
 
 const DISK_MOUNTED: &str = "Mounted var-lib-bramble.mount";

@@ -80,6 +80,7 @@ mod successors;
 mod suites;
 mod tokens;
 mod top;
+mod twins;
 mod typed_input;
 mod units;
 mod upgrades;

@@ -1,0 +1,33 @@
+//! Kernels differ in how they cache pages and report closes, so the comparison with ext4 also runs on those of Debian.
+
+use bramble_tests::guest::{AMD64, AMD64_BOOKWORM, Guest, GuestModel};
+use bramble_tests::{Seed, package};
+
+use crate::twins::GUEST_COMMAND;
+
+/// `end_daemon` is the shell command for each fault.
+fn compare(model: &'static GuestModel, kernel: &str, end_daemon: &str) {
+    let out = tempfile::tempdir().unwrap();
+    let guest = Guest::join("guest_twins", model, &package::build(out.path()));
+    assert!(guest.run("uname -r").starts_with(kernel));
+    guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
+    let seed = Seed::new().value;
+    let printed = guest.run(&format!(
+        "export tests=/root/tests end_daemon='{end_daemon}' BRAMBLE_TEST_SEED={seed}; {GUEST_COMMAND} 2>&1"
+    ));
+    assert!(printed.contains("1 passed"), "{printed}");
+}
+
+/// No daemon can continue a mount on this kernel.
+#[test]
+#[ignore = "needs QEMU"]
+fn bramble_answers_as_ext4_does_on_linux_6_1() {
+    compare(&AMD64_BOOKWORM, "6.1.", "true");
+}
+
+#[test]
+#[ignore = "needs QEMU"]
+fn bramble_answers_as_ext4_does_on_linux_6_12() {
+    let crash = "systemctl start bramble; kill -9 $(systemctl show -P MainPID bramble)";
+    compare(&AMD64, "6.12.", crash);
+}
