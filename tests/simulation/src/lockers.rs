@@ -1,6 +1,6 @@
-//! Two programs on each node take shared and exclusive flocks, and write under the exclusive ones, as PHP's sessions do.
+//! Two programs on each node take, convert and give up locks, and write under the exclusive ones, as PHP's sessions do.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
@@ -12,17 +12,23 @@ use rustix::fs::OFlags;
 
 use crate::cluster::Cluster;
 use crate::injector::pick;
+use crate::kernel::{KernelFile, LockWait};
 use crate::node::Node;
 use crate::os;
 use crate::report::Report;
 use crate::tenant::has_kept_session;
 
-const LOCKED_FILES: u64 = 2;
+/// The last file gets fcntl locks, and the others flocks.
+const LOCKED_FILES: u64 = 3;
+/// After this time, a signal can end a call that no lock has blocked: the daemon does not see the simulated programs.
+const SIGNALLED_TIME_MAX: Duration = Duration::from_secs(25);
 const TURNS_MAX: usize = 60;
 
 #[derive(Debug)]
 pub struct LockTurn {
     node: usize,
+    /// Tells the open files of all programs apart.
+    owner: u64,
     file: u64,
     is_exclusive: bool,
     is_refused: bool,
@@ -36,49 +42,71 @@ fn pause(time_ms_max: u64) {
     sleep(Duration::from_millis(pick(0..time_ms_max) >> pick(0..4)));
 }
 
+/// Requests the lock of `turn`. Returns whether the program has got it.
+fn request(file: &KernelFile, turn: &mut LockTurn, wait: LockWait) -> io::Result<bool> {
+    let kind = if turn.is_exclusive {
+        RangeLock::Write
+    } else {
+        RangeLock::Read
+    };
+    let Err(error) = file.lock_whole(is_flock(turn.file), kind, wait) else {
+        return Ok(true);
+    };
+    match error.raw_os_error() {
+        Some(libc::EAGAIN) => assert_eq!(wait, LockWait::Never, "a waiting lock was refused"),
+        Some(libc::EINTR) if os::now() < turn.claimed.start + SIGNALLED_TIME_MAX => {}
+        _ => return Err(error),
+    }
+    (turn.is_refused, turn.claimed.end) = (true, os::now());
+    Ok(false)
+}
+
+fn is_flock(file: u64) -> bool {
+    file < LOCKED_FILES - 1
+}
+
 fn take_turn(node: &Node, round: &str, turns: &mut Vec<LockTurn>) -> io::Result<()> {
-    let (number, is_exclusive, waits) = (pick(0..LOCKED_FILES), pick(0..5) == 0, pick(0..3) == 0);
+    let (number, owner, first) = (pick(0..LOCKED_FILES), pick(0..u64::MAX), turns.len());
     let open = |name| node.open(&format!("{round}-{name}"), OFlags::CREATE | OFlags::RDWR);
     let (probe, file) = (
         open(format!("locker{}", node.host))?,
         open(format!("locked{number}"))?,
     );
-    turns.push(LockTurn {
-        node: node.host,
-        file: number,
-        is_exclusive,
-        is_refused: false,
-        claimed: os::now()..Duration::MAX,
-        held: None,
-    });
-    let turn = turns.last_mut().unwrap();
-    if let Err(error) = file.flock(
-        if is_exclusive {
-            RangeLock::Write
-        } else {
-            RangeLock::Read
-        },
-        waits,
-    ) {
-        if error.kind() == ErrorKind::WouldBlock {
-            assert!(!waits, "a waiting flock was refused");
-            (turn.is_refused, turn.claimed.end) = (true, os::now());
+    let mut is_exclusive = pick(0..5) == 0;
+    // Two conversions can wait for each other, so only a first request waits without a limit.
+    for waits_max in [3, 2].into_iter().take(if pick(0..3) == 0 { 2 } else { 1 }) {
+        let patience = LockWait::For(Duration::from_millis(pick(1..500)));
+        let wait = [LockWait::Never, patience, LockWait::Forever][pick(0..waits_max) as usize];
+        turns.push(LockTurn {
+            node: node.host,
+            owner,
+            file: number,
+            is_exclusive,
+            is_refused: false,
+            claimed: os::now()..Duration::MAX,
+            held: None,
+        });
+        let turn = turns.last_mut().unwrap();
+        let granted_at = request(&file, turn, wait)?.then(os::now);
+        // A full device can refuse both. The sync commits a lock that is held.
+        if is_exclusive && granted_at.is_some() {
+            let _ = file.write_at(&[1; 100], 0);
+        } else if pick(0..4) == 0 && has_kept_session(&probe) {
+            let _ = probe.sync();
         }
-        return Err(error);
+        // After a refusal, the file stays open. Its close would hide a lock that was granted all the same.
+        pause(600);
+        turn.held = granted_at
+            .map(|at| at..os::now())
+            .filter(|_| has_kept_session(&probe));
+        is_exclusive = !is_exclusive;
     }
-    let granted_at = os::now();
-    // A full device can refuse both. The sync commits a lock that is held.
-    if is_exclusive {
-        let _ = file.write_at(&[1; 100], 0);
-    } else if pick(0..4) == 0 && has_kept_session(&probe) {
-        let _ = probe.sync();
-    }
-    pause(600);
-    turn.held = Some(granted_at..os::now()).filter(|_| has_kept_session(&probe));
-    file.flock(RangeLock::Unlock, false)?;
+    file.lock_whole(is_flock(number), RangeLock::Unlock, LockWait::Never)?;
     let freed_at = os::now();
     if has_kept_session(&probe) {
-        turn.claimed.end = freed_at;
+        for turn in turns[first..].iter_mut().filter(|turn| !turn.is_refused) {
+            turn.claimed.end = freed_at;
+        }
     }
     Ok(())
 }
@@ -109,7 +137,7 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
         |one: &Range<Duration>, other: &Range<Duration>| one.start <= other.end && other.start <= one.end;
     for turn in turns {
         let mut rivals = turns.iter().filter(|other| {
-            !std::ptr::eq(*other, turn)
+            other.owner != turn.owner
                 && !other.is_refused
                 && other.file == turn.file
                 && (turn.is_exclusive || other.is_exclusive)
@@ -117,10 +145,10 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
         if turn.is_refused {
             assert!(
                 rivals.any(|other| overlap(&other.claimed, &turn.claimed)),
-                "node{} has refused a free flock: {turn:?}",
+                "node{} has refused a free lock: {turn:?}",
                 turn.node
             );
-            report.count("flock refused");
+            report.count("lock refused");
         } else if let Some(held) = &turn.held {
             let rival = rivals.find(|other| {
                 other
@@ -130,9 +158,9 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
             });
             assert!(
                 rival.is_none(),
-                "two programs have held a flock: {turn:?} and {rival:?}"
+                "two programs have held a lock: {turn:?} and {rival:?}"
             );
-            report.count("flock held");
+            report.count("lock held");
         }
     }
 }

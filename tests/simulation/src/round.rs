@@ -239,7 +239,7 @@ impl<'a> Round<'a> {
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
             join_within(LOOK_TIME_MAX, "the publisher's calls", Vec::from_iter(publisher));
-            for turns in join_within(LOOK_TIME_MAX, "the calls of flock", Vec::from_iter(lockers)) {
+            for turns in join_within(LOOK_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
                 lockers::check(&turns, report);
             }
             let commands = join_within(

@@ -14,13 +14,16 @@ const REPEATED: u64 = 1 << 63;
 /// For a lookup, these have the inode and both times to live.
 const REPLY_BYTES_SHOWN: usize = 40;
 
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(500);
+
 type Reply = Result<Vec<u8>, Errno>;
 
 struct OpenRequest {
     request: Request,
     /// `None` if nobody waits for the reply.
     caller: Option<ThreadId>,
-    is_read: bool,
+    /// The number under which the daemon has read it.
+    read_as: Option<u64>,
 }
 
 #[derive(Default)]
@@ -42,9 +45,14 @@ pub struct Connection(Mutex<Queue>);
 impl Connection {
     /// Sends a request, and waits for its reply.
     pub fn call(&self, request: Request) -> Reply {
+        self.call_until(request, None)
+    }
+
+    /// As [`Connection::call`]. From `signal_at` on, the caller gets signals that it handles.
+    pub fn call_until(&self, request: Request, mut signal_at: Option<Duration>) -> Reply {
         let unique = self.push(request, Some(os::current_thread()));
         loop {
-            {
+            let read_as = {
                 let mut queue = self.0.lock();
                 if let Some(reply) = queue.replies.remove(&unique) {
                     return reply;
@@ -52,8 +60,15 @@ impl Connection {
                 if queue.is_aborted {
                     return Err(libc::ENOTCONN);
                 }
+                queue.open.get(&unique).and_then(|open| open.read_as)
+            };
+            if signal_at.is_some_and(|at| at <= os::now()) {
+                signal_at = Some(os::now() + SIGNAL_INTERVAL);
+                if let Some(read_as) = read_as {
+                    self.send(Request::new(Opcode::Interrupt, 0).u64(read_as));
+                }
             }
-            os::wait(None);
+            os::wait(signal_at);
         }
     }
 
@@ -65,13 +80,13 @@ impl Connection {
     fn push(&self, request: Request, caller: Option<ThreadId>) -> u64 {
         let mut queue = self.0.lock();
         queue.last_unique += 2;
-        let (unique, is_read) = (queue.last_unique, false);
+        let (unique, read_as) = (queue.last_unique, None);
         queue.open.insert(
             unique,
             OpenRequest {
                 request,
                 caller,
-                is_read,
+                read_as,
             },
         );
         queue.unread.push_back(unique);
@@ -104,10 +119,13 @@ impl Connection {
                         .open
                         .get_mut(&(unique & !REPEATED))
                         .expect("it has no reply yet");
-                    open.is_read = true;
+                    open.read_as = Some(unique);
                     tracing::debug!(unique, request = %open.request, "the kernel asks");
                     let bytes = open.request.encode(unique, open.caller.unwrap_or(0) as u32);
                     buffer[..bytes.len()].copy_from_slice(&bytes);
+                    if open.request.opcode == Opcode::Interrupt {
+                        queue.open.remove(&unique);
+                    }
                     return Ok(bytes.len());
                 }
                 queue.readers.push(os::current_thread());
@@ -122,7 +140,7 @@ impl Connection {
         let open = queue
             .open
             .get(&unique)
-            .filter(|open| open.is_read)
+            .filter(|open| open.read_as.is_some())
             .ok_or(libc::ENOENT)?;
         if open.request.opcode == Opcode::Write {
             match queue.fatal_writes.pop_front() {
@@ -148,8 +166,13 @@ impl Connection {
     /// A new daemon asks for all requests that the last one has not answered.
     pub fn resend(&self) {
         let queue = &mut *self.0.lock();
-        for (unique, open) in queue.open.iter_mut().rev().filter(|(_, open)| open.is_read) {
-            open.is_read = false;
+        for (unique, open) in queue
+            .open
+            .iter_mut()
+            .rev()
+            .filter(|(_, open)| open.read_as.is_some())
+        {
+            open.read_as = None;
             queue.unread.push_front(unique | REPEATED);
         }
         queue.served_since = Some(os::now());

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bramble_tests::consistency::mount::OpenFile;
 use bramble_tests::sys::RangeLock;
@@ -9,7 +10,7 @@ use rustix::fs::{AtFlags, OFlags, RenameFlags};
 
 use super::Kernel;
 use super::protocol::{CACHE_DIR, DIRECT_IO, Fields, KEEP_CACHE, NO_FLUSH, Opcode, Request};
-use crate::os::Errno;
+use crate::os::{self, Errno};
 
 /// All programs of a host are threads of one process, so they are one owner of locks.
 const LOCK_OWNER: u64 = 1;
@@ -17,6 +18,14 @@ const LOCK_OWNER: u64 = 1;
 const HAS_LOCK_OWNER: u32 = 2;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 const PAGE_BYTES: usize = 4096;
+
+/// How long a program waits for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockWait {
+    Never,
+    For(Duration),
+    Forever,
+}
 
 pub struct KernelFile {
     kernel: Arc<Kernel>,
@@ -74,21 +83,16 @@ impl KernelFile {
         os_result(reply).map(drop)
     }
 
-    /// The open file is the owner.
-    pub fn flock(&self, kind: RangeLock, waits: bool) -> io::Result<()> {
-        const IS_FLOCK: u32 = 1;
-        let opcode = if waits {
-            Opcode::WaitForLock
-        } else {
-            Opcode::SetLock
+    /// Locks the whole file with flock or fcntl. The open file is the owner.
+    pub fn lock_whole(&self, is_flock: bool, kind: RangeLock, wait: LockWait) -> io::Result<()> {
+        let (opcode, signal_at) = match wait {
+            LockWait::Never => (Opcode::SetLock, None),
+            LockWait::For(time) => (Opcode::WaitForLock, Some(os::now() + time)),
+            LockWait::Forever => (Opcode::WaitForLock, None),
         };
         let range = self.request(opcode).u64(self.handle).u64(0).u64(i64::MAX as u64);
-        os_result(
-            self.kernel
-                .connection
-                .call(range.u32(kind as u32).u32(1).u32(IS_FLOCK).u32(0)),
-        )
-        .map(drop)
+        let request = range.u32(kind as u32).u32(1).u32(is_flock.into()).u32(0);
+        os_result(self.kernel.connection.call_until(request, signal_at)).map(drop)
     }
 
     pub fn link(&self, existing: &str, name: &str) -> io::Result<()> {

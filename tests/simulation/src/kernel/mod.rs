@@ -17,7 +17,7 @@ use rustix::fs::OFlags;
 
 use self::caches::Caches;
 use self::connection::Connection;
-pub use self::files::KernelFile;
+pub use self::files::{KernelFile, LockWait};
 pub use self::protocol::{CAPABILITIES, VERSION};
 use self::protocol::{Fields, Notification};
 use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};

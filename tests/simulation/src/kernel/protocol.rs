@@ -35,6 +35,7 @@ pub enum Opcode {
     SetLock = 32,
     WaitForLock = 33,
     Create = 35,
+    Interrupt = 36,
     Allocate = 43,
     ReadDirPlus = 44,
     Rename = 45,
