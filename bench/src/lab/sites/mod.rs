@@ -6,6 +6,7 @@
 
 mod neighbours;
 mod pages;
+mod readers;
 mod replicas;
 
 use std::path::PathBuf;
@@ -28,7 +29,7 @@ const WRITE_BEHIND_TIME: Duration = Duration::from_secs(6);
 #[derive(Debug, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(readers::READER_ROWS.map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -140,6 +141,8 @@ impl<'a> SiteLab<'a> {
                 replicas::measure(self, &paths, *call, &mut add)?;
             } else if let Some((_, bulk)) = neighbours::BULK_ROWS.iter().find(|(name, _)| *name == row) {
                 neighbours::measure(self, &paths, *bulk, &mut add)?;
+            } else if let Some((_, measure)) = readers::READER_ROWS.iter().find(|(name, _)| *name == row) {
+                measure(self, &paths, &mut add)?;
             } else {
                 add("longest, ms", replicas::quiet_creates_ms(&paths)?);
             }
