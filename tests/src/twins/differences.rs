@@ -2,8 +2,9 @@
 
 use std::fs::File;
 use std::io;
+use std::time::SystemTime;
 
-use super::calls::{Access, LockCall, LockFamily, LockMode, TwinAnswer, TwinCall};
+use super::calls::{Access, LockCall, LockFamily, LockMode, Span, TwinAnswer, TwinCall};
 
 /// Closing a read-only descriptor keeps the fcntl locks of its process. So the program first makes this call.
 pub(super) fn read_only_close(access: Access) -> Option<TwinCall> {
@@ -46,6 +47,14 @@ pub(super) fn any_blocker(lock: &libc::flock) -> String {
 /// Mappings and the source of a copy end where the node last saw the end of the file. So the program calls fstat first.
 pub(super) fn stale_end(file: &File) -> io::Result<u64> {
     Ok(file.metadata()?.len())
+}
+
+/// An allocation inside a file keeps its modification time. So the program sets that itself.
+pub(super) fn allocation_time(file: &File, range: Span) -> io::Result<()> {
+    if range.offset + range.len as u64 <= stale_end(file)? {
+        file.set_modified(SystemTime::now())?;
+    }
+    Ok(())
 }
 
 /// Filesystems differ in which zeros they call a hole. A hole must be whole blocks of zeros, or the rest of the file.

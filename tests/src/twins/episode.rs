@@ -161,5 +161,7 @@ fn data_steps(rng: &mut StdRng) -> Vec<Step> {
         };
         Step::Call(program, slot, call)
     };
-    (0..DATA_STEPS).map(step).collect()
+    let opens =
+        (0..PROGRAMS).map(|program| Step::Call(program, 1, TwinCall::Open(FILES[1], Access::ReadWrite)));
+    opens.chain((0..DATA_STEPS).map(step)).collect()
 }

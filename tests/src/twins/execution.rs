@@ -128,7 +128,10 @@ fn use_file(file: &File, other: Option<&File>, call: TwinCall, number: u64) -> i
         TwinCall::Truncate(size) => file.set_len(size)?,
         TwinCall::Punch(range) => allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range)?,
         TwinCall::Zero(range) => allocate(FallocateFlags::ZERO_RANGE, range)?,
-        TwinCall::Allocate(range) => allocate(FallocateFlags::empty(), range)?,
+        TwinCall::Allocate(range) => {
+            differences::allocation_time(file, range)?;
+            allocate(FallocateFlags::empty(), range)?;
+        }
         TwinCall::Copy(Span { mut offset, len }, mut target) => {
             let source = other.unwrap();
             differences::stale_end(source)?;

@@ -92,8 +92,9 @@ impl<'a> TwinRun<'a> {
         let directories = [&sites.mounts[episode.nodes[0]], &sites.ext4].map(|site| site.join(&name));
         for directory in &directories {
             fs::create_dir(directory).unwrap();
-            for file in FILES {
-                fs::write(directory.join(file.to_string()), [7; 50_000]).unwrap();
+            // The second file begins as a database, whose writes go through the page cache.
+            for (file, len) in FILES.into_iter().zip([50_000, 1 << 20]) {
+                fs::write(directory.join(file.to_string()), vec![7; len]).unwrap();
             }
         }
         let run = Self {
