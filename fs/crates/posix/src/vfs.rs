@@ -192,8 +192,8 @@ impl Vfs {
             }
             let open = OpenHandle {
                 writes: open.writes,
-                // The mount log lacks this mark, so each read of an open database asks for its attributes.
-                has_cached_writes: false,
+                // The mount log lacks this mark. The next direct write corrects it.
+                has_cached_writes: open.writes,
                 opened_after: open.opened_after,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),

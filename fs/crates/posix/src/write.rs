@@ -27,7 +27,7 @@ impl Vfs {
             return self.write_bytes(fence, request).await;
         }
         if self.locks.set_cached_writes(ino, request.handle, false) {
-            // The program has set O_DIRECT after its open. The kernel may have cached attributes during this write.
+            // A program can set O_DIRECT after its open. The kernel may have cached attributes during this write.
             self.forget(vec![KernelEntry::Attributes(ino)]).await;
         }
         let end = request.offset.saturating_add(request.data.len() as u64);
