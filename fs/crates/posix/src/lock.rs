@@ -85,17 +85,24 @@ impl Vfs {
 
     /// Returns the conflicting lock if there is one.
     async fn try_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        let lock = self.lock_of(request);
-        // As on Linux, a refused flock gives up its owner's old lock. Only `apply` does both in one step.
-        let converts = request.kind == LockKind::Flock && self.holds(request.ino, lock.owner)?;
-        // Otherwise propose the lock only if it may be granted, or programs that poll for a lock would fill the log.
-        if !converts
-            && self.conflicting(request.ino, &lock)?.is_some()
+        // Propose the lock only if it may be granted. Otherwise, programs that poll for a lock would fill the log.
+        if self.known_blocker(request)?.is_some()
             && let Some(blocker) = self.present_blocker(request).await?
         {
             return Ok(Some(blocker));
         }
         self.propose_lock(request).await
+    }
+
+    /// A lock that blocks `request` in this node's state, which may be old. `None` for the conversion of a flock: as on
+    /// Linux, its refusal gives up the old lock, and only `apply` does both in one step.
+    fn known_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        let (locks, lock) = (
+            self.backend.reader().file_locks(request.ino)?,
+            self.lock_of(request),
+        );
+        let converts = request.kind == LockKind::Flock && locks.has_owner(lock.owner);
+        Ok(locks.blocker(&lock).filter(|_| !converts))
     }
 
     /// The lock that blocks `request` now, on any node.
@@ -148,9 +155,12 @@ impl Vfs {
 
     /// Tries once to take the lock. Returns false if it is not available now.
     async fn try_as_waiter(&self, request: &LockRequest, waiting: &Waiting) -> Result<bool, FsError> {
-        // Propose the lock even if this node sees a conflict. So the holder's node learns that somebody
-        // waits.
-        let Some(blocker) = self.propose_lock(request).await? else {
+        let blocker = match self.known_blocker(request)? {
+            Some(held) if held.owner.session == self.backend.session() => Some(held),
+            // Also if the lock of another node blocks it, so that the holder's node learns that somebody waits.
+            _ => self.propose_lock(request).await?,
+        };
+        let Some(blocker) = blocker else {
             return Ok(true);
         };
         let lock = self.lock_of(request);
@@ -283,14 +293,8 @@ impl Vfs {
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        let ino = request.ino;
         if let Some(blocker) = self.wal_index_blocker(request).await? {
             return Ok(Some(blocker));
-        }
-        if self.locks.take_wanted(ino) && !self.holds(ino, self.lock_of(request).owner)? {
-            // Another node waits for this lock, and learns of its release later than this node. Let it go
-            // first.
-            tokio::time::sleep(Duration::from_millis(self.limits.lock_handoff_ms)).await;
         }
         let active = self
             .locks

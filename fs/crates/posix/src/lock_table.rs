@@ -19,8 +19,6 @@ use super::open_handles::{OpenHandle, OpenHandles};
 
 /// How many owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
-/// Inodes on which other nodes are known to want a lock. Forgetting one costs only fairness.
-const WANTED_MAX: usize = 1024;
 /// The handle of locks that the node takes for itself. No program relies on them.
 pub(super) const NO_HANDLE: u64 = u64::MAX;
 
@@ -109,8 +107,6 @@ struct LockTableState {
     /// The newest session of this node that has ended.
     last_ended_session: SessionId,
     waiting: HashMap<Ino, LockQueue>,
-    /// Inodes on which another node was refused a lock since this node last released one.
-    wanted: HashSet<Ino>,
     next_id: u64,
 }
 
@@ -462,20 +458,6 @@ impl LockTable {
         for queue in self.lock().waiting.values() {
             queue.changed.notify_waiters();
         }
-    }
-
-    /// Another node was refused a lock on `ino`.
-    pub(super) fn wanted_elsewhere(&self, ino: Ino) {
-        let mut inner = self.lock();
-        if inner.wanted.len() < WANTED_MAX {
-            inner.wanted.insert(ino);
-        }
-    }
-
-    /// Whether another node was refused a lock on `ino`. Forgets it, so that this node lets others go first
-    /// once.
-    pub(super) fn take_wanted(&self, ino: Ino) -> bool {
-        self.lock().wanted.remove(&ino)
     }
 
     fn lock(&self) -> MutexGuard<'_, LockTableState> {

@@ -83,9 +83,6 @@ pub struct PosixLimits {
     pub lock_owners_max: usize,
     /// A waiter tries again to get its lock after this time, even if nobody has woken it.
     pub lock_poll_ms: u64,
-    /// If other nodes want a lock that this node has just released, it waits this long before it takes the
-    /// lock again.
-    pub lock_handoff_ms: u64,
     /// Inodes of which the kernel may cache pages.
     pub cached_inodes_max: usize,
     /// Directory entries that one search for the name of an inode reads.
@@ -114,7 +111,6 @@ impl Default for PosixLimits {
             extents_max: 1024,
             lock_owners_max: 65_536,
             lock_poll_ms: 5_000,
-            lock_handoff_ms: 20,
             cached_inodes_max: 65_536,
             name_search_entries_max: 100_000,
         }
@@ -509,7 +505,6 @@ impl Observer for Vfs {
             match event {
                 Event::Data { ino, by } if *by != session => self.invalidations.push(*ino),
                 Event::LockFreed { ino } => self.locks.wake(*ino),
-                Event::LockWanted { ino, by } if *by != session => self.locks.wanted_elsewhere(*ino),
                 Event::SessionExpired { session: expired } if *expired == session => {
                     self.locks.session_over(session);
                 }

@@ -129,6 +129,7 @@ impl WriteBehindShared {
                     }
                 }
                 Err(Attempt::CatchUp(index)) => self.wait_applied(index).await?,
+                Err(Attempt::Pause(time)) => tokio::time::sleep(time).await,
                 Err(Attempt::ReserveInodes) => self.reserve_inodes().await?,
                 Err(Attempt::Flush(files)) => {
                     drop(pins.take());
@@ -305,6 +306,7 @@ impl WriteBehindShared {
                 | Attempt::CatchUp(_)
                 | Attempt::ReserveInodes
                 | Attempt::Flush(_)
+                | Attempt::Pause(_)
                 | Attempt::Wait => Err(attempt),
                 done => Ok(done),
             })
@@ -684,7 +686,7 @@ impl Observer for LeasedBackend {
                     let is_own = state.session == Some(*by);
                     state.lock_waits.note_blocked(*ino, is_own, self.shared.now());
                 }
-                Event::LockFreed { ino } => state.lock_waits.note_freed(*ino),
+                Event::LockFreed { ino } => state.lock_waits.note_freed(*ino, self.shared.now()),
                 // Another node had to return its lease before the kernel wrote back mapped pages. These are
                 // committed without a lease, so they change what this node's kernel has cached.
                 Event::Data { ino, by } if state.session != Some(*by) => {

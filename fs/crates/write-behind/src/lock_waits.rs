@@ -12,11 +12,14 @@ use raftstore::meta::Ino;
 const FILES_MAX: usize = 1024;
 /// Within this time, further waiters of this node need no log entry. Later, the holder's daemon may be a new one.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
+/// A waiter on another node learns of a release later than this node's programs. So they let it go first for this time.
+const HANDOFF_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct FileWaits {
     is_wanted_elsewhere: bool,
     announced_until: Duration,
+    handoff_until: Duration,
 }
 
 #[derive(Default)]
@@ -37,8 +40,16 @@ impl LockWaits {
     }
 
     /// The log has the release of a lock.
-    pub(super) fn note_freed(&mut self, ino: Ino) {
-        self.0.remove(&ino);
+    pub(super) fn note_freed(&mut self, ino: Ino, now: Duration) {
+        if self.0.remove(&ino).is_some_and(|waits| waits.is_wanted_elsewhere) {
+            self.0.entry(ino).or_default().handoff_until = now + HANDOFF_TIME;
+        }
+    }
+
+    /// How long new lock owners of this node must still leave the file to the waiters of other nodes.
+    pub(super) fn handoff_left(&self, ino: Ino, now: Duration) -> Option<Duration> {
+        let left = self.0.get(&ino)?.handoff_until.saturating_sub(now);
+        (!left.is_zero()).then_some(left)
     }
 
     pub(super) fn is_wanted_elsewhere(&self, ino: Ino) -> bool {

@@ -34,8 +34,8 @@ pub(super) struct RequiredLeases {
 }
 
 /// The leases that `op` needs, judging by `reader`. The result is reliable only while this node holds these
-/// leases.
-pub(super) fn of(op: &Op, reader: &Reader) -> Result<RequiredLeases, KvError> {
+/// leases. `is_urgent` says that another node must learn at once of a lock or an unlock.
+pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLeases, KvError> {
     let mut leases = LeaseList::default();
     let route = match op {
         Op::Create {
@@ -99,6 +99,11 @@ pub(super) fn of(op: &Op, reader: &Reader) -> Result<RequiredLeases, KvError> {
         } => {
             leases.add_exclusive(*ino);
             Route::Queue
+        }
+        // A starting daemon keeps only exclusive leases for a proposal that is still undecided.
+        Op::Lock { ino, .. } | Op::Unlock { ino, .. } if is_urgent => {
+            leases.add_exclusive(*ino);
+            Route::Direct
         }
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
             if changes_only_shared_locks(op, reader)? {

@@ -54,6 +54,8 @@ pub(super) enum Attempt {
     Acquire(Vec<Lease>),
     /// Something else must end first. The caller tries again after the next change of the state.
     Wait,
+    /// The caller tries again after this time.
+    Pause(Duration),
     /// This node must apply the log up to this index first.
     CatchUp(u64),
     /// This node must reserve numbers for new inodes first.
@@ -439,7 +441,11 @@ impl WriteBehindState {
                 other => other,
             });
         }
-        let required = required_leases::of(requested.op, &self.reader)?;
+        if let Some(delay) = self.delay_new_lock_owner(requested)? {
+            return Ok(delay);
+        }
+        let is_urgent = self.is_urgent_lock_change(requested.op, requested.now)?;
+        let required = required_leases::of(requested.op, &self.reader, is_urgent)?;
         if required.route == Route::Unleased {
             return Ok(Attempt::Unleased);
         }
@@ -466,15 +472,13 @@ impl WriteBehindState {
             Some(_) => {}
         }
         inodes.extend(required.project.map(|lease| lease.ino));
-        if inodes.iter().any(|ino| self.gated.contains(ino))
-            || self.must_await_drain(requested.op, requested.pinned)?
-        {
+        if inodes.iter().any(|ino| self.gated.contains(ino)) {
             return Ok(Attempt::Wait);
         }
         if let Some(attempt) = self.check_new_names(requested.op)? {
             return Ok(attempt);
         }
-        if required.route == Route::Direct || self.is_urgent_lock_change(requested.op, requested.now)? {
+        if required.route == Route::Direct {
             return Ok(self.gate(session, inodes));
         }
         if !self.has_room(requested) {
@@ -527,14 +531,18 @@ impl WriteBehindState {
                 .is_some())
     }
 
-    /// Whether `op` would give a file one more lock owner, while its lease waits for the present ones.
-    fn must_await_drain(&self, op: &Op, pinned: &[Ino]) -> Result<bool, KvError> {
-        Ok(match op {
-            Op::Lock { ino, lock } if self.leases.is_draining(*ino) && !pinned.contains(ino) => {
-                !self.reader.file_locks(*ino)?.has_owner(lock.owner)
-            }
-            _ => false,
-        })
+    /// A program without a lock on the file lets other nodes go first. A holder never waits, or nobody could go on.
+    fn delay_new_lock_owner(&self, requested: &RequestedChange<'_>) -> Result<Option<Attempt>, KvError> {
+        let Op::Lock { ino, lock } = requested.op else {
+            return Ok(None);
+        };
+        let delay = match self.lock_waits.handoff_left(*ino, requested.now) {
+            _ if requested.pinned.contains(ino) => return Ok(None),
+            Some(time) => Attempt::Pause(time),
+            None if self.leases.is_draining(*ino) => Attempt::Wait,
+            None => return Ok(None),
+        };
+        Ok((!self.reader.file_locks(*ino)?.has_owner(lock.owner)).then_some(delay))
     }
 
     /// Whether the kernel may write back pages of a mapping under a recalled shared lease.

@@ -118,3 +118,17 @@ async fn the_waiters_of_a_node_share_one_log_entry() {
         soon(waiter).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_waiter_of_another_node_goes_before_all_waiters_of_the_holders_node() {
+    let (_cluster, [one, other], ino) = nodes_at(FEATURE_LEVEL).await;
+    one.lock(flock(ino, 1), false).await.unwrap();
+    let far = waiting(&other, flock(ino, 2)).await;
+    let near = [
+        waiting(&one, flock(ino, 3)).await,
+        waiting(&one, flock(ino, 4)).await,
+    ];
+    one.unlock(&flock(ino, 1)).await.unwrap();
+    soon(far).await.unwrap();
+    assert!(near.iter().all(|waiter| !waiter.is_finished()));
+}

@@ -266,7 +266,8 @@ async fn two_shared_flocks_that_both_want_more_do_not_block_for_ever() {
 
 #[tokio::test]
 async fn a_holder_that_takes_the_lock_again_and_again_lets_the_other_node_in() {
-    let (_cluster, one, other) = two_nodes();
+    // Nodes take turns under leases, as all mounts have them.
+    let (_cluster, _, one, other) = super::leases::leased_pair();
     let ino = file(&one, "f").await;
     one.lock(posix(ino, 1), true).await.unwrap();
     let waiter = waiting(&other, posix(ino, 2)).await;

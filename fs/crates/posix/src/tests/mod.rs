@@ -60,7 +60,6 @@ fn small_limits() -> PosixLimits {
         small_copy_bytes_max: 100,
         extents_max: 4,
         lock_poll_ms: 60_000,
-        lock_handoff_ms: 1,
         ..PosixLimits::default()
     }
 }
