@@ -37,6 +37,15 @@ struct Twins {
     slots: [Option<Access>; SLOTS],
 }
 
+#[derive(Clone, Copy)]
+struct Waiter {
+    program: usize,
+    slot: usize,
+    lock: LockCall,
+    /// It was a part of a deadlock that only Bramble may see. Bramble can report that to either call.
+    may_deadlock: bool,
+}
+
 /// A thread that writes and syncs a file until this is dropped.
 struct Commits(Option<(Sender<()>, JoinHandle<()>)>);
 
@@ -72,7 +81,7 @@ pub(super) struct TwinRun<'a> {
     killed: Vec<Twins>,
     children: VecDeque<[u32; 2]>,
     /// POSIX names no winner among several waiters, so at most one call waits between two steps.
-    waiter: Option<(usize, LockCall)>,
+    waiter: Option<Waiter>,
     closed_at: Option<Instant>,
     commits: Option<Commits>,
 }
@@ -154,12 +163,12 @@ impl<'a> TwinRun<'a> {
     fn kill(&mut self, program: usize) {
         self.programs[program].bramble.kill();
         self.programs[program].ext4.kill();
-        self.waiter.take_if(|(waiter, _)| *waiter == program);
+        self.waiter.take_if(|waiter| waiter.program == program);
         self.closed_at = Some(Instant::now());
     }
 
     fn waits(&self, program: usize) -> bool {
-        self.waiter.is_some_and(|(waiter, _)| waiter == program)
+        self.waiter.is_some_and(|waiter| waiter.program == program)
     }
 
     fn take_step(&mut self, step: &Step) -> Result<(), Mismatch> {
@@ -177,9 +186,10 @@ impl<'a> TwinRun<'a> {
                 self.call(program, slot, call)?;
             }
             Step::Signal => {
-                if let Some((program, lock)) = self.waiter.take() {
+                if let Some(waiter @ Waiter { program, lock, .. }) = self.waiter.take() {
                     let Twins { bramble, ext4, .. } = &self.programs[program];
                     let answers = [bramble, ext4].map(|process| process.interrupt(self.patience));
+                    let answers = answers.map(|answer| as_interrupt(answer, waiter.may_deadlock));
                     self.expect_same(program, &TwinCall::WaitForLock(lock), answers)?;
                 }
             }
@@ -231,8 +241,8 @@ impl<'a> TwinRun<'a> {
         bramble.send(slot, call.clone(), number);
         let expected = match call {
             TwinCall::WaitForLock(lock) => match ext4.answer_unless_asleep() {
-                None => return self.begin_wait(program, lock, None),
-                deadlock @ Some(Err(libc::EDEADLK)) => return self.begin_wait(program, lock, deadlock),
+                None => return self.begin_wait(program, slot, lock, None),
+                deadlock @ Some(Err(libc::EDEADLK)) => return self.begin_wait(program, slot, lock, deadlock),
                 answer => answer,
             },
             _ => ext4.answer_within(Duration::from_secs(600)),
@@ -261,22 +271,32 @@ impl<'a> TwinRun<'a> {
     fn begin_wait(
         &mut self,
         program: usize,
+        slot: usize,
         lock: LockCall,
         deadlock: Option<TwinAnswer>,
     ) -> Result<(), Mismatch> {
         let (call, twins) = (TwinCall::WaitForLock(lock), &self.programs[program]);
-        let Some((first, first_lock)) = self.waiter else {
+        let Some(first) = self.waiter else {
             let found =
                 (twins.bramble.answer_unless_asleep()).or_else(|| twins.bramble.answer_within(GRANT_TIME));
-            self.waiter = Some((program, lock));
+            self.waiter = Some(Waiter {
+                program,
+                slot,
+                lock,
+                may_deadlock: false,
+            });
             return self.expect_same(program, &call, [found, deadlock]);
         };
         let pair = WaiterPair {
-            families: [first_lock.family, lock.family],
-            is_on_one_node: self.programs[first].node == twins.node,
-            has_third_owner: self.has_third_owner([first, program]),
+            families: [first.lock.family, lock.family],
+            is_on_one_node: self.programs[first.program].node == twins.node,
+            has_third_owner: self.has_third_owner([first.program, program]),
         };
         let may_differ = differences::deadlock(&pair);
+        self.waiter = Some(Waiter {
+            may_deadlock: first.may_deadlock || may_differ,
+            ..first
+        });
         let time = if deadlock.is_some() && !may_differ {
             self.patience
         } else {
@@ -284,10 +304,7 @@ impl<'a> TwinRun<'a> {
         };
         let found = (twins.bramble.answer_within(time)).or_else(|| twins.bramble.interrupt(self.patience));
         let expected = deadlock.or_else(|| twins.ext4.interrupt(self.patience));
-        let answers = [found, expected].map(|answer| match answer {
-            Some(Err(libc::EDEADLK)) if may_differ => Some(Err(libc::EINTR)),
-            answer => answer,
-        });
+        let answers = [found, expected].map(|answer| as_interrupt(answer, may_differ));
         self.expect_same(program, &call, answers)
     }
 
@@ -305,17 +322,27 @@ impl<'a> TwinRun<'a> {
 
     /// The waiting call must return on Bramble exactly if it has returned on ext4.
     fn follow_waiter(&mut self) -> Result<(), Mismatch> {
-        let Some((program, lock)) = self.waiter else {
+        let Some(Waiter {
+            program,
+            slot,
+            lock,
+            may_deadlock,
+        }) = self.waiter
+        else {
             return Ok(());
         };
-        let twins = &self.programs[program];
+        let twins = &mut self.programs[program];
         let expected = twins.ext4.answer_unless_asleep();
         let time = if expected.is_some() {
             self.patience
         } else {
             Duration::ZERO
         };
-        let found = twins.bramble.answer_within(time);
+        let mut found = twins.bramble.answer_within(time);
+        if may_deadlock && found == Some(Err(libc::EDEADLK)) {
+            twins.bramble.send(slot, TwinCall::WaitForLock(lock), 0);
+            found = twins.bramble.answer_within(time);
+        }
         self.waiter.take_if(|_| expected.is_some());
         self.expect_same(program, &TwinCall::WaitForLock(lock), [found, expected])
     }
@@ -384,5 +411,13 @@ impl<'a> TwinRun<'a> {
                 }),
             )
         })
+    }
+}
+
+/// A call that may report a deadlock ends either with that, or with the test's signal.
+fn as_interrupt(answer: Option<TwinAnswer>, may_deadlock: bool) -> Option<TwinAnswer> {
+    match answer {
+        Some(Err(libc::EDEADLK)) if may_deadlock => Some(Err(libc::EINTR)),
+        answer => answer,
     }
 }
