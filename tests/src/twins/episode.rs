@@ -50,7 +50,7 @@ impl Episode {
         let first = rng.random_range(0..node_count);
         // Each commit shortens the mount log. Only an episode on one node, without syncs, leaves a long one.
         let offsets = *[[0, 0, 0], [0, 0, 0], [0, 0, 1], [0, 1, 2]].choose(rng).unwrap();
-        let mut steps = if seed % 3 == 0 {
+        let mut steps = if seed.is_multiple_of(3) {
             data_steps(rng)
         } else {
             lock_steps(rng)
