@@ -363,8 +363,9 @@ impl Vfs {
     /// Returns how long the kernel may cache an answer that was read since `stamp`.
     #[must_use]
     pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
-        // An asynchronous write bypasses the page cache. It makes the kernel drop attributes when it begins, not when it ends. If the
-        // kernel cached attributes that it requested in between, other programs would not see the write.
+        // An asynchronous write bypasses the page cache. It makes the kernel drop attributes when it begins, not
+        // when it ends. If the kernel cached attributes that it requested in between, other programs would not
+        // see the write.
         let mut attributes = answer.read_set().attributes.iter();
         if attributes.any(|ino| self.locks.is_written_directly(*ino)) || self.replay.needs_lookup(&answer) {
             return CachePermit::none();
