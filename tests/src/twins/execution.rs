@@ -108,7 +108,7 @@ fn use_file(file: &File, other: Option<&File>, call: TwinCall, number: u64) -> i
         }
         TwinCall::WriteInThreads(range, threads) => return Ok(write_in_threads(range, threads, number)),
         TwinCall::WriteMapped(range, time_s) => {
-            if let Some(range) = inside(file, range)? {
+            if let Some(range) = mappable(file, range)? {
                 let mut mapped = MappedFile::new(file, range.offset as usize + range.len, true)?;
                 mapped.write(range.offset as usize, &pattern(range, number));
                 time_s.map(set_time).transpose()?;
@@ -118,7 +118,7 @@ fn use_file(file: &File, other: Option<&File>, call: TwinCall, number: u64) -> i
         }
         TwinCall::Read(range) => return Ok(digest(&read(file, range)?)),
         TwinCall::ReadMapped(range) => {
-            if let Some(Span { offset, len }) = inside(file, range)? {
+            if let Some(Span { offset, len }) = mappable(file, range)? {
                 let end = offset as usize + len;
                 return Ok(digest(
                     &MappedFile::read_only(file, end)?.read(offset as usize..end),
@@ -204,8 +204,11 @@ fn read(file: &File, range: Span) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The part of `range` before the end of the file.
-fn inside(file: &File, range: Span) -> io::Result<Option<Span>> {
+/// The part of `range` that a mapping of the file can reach.
+fn mappable(file: &File, range: Span) -> io::Result<Option<Span>> {
+    if differences::append_mapping(file)? {
+        return Ok(None);
+    }
     let len = range
         .len
         .min(differences::stale_end(file)?.saturating_sub(range.offset) as usize);
