@@ -14,6 +14,10 @@ pub struct ClusterSpace {
     pub lasting_bytes: u64,
     /// An absence never raises it.
     pub pressure: SpacePressure,
+    /// The same without the nodes that have not counted their garbage since their start. Only this justifies a deletion.
+    pub proven_pressure: SpacePressure,
+    /// The rate to which each node slows its overwrites, until the cleaner has made room.
+    pub paced_bytes_per_s: Option<u64>,
 }
 
 impl ClusterSpace {
@@ -25,6 +29,8 @@ impl ClusterSpace {
             available_bytes,
             lasting_bytes: available_bytes,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
+            proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
+            paced_bytes_per_s: None,
         }
     }
 

@@ -82,14 +82,16 @@ impl SpaceModel {
             capacity_bytes: fitting(sized, |room| room.capacity_bytes),
             available_bytes: fitting(&takers, DeviceRoom::free_bytes),
             lasting_bytes: fitting(&self.homes, DeviceRoom::free_bytes),
-            pressure: self.pressure(),
+            pressure: self.pressure(&[]),
+            proven_pressure: self.pressure(&self.counting),
+            paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),
         }
     }
 
-    /// Pressure deletes snapshots, so only the present and complete report of a home is evidence for it.
-    fn pressure(&self) -> SpacePressure {
+    /// Only the present report of a home is evidence for pressure.
+    fn pressure(&self, ignored: &[NodeId]) -> SpacePressure {
         let of_home = |(node, device): &(NodeId, DeviceReport)| {
-            let room = device.room().filter(|_| !self.counting.contains(node));
+            let room = device.room().filter(|_| !ignored.contains(node));
             room.map_or(SpacePressure::Low, |room| {
                 SpacePressure::of_device(room.capacity_bytes, room.free_bytes())
             })

@@ -137,7 +137,17 @@ impl DeviceRoom {
     /// writers settle at the rate at which the cleaner frees room.
     #[must_use]
     pub fn write_bytes_per_s_max(&self) -> Option<u64> {
-        let spare = self.slack_bytes as f64;
+        self.rate_for(self.spare_bytes)
+    }
+
+    /// The same for writes that replace bytes. Only these make garbage, so only these yield to other programs.
+    #[must_use]
+    pub fn overwrite_bytes_per_s_max(&self) -> Option<u64> {
+        self.rate_for(self.slack_bytes)
+    }
+
+    fn rate_for(&self, spare_bytes: u64) -> Option<u64> {
+        let spare = spare_bytes as f64;
         let lag = 1.0 - spare * PACED_GARBAGE_FACTOR / self.garbage_bytes as f64;
         (self.is_worth_waiting() && lag > 0.0)
             .then(|| ((spare / PACING_HORIZON_S / lag) as u64).max(PACED_BYTES_PER_S_MIN))
@@ -181,13 +191,24 @@ mod tests {
             };
             StoreOptions::default()
                 .room(space, garbage_gib << 30, is_shared)
-                .write_bytes_per_s_max()
+                .overwrite_bytes_per_s_max()
         };
         for garbage_gib in 11..60 {
             assert_eq!(rate(20, garbage_gib, true), Some(PACED_BYTES_PER_S_MIN));
             assert_eq!(rate(20, garbage_gib, false), None);
         }
         assert_eq!(rate(10, 5, true), None, "live data has taken that room");
+    }
+
+    #[test]
+    fn a_deletion_on_a_shared_device_hurries_the_cleaner_and_slows_no_upload() {
+        let space = Space {
+            capacity_bytes: 2 << 30,
+            available_bytes: 250 << 20,
+        };
+        let room = StoreOptions::default().room(space, 450 << 20, true);
+        assert!(room.urgency() >= 1.0);
+        assert_eq!(room.write_bytes_per_s_max(), None);
     }
 
     #[test]

@@ -115,7 +115,11 @@ fn a_device_is_no_evidence_of_pressure_before_its_garbage_is_counted() {
         (vec![1, 2], SpacePressure::Low),
     ] {
         model.counting = counting;
-        assert_eq!(model.space().pressure, pressure);
+        let space = model.space();
+        assert_eq!(
+            (space.pressure, space.proven_pressure),
+            (SpacePressure::Critical, pressure)
+        );
     }
 }
 

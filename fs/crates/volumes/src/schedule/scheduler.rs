@@ -115,9 +115,10 @@ impl SnapshotScheduler {
             // A follower counts the running time too, so that a change of the leader loses none.
             return self.read_ledger(&cluster.reader()).map(drop);
         }
-        let pressure = cluster.space().await?.pressure;
+        let space = cluster.space().await?;
+        let pressure = space.pressure;
         for level in [SpacePressure::Short, SpacePressure::Critical] {
-            if level <= pressure {
+            if level <= space.proven_pressure {
                 let since_s = earlier_since_s.get(&level).copied().unwrap_or(self.now_s());
                 self.pressure_since_s.insert(level, since_s);
             }
