@@ -1,4 +1,4 @@
-//! The speed of a store's device: measured once, and saved in the store.
+//! The speed of a store's device: measured at the first start, and saved in the store.
 
 use bramble_base::device::{DeviceSpeed, measure};
 use raftstore::clock::Clock;
@@ -30,10 +30,29 @@ pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
         write_bytes_per_s = device.write_bytes_per_s,
         "measured the device"
     );
-    if let Err(error) = files::replace_file(disk, &path, device.encode().as_bytes(), 0o600) {
-        tracing::warn!(%error, "cannot save the device's measurements; the next start measures again");
-    }
+    save(layout, &device);
     Some(device)
+}
+
+/// Saves a higher rate if the daemon has written clearly faster than `device` says. Another program may have used the
+/// device during the measurement. Blocks.
+pub fn correct(layout: &Layout, device: &mut DeviceSpeed, written_bytes_per_s: u64) {
+    if written_bytes_per_s / 3 > device.write_bytes_per_s / 2 {
+        device.write_bytes_per_s = written_bytes_per_s;
+        tracing::info!(written_bytes_per_s, "the device is faster than measured");
+        save(layout, device);
+    }
+}
+
+fn save(layout: &Layout, device: &DeviceSpeed) {
+    if let Err(error) = files::replace_file(
+        &**layout.disk(),
+        &layout.device(),
+        device.encode().as_bytes(),
+        0o600,
+    ) {
+        tracing::warn!(%error, "cannot save the device's measurements");
+    }
 }
 
 #[cfg(test)]
@@ -70,6 +89,15 @@ mod tests {
         let kept = after_power_cut.contents(&layout.device()).unwrap();
         assert_eq!(DeviceSpeed::decode(&kept), Some(first));
 
+        for (factor_percent, is_saved) in [(140, false), (400, true)] {
+            let (mut speed, written) = (first, first.write_bytes_per_s * factor_percent / 100);
+            correct(&layout, &mut speed, written);
+            assert_eq!(
+                (measured(), speed.write_bytes_per_s == written),
+                (Some(speed), is_saved)
+            );
+        }
+        let so_far = syncs();
         disk.sim().flip_bits(&layout.device(), 30, 1).unwrap();
         assert!(measured().is_some());
         assert!(syncs() > so_far, "it was damaged");

@@ -1,7 +1,7 @@
 //! Makes the chunks of programs give way to syncs.
 //!
 //! A sync cannot overtake the bytes that a device has queued. So while programs on any node sync, a slow device gets
-//! chunks in slices, and below its rate.
+//! chunks in slices, and below its rate. The saved rate may come from a busy moment, so the slices try a higher one.
 
 use std::time::Duration;
 
@@ -17,13 +17,19 @@ const SYNCING_TIME: Duration = Duration::from_secs(2);
 pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;
 /// The share of the measured rate that slices may take. The measurement is short, so a long copy gets less than that rate.
 const SLICED_RATE_PERCENT: u64 = 66;
+/// The rate grows by this much with each slice that the device takes in time.
+const RATE_STEP_PERCENT: u64 = 3;
+/// After a slice that has met the device's limit, the rate stays for this time.
+const RATE_HOLD_TIME: Duration = Duration::from_secs(30);
 /// A device that writes a chunk in this time needs no slices.
 const HARMLESS_DELAY: Duration = Duration::from_millis(25);
 
 #[derive(Default)]
 pub(super) struct SyncPriority {
     /// `None` if the device is fast, or not measured.
-    bytes_per_s: Option<u64>,
+    bytes_per_s_min: Option<u64>,
+    bytes_per_s: u64,
+    rate_held_until: Option<Instant>,
     /// The times of the last two log entries that carried file data themselves.
     small_commits: [Option<Instant>; 2],
     next_slice_at: Option<Instant>,
@@ -32,7 +38,7 @@ pub(super) struct SyncPriority {
 impl SyncPriority {
     fn set_device(&mut self, device: &DeviceSpeed) {
         let is_slow = device.bytes_in(HARMLESS_DELAY) < u64::from(CHUNK_BYTES_MAX);
-        self.bytes_per_s = is_slow.then(|| {
+        self.bytes_per_s_min = is_slow.then(|| {
             (device.write_bytes_per_s * SLICED_RATE_PERCENT)
                 .div_ceil(100)
                 .max(1)
@@ -51,14 +57,29 @@ impl SyncPriority {
 
     /// Returns the pause before a slice of this size. `None` if the device may get all bytes at once.
     pub(super) fn admit(&mut self, bytes: u64, now: Instant) -> Option<Duration> {
-        let bytes_per_s = self
-            .bytes_per_s
-            .filter(|_| self.small_commits[0].is_some_and(|at| now < at + SYNCING_TIME))?;
+        let is_syncing = self.small_commits[0].is_some_and(|at| now < at + SYNCING_TIME);
+        self.bytes_per_s = self.bytes_per_s.max(self.bytes_per_s_min.filter(|_| is_syncing)?);
         let start = self.next_slice_at.map_or(now, |at| at.max(now));
         // A wrong measurement of the device must not make the store look stalled.
-        self.next_slice_at =
-            Some(start + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64).min(SYNCING_TIME / 8));
+        self.next_slice_at = Some(start + self.slice_time(bytes).min(SYNCING_TIME / 8));
         Some(start - now)
+    }
+
+    fn slice_time(&self, bytes: u64) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.bytes_per_s.max(1) as f64)
+    }
+
+    /// The device has needed `time` for a slice.
+    pub(super) fn note_slice(&mut self, bytes: u64, time: Duration, now: Instant) {
+        if self.rate_held_until.is_some_and(|until| now < until) {
+            return;
+        }
+        if time < self.slice_time(bytes) {
+            self.bytes_per_s += (self.bytes_per_s * RATE_STEP_PERCENT).div_ceil(100);
+        } else {
+            self.bytes_per_s = self.bytes_per_s * SLICED_RATE_PERCENT / 100;
+            self.rate_held_until = Some(now + RATE_HOLD_TIME);
+        }
     }
 }
 
@@ -80,6 +101,26 @@ mod tests {
     use raftstore::meta::{ChunkId, SessionId};
 
     use super::*;
+
+    #[test]
+    fn a_measurement_on_a_busy_device_limits_no_later_copy() {
+        for measured_mib_per_s in [3, 15] {
+            let (mut priority, start) = (SyncPriority::default(), Instant::now());
+            priority.set_device(&DeviceSpeed {
+                sync_latency: Duration::ZERO,
+                write_bytes_per_s: measured_mib_per_s << 20,
+            });
+            // The device writes 15 MiB/s.
+            let (time, mut now, mut slices) = (Duration::from_secs(1) / 30, start, 0);
+            while now < start + Duration::from_secs(100) {
+                priority.small_commits = [Some(now); 2];
+                now += priority.admit(512 << 10, now).unwrap() + time;
+                priority.note_slice(512 << 10, time, now);
+                slices += 1;
+            }
+            assert!((1800..2100).contains(&slices), "{measured_mib_per_s}: {slices}");
+        }
+    }
 
     #[test]
     fn only_a_slow_device_beside_syncs_gets_slices() {

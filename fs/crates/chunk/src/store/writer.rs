@@ -312,9 +312,14 @@ impl Writer {
                 return;
             };
             std::thread::sleep(pause);
+            let begun = Instant::now();
             if let Err(error) = active.file.write_back(at_block(block), bytes) {
                 return self.shared.poison(&error);
             }
+            self.shared
+                .sync_priority
+                .lock()
+                .note_slice(bytes, begun.elapsed(), Instant::now());
         }
     }
 
