@@ -208,6 +208,29 @@ fn a_removed_site_is_restored_while_other_programs_go_on() {
 
 #[test]
 #[ignore = "a measurement, for a quiet machine"]
+fn a_restore_that_removes_many_files_holds_no_sync_up() {
+    let cluster = Cluster::own("restore_removal", Options::default());
+    let nodes = cluster.nodes();
+    volume(&nodes[0], &["create", "site"]);
+    volume(&nodes[0], &["snapshot", "site", "empty"]);
+    let create = "mkdir cache; cd cache; for n in $(seq 60000); do echo x >$n; done; sync .";
+    sh(&nodes[0].path("volumes/site"), create);
+    let other = nodes[1].open("other");
+    let (_, command_sync) = beside_writer(&other, || drop(volume(&nodes[0], &["restore", "site", "empty"])));
+    let (time, removal_sync) = beside_writer(&other, || {
+        wait_for("the removal", PATIENCE, || {
+            (nodes[2].status().number("/cluster/inodes") < 100).then_some(())
+        });
+    });
+    figure::time("longest sync beside the command", command_sync);
+    figure::time("removal of 60,000 files", time);
+    figure::time("longest sync beside that removal", removal_sync);
+    let longest = command_sync.max(removal_sync);
+    assert_in_time!(longest < Duration::from_secs(1), "a sync took {longest:?}");
+}
+
+#[test]
+#[ignore = "a measurement, for a quiet machine"]
 fn snapshots_hardly_slow_down_synced_writes() {
     const PAGES: u64 = 4096;
     let cluster = Cluster::own("snapshot_rate", Options::default());

@@ -11,6 +11,7 @@ use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
 use bramble_posix::{FsError, Vfs};
 use bytes::Bytes;
+use raftstore::blocking;
 use raftstore::kv::KvError;
 use raftstore::meta::{
     FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
@@ -559,7 +560,8 @@ impl Volumes {
             self.parts.mounted.refresh(ReadSet::whole(&[directory])).await?;
             let mut after = 0;
             loop {
-                let items = self.parts.mounted.reader().list(directory, after, PAGE)?;
+                // This loop may never wait, and its thread also serves Raft.
+                let items = blocking::in_place(|| self.parts.mounted.reader().list(directory, after, PAGE))?;
                 let complete = items.len() < PAGE;
                 for item in items {
                     after = item.entry.cookie;
