@@ -31,8 +31,8 @@ pub(crate) struct Garbage {
     pub(crate) surplus: Vec<ChunkId>,
     /// Live chunks that this node should not store, the surplus ones included.
     foreign: u64,
-    /// This node stands in for a chunk that no file refers to yet.
-    has_undecided_foreign: bool,
+    /// Only another walk finds the end of some chunk: a copy of a payload, or a foreign one without a reference yet.
+    needs_walk: bool,
 }
 
 impl Maintainer {
@@ -81,9 +81,9 @@ impl Maintainer {
     }
 
     /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
-    /// `dead_grace`. Returns false if foreign chunks remain, `dead` is full, or the metadata could not be read.
+    /// `dead_grace`. Returns false if foreign chunks or payloads remain, `dead` is full, or the metadata could not be read.
     async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
-        let (mut after, mut kept, mut has_undecided) = (None, 0, false);
+        let (mut after, mut kept, mut needs_walk) = (None, 0, false);
         self.replicator.foreign.walk_begins();
         loop {
             let (garbage, next) = match self.garbage(after).await {
@@ -97,7 +97,7 @@ impl Maintainer {
             for id in garbage.surplus {
                 kept -= u64::from(self.replicator.drop_surplus(id));
             }
-            has_undecided |= garbage.has_undecided_foreign;
+            needs_walk |= garbage.needs_walk;
             if !dead.add(garbage.dead, self.options.dead_grace) {
                 return false;
             }
@@ -105,7 +105,7 @@ impl Maintainer {
             if after.is_none() {
                 self.replicator.foreign.walk_ends(kept);
                 self.has_counted_dead.store(true, Ordering::Relaxed);
-                return kept == 0 && !has_undecided;
+                return kept == 0 && !needs_walk;
             }
         }
     }
@@ -167,9 +167,9 @@ impl Maintainer {
                 Fate::Undecided => {
                     // If it has arrived before this daemon started, nothing else would check it for an hour.
                     self.watcher.recount(id);
-                    garbage.has_undecided_foreign |= !homes.is_here(id)?;
+                    garbage.needs_walk |= !homes.is_here(id)?;
                 }
-                Fate::Live => {}
+                Fate::Live => garbage.needs_walk |= id.payload_index().is_some(),
             }
         }
         Ok((garbage, foreign, last))
