@@ -262,9 +262,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 Err(_) => return Err(rpc_error(WireError::Unreachable("no answer in time".into()))),
             };
             // Ends at the first answer that is not a success: the requests after it are void.
-            let results = stream::unfold(Some(answers), |answers| async move {
+            let transfers = &self.network.transfers;
+            let results = stream::unfold(Some(answers), move |answers| async move {
                 let mut answers = answers?;
-                let result = answers.next().await?;
+                let result = match answers.next().await? {
+                    // Raft purges no entry that an open stream still needs, so a slow node would fill this journal.
+                    Ok(Ok(Some(received))) if transfers.needs_overdue(received.index) => {
+                        Err(WireError::NotNow("the node is too far behind for the log".into()))
+                    }
+                    result => result,
+                };
                 let go_on = matches!(result, Ok(Ok(_)));
                 Some((result.map_err(rpc_error), go_on.then_some(answers)))
             });

@@ -1,5 +1,5 @@
 //! Tracks the snapshots that are being sent to other nodes. A receiver next needs the log entries after its
-//! snapshot, so they are kept meanwhile.
+//! snapshot, so they are kept meanwhile. No receiver keeps entries that the journal has no room for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,7 @@ pub struct Transfers(Mutex<TransferList>);
 struct TransferList {
     next: u64,
     transfers: Vec<Transfer>,
+    overdue_index: u64,
 }
 
 #[derive(Debug)]
@@ -54,6 +55,16 @@ impl Transfers {
             number,
             succeeded: false,
         }
+    }
+
+    /// The log must be purged up to `log_index`, even if a node still lacks these entries.
+    pub fn set_overdue(&self, log_index: u64) {
+        self.0.lock().overdue_index = log_index;
+    }
+
+    /// Whether a node that has the log up to `log_index` needs entries that must be purged.
+    pub(super) fn needs_overdue(&self, log_index: u64) -> bool {
+        log_index < self.0.lock().overdue_index
     }
 
     /// Returns the last log entry that may be purged, if a receiver still needs later ones.

@@ -120,6 +120,9 @@ impl Housekeeping {
             .map_or(0, |id| id.index);
         if target >= purged + PURGE_ENTRIES_MIN && self.purge(target).await {
             self.checksums.log_is_cut();
+            if is_far_over(&stats, &self.limits) {
+                self.transfers.set_overdue(target);
+            }
         }
         Ok(())
     }
@@ -183,8 +186,11 @@ pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64
 /// The last entry that may be purged while another node receives a snapshot that ends at entry `held`. A log
 /// that has grown to twice its limit is purged all the same; the other node then needs another snapshot.
 fn transfer_limit(held: Option<u64>, stats: &JournalStats, limits: &ResourceLimits) -> u64 {
-    held.filter(|_| stats.live_bytes <= limits.journal_bytes_max.saturating_mul(2))
-        .unwrap_or(u64::MAX)
+    held.filter(|_| !is_far_over(stats, limits)).unwrap_or(u64::MAX)
+}
+
+fn is_far_over(stats: &JournalStats, limits: &ResourceLimits) -> bool {
+    stats.live_bytes > limits.journal_bytes_max.saturating_mul(2)
 }
 
 /// [`idle_merge_target`] leaves 1/32 of the journal's limit, and does nothing while the journal holds less
