@@ -63,7 +63,7 @@ pub struct ReadIndexResponse {
     #[prost(uint64, tag = "1")]
     pub log_index: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeepAliveRequest {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
@@ -85,6 +85,9 @@ pub struct KeepAliveRequest {
     /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.
     #[prost(uint64, repeated, tag = "8")]
     pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
+    /// Absent while the daemon starts, and from programs below feature level 12.
+    #[prost(message, optional, tag = "9")]
+    pub pace: ::core::option::Option<NodePace>,
     /// The caller's leases stay valid for seconds, so the answer may wait for the leader's next heartbeat.
     #[prost(bool, tag = "30")]
     pub can_wait: bool,
@@ -99,7 +102,7 @@ pub struct KeepAliveResponse {
     pub nodes: ::prost::alloc::vec::Vec<NodeReport>,
 }
 /// What the leader knows about a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
@@ -112,6 +115,63 @@ pub struct NodeReport {
     /// Time since the leader last received a keep-alive; missing if it never did.
     #[prost(uint64, optional, tag = "5")]
     pub silent_ms: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "6")]
+    pub pace: ::core::option::Option<NodePace>,
+}
+/// How well a node keeps up.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodePace {
+    /// Age of the oldest log index that the node knows of and has not applied.
+    #[prost(uint64, tag = "1")]
+    pub lag_ms: u64,
+    /// The lag was long, and has not been short for long enough since.
+    #[prost(bool, tag = "2")]
+    pub lags: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub links: ::prost::alloc::vec::Vec<LinkReport>,
+}
+/// The last probes of the link to one other node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkReport {
+    #[prost(uint64, tag = "1")]
+    pub peer: u64,
+    /// Time of the fastest probe since the link's state has changed. Absent if the peer does not answer.
+    #[prost(uint64, optional, tag = "2")]
+    pub probe_us: ::core::option::Option<u64>,
+    /// Whether enough probes in a row had this result.
+    #[prost(bool, tag = "3")]
+    pub is_certain: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkProbe {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WrittenFilesRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WrittenFilesResponse {
+    #[prost(uint64, repeated, tag = "1")]
+    pub inodes: ::prost::alloc::vec::Vec<u64>,
+    /// Time since the callee sent the last keep-alive that has extended its leases.
+    #[prost(uint64, tag = "2")]
+    pub absent_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuardFilesRequest {
+    /// The node that has these files open for writing.
+    #[prost(uint64, tag = "1")]
+    pub writer: u64,
+    #[prost(uint64, repeated, tag = "2")]
+    pub inodes: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, tag = "3")]
+    pub absent_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuardFilesResponse {
+    /// A program has opened one of the files within `absent_ms`, or the callee cannot rule that out.
+    #[prost(bool, tag = "1")]
+    pub was_opened: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenInodesRequest {
@@ -2149,6 +2209,76 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "UnfinishedFiles"));
             self.inner.unary(req, path, codec).await
         }
+        /// The leader asks the node of a suspended session which files its programs have open for writing.
+        pub async fn written_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WrittenFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WrittenFilesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/WrittenFiles",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "WrittenFiles"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Before it resumes a session, the leader asks the other nodes whether they have opened these files. For some
+        /// seconds, the callee then opens none of them while the writer has it open.
+        pub async fn guard_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GuardFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GuardFilesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/GuardFiles",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "GuardFiles"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Measures a link. The answer is a copy of the request.
+        pub async fn probe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LinkProbe>,
+        ) -> std::result::Result<tonic::Response<super::LinkProbe>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/bramble.v1.Meta/Probe");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "Probe"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries a session's lease requests, and the leader's grants and recalls. Begins with the caller's hello.
         pub async fn leases(
             &mut self,
@@ -2232,6 +2362,28 @@ pub mod meta_server {
             tonic::Response<super::UnfinishedFilesResponse>,
             tonic::Status,
         >;
+        /// The leader asks the node of a suspended session which files its programs have open for writing.
+        async fn written_files(
+            &self,
+            request: tonic::Request<super::WrittenFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WrittenFilesResponse>,
+            tonic::Status,
+        >;
+        /// Before it resumes a session, the leader asks the other nodes whether they have opened these files. For some
+        /// seconds, the callee then opens none of them while the writer has it open.
+        async fn guard_files(
+            &self,
+            request: tonic::Request<super::GuardFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GuardFilesResponse>,
+            tonic::Status,
+        >;
+        /// Measures a link. The answer is a copy of the request.
+        async fn probe(
+            &self,
+            request: tonic::Request<super::LinkProbe>,
+        ) -> std::result::Result<tonic::Response<super::LinkProbe>, tonic::Status>;
         /// Server streaming response type for the Leases method.
         type LeasesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::LeaseResponse, tonic::Status>,
@@ -2568,6 +2720,135 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnfinishedFilesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/WrittenFiles" => {
+                    #[allow(non_camel_case_types)]
+                    struct WrittenFilesSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::WrittenFilesRequest>
+                    for WrittenFilesSvc<T> {
+                        type Response = super::WrittenFilesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WrittenFilesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::written_files(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WrittenFilesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/GuardFiles" => {
+                    #[allow(non_camel_case_types)]
+                    struct GuardFilesSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::GuardFilesRequest>
+                    for GuardFilesSvc<T> {
+                        type Response = super::GuardFilesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GuardFilesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::guard_files(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GuardFilesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/Probe" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProbeSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::LinkProbe>
+                    for ProbeSvc<T> {
+                        type Response = super::LinkProbe;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LinkProbe>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::probe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProbeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

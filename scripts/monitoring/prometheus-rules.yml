@@ -242,6 +242,20 @@ groups:
         annotations:
           summary: "{{ $labels.subject }} cannot take the virtual address"
           description: "Run `bramble bootstrap --no-swarm` there."
+      - alert: BrambleNodeSlow
+        expr: max by (job, subject) (bramble_finding{name="node_slow"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} does not keep up with the other nodes"
+          description: "`bramble status` says what to check."
+      - alert: BrambleLinkDown
+        expr: max by (job, subject) (bramble_finding{name="link_down"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} does not reach another node"
+          description: "`bramble status` says what to check."
       - alert: BrambleBlackouts
         expr: max by (job) (bramble_finding{name="blackouts"})
         labels: {severity: warning}
@@ -256,7 +270,7 @@ groups:
             name!~"containers_cut_off|damage_repeated|data_unreachable|device_failed|device_full|device_slow",
             name!~"device_worn|files_damaged|files_not_saved|filesystem_errors|low_voltage|no_quorum|node_away",
             name!~"no_space|node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
-            name!~"volume_shadowed",
+            name!~"link_down|node_slow|volume_shadowed",
             name!~"address_down|blackouts|docker_down|keepalived_down|service_down|swarm_degraded|swarm_down",
           })
       - alert: BrambleOtherFinding

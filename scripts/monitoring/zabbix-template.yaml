@@ -1096,6 +1096,46 @@ zabbix_export:
                   priority: AVERAGE
                   description: 'Run `bramble bootstrap --no-swarm` there.'
                   manual_close: 'YES'
+            - uuid: '20151fc313204dc0863e498b3b257000'
+              name: 'Node {#NODE}: Finding node_slow'
+              type: DEPENDENT
+              key: 'bramble.finding.node_slow[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="node_slow",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '0bee7ee4f8ed45fc83d25923a09484df'
+                  name: 'Bramble: {#NODE} does not keep up with the other nodes'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: '`bramble status` says what to check.'
+                  manual_close: 'YES'
+            - uuid: '628878cb06ff4838bbf7b47752e66959'
+              name: 'Node {#NODE}: Finding link_down'
+              type: DEPENDENT
+              key: 'bramble.finding.link_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="link_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'e1279a7c957b47b4848f260b156eb398'
+                  name: 'Bramble: {#NODE} does not reach another node'
+                  expression: 'min(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: '`bramble status` says what to check.'
+                  manual_close: 'YES'
             - uuid: '69b01cb7303e4adb9795210bba3f8f60'
               name: 'Node {#NODE}: Finding containers_cut_off'
               type: DEPENDENT
@@ -1437,7 +1477,7 @@ zabbix_export:
                     'filesystem_errors', 'low_voltage', 'no_quorum', 'node_away', 'node_unstable', 'not_mounted',
                     'no_space', 'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed',
                     'address_down', 'blackouts', 'docker_down', 'keepalived_down', 'service_down',
-                    'swarm_degraded', 'swarm_down'
+                    'swarm_degraded', 'swarm_down', 'link_down', 'node_slow'
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {
                     return covered.indexOf(sample.labels.name) < 0;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::args::Cli;
 
 /// The commands of other programs. The cluster tests run those that change something.
-const FOREIGN_COMMANDS: [&str; 13] = [
+const FOREIGN_COMMANDS: [&str; 14] = [
     "docker node demote ",
     "docker node promote ",
     "docker node update --availability active ",
@@ -21,6 +21,7 @@ const FOREIGN_COMMANDS: [&str; 13] = [
     "docker volume rm ",
     "du",
     "fsck -f",
+    "ip link",
     "journalctl -",
     "systemctl restart docker",
     "timedatectl",
@@ -37,6 +38,7 @@ const TROUBLES: &str = r#"
 2/reachable=false 2/lacks_device=true 3/without_data=true /cluster/copies={"synced":2,"reachable_homes_min":1}
 1/leaving=true 2/role="joining" 3/chunks_complete=false
 1/draining=true 2/without_data=true 3/without_data=true
+1/is_slow=true 2/is_slow=true 2/slow_link_bits_per_s=0 3/cut_from=["pi-1"]
 /cluster/nodes=[]
 /cluster/free_bytes=0
 1/available_bytes=1

@@ -40,6 +40,9 @@ pub enum MetaError {
     /// same and refuse the change. This is a defect of the program, not damage of a node's store.
     #[error("the change does not fit the state: {0}")]
     Unfit(String),
+    /// The session is suspended, and the operation was not done. Propose it again under the same number.
+    #[error("the session is suspended")]
+    SessionSuspended,
 }
 
 impl From<Refusal> for MetaError {

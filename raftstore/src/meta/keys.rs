@@ -37,6 +37,7 @@ pub(crate) enum Table {
     SessionLock = 0x31,
     Session = 0x38,
     Answer = 0x39,
+    Suspension = 0x3a,
     Node = 0x40,
     Placement = 0x41,
     Token = 0x42,
@@ -303,6 +304,10 @@ pub(crate) fn session_locks(session: SessionId) -> Vec<u8> {
 
 pub(crate) fn session(id: SessionId) -> Vec<u8> {
     Key::new(Table::Session).u64(id.0).0
+}
+
+pub(crate) fn suspension(session: SessionId) -> Vec<u8> {
+    Key::new(Table::Suspension).u64(session.0).0
 }
 
 pub(crate) fn answer(session: SessionId, seq: u64) -> Vec<u8> {

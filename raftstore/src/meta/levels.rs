@@ -19,6 +19,9 @@ pub const RELEASES: [(&str, u32); 5] = [
 /// From this feature level on, shared locks of all kinds need only a shared lease.
 pub const SHARED_LOCKS_LEVEL: u32 = 12;
 
+/// From this feature level on, the leader may propose [`super::Op::SetSuspension`], and all nodes record their opens.
+pub const SUSPENSIONS_LEVEL: u32 = 12;
+
 /// From this feature level on, a shared flock needs only a shared lease, and a batch contains no blocked lock.
 pub const SHARED_FLOCKS_LEVEL: u32 = 11;
 
@@ -36,9 +39,6 @@ pub const DATA_ROLES_LEVEL: u32 = 10;
 
 /// From this feature level on, a large directory becomes a project in steps.
 pub const ADOPTIONS_LEVEL: u32 = 9;
-
-/// From this feature level on, all nodes report whose locks they want. So a slow node can keep its session.
-pub const SLOW_NODES_LEVEL: u32 = 9;
 
 /// From this feature level on, each node saves the files outside of volumes, and knows the rule `yearly`.
 pub const WHOLE_TREE_LEVEL: u32 = 9;

@@ -408,6 +408,12 @@ pub enum Op {
         /// The extents whose bytes it holds.
         extents: Vec<Relocation>,
     },
+    /// Suspends a session, unless it has ended. Needs feature level 12. Answers [`Reply::Done`].
+    SetSuspension {
+        session: SessionId,
+        /// `None` resumes the session.
+        suspension: Option<Suspension>,
+    },
 }
 
 impl Op {

@@ -207,6 +207,11 @@ impl Reader {
         tables::session(self.kv.as_ref(), id)
     }
 
+    /// `None` unless the session is suspended.
+    pub fn suspension(&self, id: SessionId) -> Result<Option<Suspension>, KvError> {
+        tables::suspension(self.kv.as_ref(), id)
+    }
+
     /// All sessions that have not expired.
     pub fn sessions(&self) -> Result<Vec<Session>, KvError> {
         tables::sessions(self.kv.as_ref())

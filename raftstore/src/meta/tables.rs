@@ -305,6 +305,10 @@ pub(crate) fn session(kv: &dyn Read, id: SessionId) -> Result<Option<Session>, K
     get(kv, "a session", &keys::session(id))
 }
 
+pub(crate) fn suspension(kv: &dyn Read, id: SessionId) -> Result<Option<Suspension>, KvError> {
+    get(kv, "a suspension", &keys::suspension(id))
+}
+
 pub(crate) fn sessions(kv: &dyn Read) -> Result<Vec<Session>, KvError> {
     prefixed(kv, &keys::table(Table::Session))
         .map(|pair| value::decode("a session", &pair?.1))

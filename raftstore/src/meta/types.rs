@@ -331,6 +331,15 @@ pub struct Session {
     pub chunk_floor: u64,
 }
 
+/// The state of a session whose node was silent. It keeps its locks, and `apply` takes none of its proposals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Suspension {
+    /// No other session has got one of its leases.
+    LeasesKept,
+    /// A leader that does not know its leases grants leases to others. Only that leader can tell whether they conflict.
+    LeasesBypassed,
+}
+
 /// Totals for statfs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {

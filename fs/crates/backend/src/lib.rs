@@ -149,11 +149,15 @@ pub trait Backend: Propose {
     /// The session under which this node proposes changes. If it expires, a new one replaces it.
     fn session(&self) -> SessionId;
 
-    /// Called when a lock or an open file of the session `other` holds up a program. A slow node keeps its session only
+    /// Called when a lock or an open file of the session `other` holds up a program. A silent node keeps its session only
     /// while no other node wants it. Returns true if the session has ended during this call. Waits only for a silent node.
     async fn end_if_silent(&self, _other: SessionId) -> Result<bool, BackendError> {
         Ok(false)
     }
+
+    /// Call this before a program opens a file. A silent node that has the file open for writing then loses its session.
+    /// The call waits while such a node has just returned, and still has the file open.
+    async fn announce_open(&self, _ino: Ino) {}
 
     /// Like [`Propose::submit`], but only under this session, if one is given. A change that relies on the
     /// session's locks must not happen under another session.
@@ -197,8 +201,8 @@ pub trait Backend: Propose {
     fn wants_read_ahead(&self) -> bool;
 
     /// Delays a write of `bytes` while writers would outrun the cleaner. Call it before the write is acknowledged, so
-    /// that a later sync need not wait.
-    async fn pace(&self, _bytes: u64) {}
+    /// that a later sync need not wait. `overwrites` says that the write begins before the end of its file.
+    async fn pace(&self, _bytes: u64, _overwrites: bool) {}
 
     /// Space for file data in the cluster, for statfs. Garbage counts as available.
     async fn space(&self) -> Result<ClusterSpace, BackendError>;
@@ -221,6 +225,9 @@ pub trait Backend: Propose {
     /// `is_open` returns whether the file is open on this node, or may soon be opened through a name that it
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
+
+    /// A program has closed a descriptor of this file. Its written bytes should commit with the next sync of any file.
+    fn note_close(&self, _ino: Ino) {}
 
     /// As [`Backend::refresh`] of a file. Also shows the shared locks that other nodes have taken or released in memory.
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {

@@ -10,13 +10,15 @@ use bytes::Bytes;
 use raftstore::disk::Space;
 use raftstore::journal::JournalError;
 use raftstore::kv::KvError;
-use raftstore::meta::{ChunkId, MetaStore, NodeId, Op, Reader, Reply, SessionId};
+use raftstore::meta::{ChunkId, Ino, MetaStore, Op, Reader, Reply, SessionId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::ClusterParts;
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::coalesce::Coalescer;
+use super::open_record::OpenRecord;
 use super::pacer::WritePacer;
 use super::proposer::Proposer;
 use super::session::{SessionKeeper, SessionState};
@@ -35,14 +37,17 @@ pub struct NodeBackend {
     meta: Arc<MetaStore>,
     chunks: Arc<ChunkReplicator>,
     journal_poison: watch::Receiver<Option<JournalError>>,
-    node: NodeId,
+    cluster: ClusterParts,
+    opens: Arc<OpenRecord>,
     maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
-    pacer: WritePacer,
+    write_pacer: WritePacer,
+    overwrite_pacer: WritePacer,
     reads: Coalescer<Result<u64, WireError>>,
 }
 
 pub struct NodeBackendParts {
-    pub node: NodeId,
+    pub cluster: ClusterParts,
+    pub opens: Arc<OpenRecord>,
     /// Chunk maintenance, once it has started.
     pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pub leader: Arc<LeaderClient>,
@@ -67,9 +72,11 @@ impl NodeBackend {
             meta: parts.meta,
             chunks: parts.chunks,
             journal_poison: parts.journal_poison,
-            node: parts.node,
+            cluster: parts.cluster,
+            opens: parts.opens,
             maintenance: parts.maintenance,
-            pacer: WritePacer::default(),
+            write_pacer: WritePacer::default(),
+            overwrite_pacer: WritePacer::default(),
             reads,
         }
     }
@@ -94,7 +101,7 @@ impl NodeBackend {
         let device = |node| {
             reported.device_of(node, |stats| {
                 let freed_bytes = (store.bytes_freed_after(stats.garbage_log_index) * groups(node))
-                    .checked_div(groups(self.node));
+                    .checked_div(groups(self.cluster.id));
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes,
@@ -216,9 +223,20 @@ impl Backend for NodeBackend {
         Ok(self.session.end_if_silent(other).await?)
     }
 
-    async fn pace(&self, bytes: u64) {
-        let rate = || self.space_model().ok()?.deciding()?.write_bytes_per_s_max();
-        self.pacer.admit(bytes, rate).await;
+    async fn announce_open(&self, ino: Ino) {
+        let ClusterParts { directory, peers, .. } = &self.cluster;
+        self.opens.announce(ino, directory, peers).await;
+    }
+
+    async fn pace(&self, bytes: u64, overwrites: bool) {
+        let room = || self.space_model().ok()?.deciding();
+        let write = self.write_pacer.admit(bytes, || room()?.write_bytes_per_s_max());
+        if overwrites {
+            let rate = || room()?.overwrite_bytes_per_s_max();
+            tokio::join!(write, self.overwrite_pacer.admit(bytes, rate));
+        } else {
+            write.await;
+        }
     }
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {

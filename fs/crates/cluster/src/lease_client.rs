@@ -96,6 +96,7 @@ impl LeaseClient {
         raft: Raft,
         holder: Arc<LeaseHolderSlot>,
     ) -> Self {
+        session.set_holder(Arc::clone(&holder));
         Self {
             leader,
             session,

@@ -13,6 +13,8 @@ mod fuzz;
 pub mod journal_check;
 pub mod leader;
 pub mod lease_client;
+pub mod open_record;
+pub mod pace;
 mod pacer;
 pub mod proposer;
 pub mod raft;

@@ -7,10 +7,12 @@ use tokio::time::Instant;
 
 /// A rate is valid for this time. After a pause, the bytes of this time pass at once.
 const RATE_AGE_MAX: Duration = Duration::from_millis(200);
+/// Slowed writers take turns of this length, so a small write does not pay for a large one.
+const TURN_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct WritePacer {
-    /// The lock is fair, so writers pass in the order of their arrival.
+    /// The lock is fair, so writers get their turns in order.
     state: Mutex<Option<PacerState>>,
 }
 
@@ -23,8 +25,16 @@ struct PacerState {
 }
 
 impl WritePacer {
-    /// Waits until the rate has caught up with all earlier bytes. `bytes_per_s` returns `None` if there is no limit.
-    pub(super) async fn admit(&self, bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) {
+    /// Waits until this writer's share of the rate has paid for `bytes`. `bytes_per_s` returns `None` if there is no
+    /// limit.
+    pub(super) async fn admit(&self, mut bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) {
+        while bytes > 0 {
+            bytes -= self.take_turn(bytes, &bytes_per_s).await;
+        }
+    }
+
+    /// Returns how many of `bytes` have passed.
+    async fn take_turn(&self, bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) -> u64 {
         let mut state = self.state.lock().await;
         loop {
             let now = Instant::now();
@@ -38,14 +48,15 @@ impl WritePacer {
                 (state.bytes_per_s, state.rate_at) = (bytes_per_s(), now);
             }
             let Some(rate) = state.bytes_per_s.map(|rate| rate as f64) else {
-                return;
+                return bytes;
             };
             let paid_bytes = rate * (now - state.debt_at).as_secs_f64();
             state.debt_bytes = (state.debt_bytes - paid_bytes).max(-rate * RATE_AGE_MAX.as_secs_f64());
             state.debt_at = now;
             if state.debt_bytes < 1.0 {
-                state.debt_bytes += bytes as f64;
-                return;
+                let passed_bytes = bytes.min((rate * TURN_TIME.as_secs_f64()).ceil() as u64);
+                state.debt_bytes += passed_bytes as f64;
+                return passed_bytes;
             }
             tokio::time::sleep(Duration::from_secs_f64(state.debt_bytes / rate).min(RATE_AGE_MAX)).await;
         }
@@ -64,5 +75,17 @@ mod tests {
         assert_eq!(begun.elapsed().as_secs(), 10);
         futures::future::join_all((0..8).map(|_| pacer.admit(1 << 20, rate))).await;
         assert_eq!(begun.elapsed().as_secs(), 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_write_does_not_wait_for_a_large_one() {
+        let (pacer, begun, rate) = (WritePacer::default(), Instant::now(), || Some(256 << 10));
+        let finish = async |bytes| {
+            pacer.admit(bytes, rate).await;
+            begun.elapsed()
+        };
+        let (large, small) = tokio::join!(finish(1 << 20), finish(16 << 10));
+        assert!(small < Duration::from_millis(200), "{small:?}");
+        assert_eq!(large.as_secs(), 4);
     }
 }

@@ -135,6 +135,9 @@ impl Proposer {
                 Ok((_, Err(MetaError::SessionExpired(_)))) if self.session.is_left() => {
                     std::future::pending().await
                 }
+                Ok((_, Err(MetaError::SessionSuspended))) => {
+                    self.session.until_resumed(proposal.session).await
+                }
                 Ok(decided) => return (Ok(decided), attempt),
                 Err(WireError::Stopped(why)) => return (Err(BackendError::stopped(why)), attempt),
                 Err(WireError::Removed) => return (Err(BackendError::stopped(WireError::Removed)), attempt),

@@ -15,12 +15,14 @@ use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tokio::sync::{Notify, watch};
 
+use super::ClusterParts;
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::early_keep_alive::{self, leases_to_report};
 use super::leader::leadership::{Decided, system_proposal};
 use super::leader::session_timer::VALIDITY;
-use super::lease_client::report_leases;
+use super::lease_client::{LeaseHolderSlot, report_leases};
+use super::pace::PaceMeter;
 use super::sequence::SequenceNumbers;
 use super::view::ClusterView;
 
@@ -36,6 +38,11 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// A call checks for that end at this interval.
 const OVERDUE_STEP: Duration = Duration::from_millis(100);
 const OVERDUE_STEPS_MAX: u32 = 40;
+
+/// Each attempt of a suspended session costs a log entry, so it tries again only after this time.
+const SUSPENDED_PAUSE: Duration = Duration::from_secs(5);
+/// A node that lags may keep another one waiting for a lease this long.
+const LAGGING_RECALL_MAX: Duration = Duration::from_secs(1);
 
 /// A stopping node waits no longer than this for the end of its session.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,6 +99,12 @@ pub struct SessionKeeper {
     state: watch::Sender<SessionState>,
     view: watch::Sender<Arc<ClusterView>>,
     validity: watch::Sender<Option<Validity>>,
+    /// Until when an earlier daemon could use its leases.
+    inherited_validity: Duration,
+    pace: Arc<PaceMeter>,
+    holder: OnceLock<Arc<LeaseHolderSlot>>,
+    /// At the last keep-alive, another node waited for a lease, and this node was far behind the log.
+    is_late: AtomicBool,
     /// Asks for a keep-alive at once.
     wake: Notify,
     /// Open sessions of other nodes that the next keep-alive reports as wanted.
@@ -113,20 +126,26 @@ impl SessionKeeper {
     /// For a node that listens on `listen`; [`SessionKeeper::run`] opens the session.
     #[must_use]
     pub fn new(
-        node: NodeId,
+        parts: ClusterParts,
         listen: String,
         leader: Arc<LeaderClient>,
-        meta: Arc<MetaStore>,
-        clock: Arc<dyn Clock>,
         stats: Arc<dyn StatsSource>,
+        pace: Arc<PaceMeter>,
         earlier: Option<EarlierSession>,
     ) -> Self {
+        let latest = parts.clock.monotonic() + VALIDITY;
         Self {
-            node,
+            node: parts.id,
             listen,
             leader,
-            meta,
-            clock,
+            meta: parts.meta,
+            clock: parts.clock,
+            inherited_validity: earlier
+                .as_ref()
+                .map_or(latest, |earlier| earlier.leases.valid_until(latest)),
+            pace,
+            holder: OnceLock::new(),
+            is_late: AtomicBool::new(false),
             stats,
             numbers: Mutex::new(SequenceNumbers::new(SessionId::SYSTEM)),
             state: watch::Sender::new(SessionState::Opening("starting".into())),
@@ -180,6 +199,42 @@ impl SessionKeeper {
     #[must_use]
     pub fn validity(&self) -> watch::Receiver<Option<Validity>> {
         self.validity.subscribe()
+    }
+
+    /// The time since this node sent the last keep-alive that has extended its leases.
+    pub(super) fn absence(&self) -> Duration {
+        let until = self
+            .validity
+            .borrow()
+            .map_or(self.inherited_validity, |(_, until)| until);
+        (self.clock.monotonic() + VALIDITY).saturating_sub(until)
+    }
+
+    /// Waits until `session` may have resumed or ended.
+    pub(super) async fn until_resumed(&self, session: SessionId) {
+        let (mut validity, mut state) = (self.validity.subscribe(), self.state.subscribe());
+        tokio::select! {
+            _ = validity.changed() => {}
+            _ = state.wait_for(|state| *state != SessionState::Open(session)) => {}
+            () = tokio::time::sleep(SUSPENDED_PAUSE) => {}
+        }
+    }
+
+    pub(super) fn set_holder(&self, holder: Arc<LeaseHolderSlot>) {
+        let _ = self.holder.set(holder);
+    }
+
+    /// Whether other nodes may wait for leases that this node cannot return in time.
+    fn holds_others_up(&self) -> bool {
+        let oldest_recall = || self.holder.get()?.status().oldest_recall;
+        let is_late =
+            self.pace.is_far_behind(self.meta.applied_index()) && oldest_recall() >= Some(LAGGING_RECALL_MAX);
+        if !self.is_late.swap(is_late, Ordering::Relaxed) && is_late {
+            tracing::warn!(
+                "this node stops its heartbeats, so that other nodes get its files: it is far behind the log"
+            );
+        }
+        is_late || self.stats.is_stalled()
     }
 
     /// Waits for an open session.
@@ -237,7 +292,8 @@ impl SessionKeeper {
             self.wanted.lock().insert(other.0);
             let view = Arc::clone(&self.view.borrow());
             let report = view.nodes.iter().find(|report| report.node_id == node);
-            if report.and_then(|report| view.silence(report)) < Some(OVERDUE_AFTER) {
+            let silence = report.and_then(|report| view.silence(report));
+            if silence < Some(OVERDUE_AFTER) && self.meta.reader().suspension(other)?.is_none() {
                 break;
             }
             self.wake.notify_one();
@@ -374,6 +430,10 @@ impl SessionKeeper {
         loop {
             match self.leader.propose(&proposal).await {
                 Ok((_, Err(MetaError::SessionExpired(_)))) => return None,
+                // A starting daemon gets no answer that tells of the resumption.
+                Ok((_, Err(MetaError::SessionSuspended))) => {
+                    tokio::time::sleep(early_keep_alive::INTERVAL).await
+                }
                 Ok(decided) => return Some(decided),
                 Err(WireError::Stopped(_) | WireError::Removed) => return None,
                 Err(error) => {
@@ -386,8 +446,8 @@ impl SessionKeeper {
 
     /// Returns true if a leader has answered.
     async fn send_keep_alive(&self, session: SessionId) -> bool {
-        if self.stats.is_stalled() {
-            // Other nodes may be waiting for its leases, and this node cannot return them. They must run out.
+        if self.holds_others_up() {
+            // Its leases must run out.
             return false;
         }
         let is_starting = self.is_starting.load(Ordering::Relaxed);
@@ -403,6 +463,7 @@ impl SessionKeeper {
             applied_index: self.meta.applied_index(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             stats: (!is_starting).then(|| self.stats.stats()),
+            pace: (!is_starting).then(|| self.pace.report(self.meta.applied_index())),
             listen: self.listen.clone(),
             feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
             can_wait: stays_valid && wanted.is_empty(),
@@ -420,6 +481,7 @@ impl SessionKeeper {
         match answer {
             Ok(response) => {
                 let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
+                self.pace.note_view(&view);
                 self.view.send_replace(Arc::new(view));
                 if response.alive && !is_starting {
                     self.validity.send_replace(Some((session, sent + VALIDITY)));

@@ -8,6 +8,7 @@ use bramble_proto::{NodeReport, NodeStats};
 use raftstore::meta::NodeId;
 
 use super::leader::session_timer::SESSION_TIMEOUT;
+use super::pace::PaceVerdict;
 use super::space::DeviceReport;
 
 /// The leader's last reports about all nodes.
@@ -15,6 +16,7 @@ use super::space::DeviceReport;
 pub struct ClusterView {
     /// One report for each member.
     pub nodes: Vec<NodeReport>,
+    pub pace: PaceVerdict,
     /// When they arrived, on this node's monotonic clock; `None` before the first answer.
     pub at: Option<Duration>,
     /// Since when the reports say that the leader has never heard from a node.
@@ -36,6 +38,7 @@ impl ClusterView {
             }
         }
         Self {
+            pace: PaceVerdict::of(&nodes),
             nodes,
             at: Some(now),
             unheard_since,
@@ -51,6 +54,13 @@ impl ClusterView {
             }) => DeviceReport::Known(room_of(stats)),
             _ => DeviceReport::Unknown,
         }
+    }
+
+    /// Whether the node was sending keep-alives when the leader sent the report.
+    #[must_use]
+    pub fn is_heard(&self, node: &NodeReport) -> bool {
+        self.silence(node)
+            .is_some_and(|silence| silence < SESSION_TIMEOUT)
     }
 
     /// For how long the leader had not heard from the node when it sent the report.

@@ -11,7 +11,7 @@ use bramble_base::mount::mount_point;
 use bramble_base::task::{self, SpawnBoxed as _};
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
-use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
+use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes, refused_files};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
 use bramble_status::events::EventKind;
@@ -49,6 +49,10 @@ impl OpenFiles for LocalOpenFiles {
 
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         self.0.unfinished_among(inodes)
+    }
+
+    fn written(&self) -> Vec<Ino> {
+        self.0.written_files()
     }
 
     fn uncommitted(&self) -> Vec<(Ino, bool)> {
@@ -159,8 +163,16 @@ impl MountedFilesystem {
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
+        let vfs = Weak::clone(&node.mount().vfs.lock());
+        let shown = Arc::clone(&node.mount().cut_off);
+        task::spawn(refused_files::watch(
+            vfs,
+            mount.to_owned(),
+            docker.clone(),
+            Arc::clone(&shown),
+        ));
         let scheduler = start_scheduler(node, Arc::clone(&volumes));
-        let (name, shown) = (&node.store().config.name, Arc::clone(&node.mount().cut_off));
+        let name = &node.store().config.name;
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
         if let Some(docker) = docker.clone() {
             let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));

@@ -68,7 +68,14 @@ impl Predecessor {
     }
 
     pub(super) fn open_files(&self) -> EarlierOpenFiles {
-        EarlierOpenFiles(self.log.mount.open.keys().map(|(ino, _)| *ino).collect())
+        let handles = self.log.mount.open.iter();
+        EarlierOpenFiles {
+            all: handles.clone().map(|((ino, _), _)| *ino).collect(),
+            written: handles
+                .filter(|(_, open)| open.writes)
+                .map(|((ino, _), _)| *ino)
+                .collect(),
+        }
     }
 }
 
@@ -102,7 +109,10 @@ pub(super) fn keep_session(
 }
 
 /// The files that programs have open through a mount that this daemon does not serve yet.
-pub(super) struct EarlierOpenFiles(BTreeSet<Ino>);
+pub(super) struct EarlierOpenFiles {
+    all: BTreeSet<Ino>,
+    written: Vec<Ino>,
+}
 
 impl OpenFiles for EarlierOpenFiles {
     /// The kernel may use any of them without a handle.
@@ -114,12 +124,16 @@ impl OpenFiles for EarlierOpenFiles {
         inodes
             .iter()
             .copied()
-            .filter(|ino| self.0.contains(ino))
+            .filter(|ino| self.all.contains(ino))
             .collect()
     }
 
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         inodes.to_vec()
+    }
+
+    fn written(&self) -> Vec<Ino> {
+        self.written.clone()
     }
 
     fn uncommitted(&self) -> Vec<(Ino, bool)> {

@@ -23,6 +23,8 @@ pub struct CutOffContainers {
     running: Mutex<Vec<String>>,
     /// Neither Docker nor this daemon could start them.
     pub(super) given_up: Mutex<Vec<String>>,
+    /// A warning about programs outside of containers, which this daemon cannot restart.
+    pub(super) programs: Mutex<Option<String>>,
 }
 
 impl CutOffContainers {
@@ -35,6 +37,11 @@ impl CutOffContainers {
         let names = self.given_up.lock().join(" ");
         (!names.is_empty())
             .then(|| format!("containers cannot start with their volumes: `docker start {names}` says why"))
+    }
+
+    #[must_use]
+    pub fn programs_warning(&self) -> Option<String> {
+        self.programs.lock().clone()
     }
 
     #[must_use]

@@ -126,6 +126,11 @@ impl Vfs {
         Ok(self.measure_space().await?.free_bytes())
     }
 
+    /// The rate to which this node slows overwrites now.
+    pub async fn paced_bytes_per_s(&self) -> Result<Option<u64>, FsError> {
+        Ok(self.backend.space().await?.paced_bytes_per_s)
+    }
+
     /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
     /// reserve for the journal and the engine, and for removing files.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {

@@ -119,6 +119,10 @@ impl LockTableState {
         holder.kind == LockKind::Posix && self.open.get(holder.ino, handle).is_some_and(|open| !open.writes)
     }
 
+    fn refuses_changes(&self, open: &OpenHandle) -> bool {
+        open.writes && open.opened_after < self.last_ended_session
+    }
+
     /// Fails if `by` relies on locks that are lost.
     fn check_locks(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
         let Some(lost) = self.lost.get(&ino) else {
@@ -410,7 +414,7 @@ impl LockTable {
     pub(super) fn check(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
         let inner = self.lock();
         inner.check_locks(ino, by)?;
-        let is_old = |open: &OpenHandle| open.writes && open.opened_after < inner.last_ended_session;
+        let is_old = |open: &OpenHandle| inner.refuses_changes(open);
         let is_lost = if by.mapped {
             inner.open.of_inode(ino).any(is_old)
         } else {
@@ -422,6 +426,21 @@ impl LockTable {
         } else {
             Ok(())
         }
+    }
+
+    pub(super) fn refused_files(&self) -> Vec<Ino> {
+        let inner = self.lock();
+        let refused = inner.open.iter().filter(|(_, open)| inner.refuses_changes(open));
+        refused.map(|(ino, _)| ino).collect()
+    }
+
+    pub(super) fn written_files(&self) -> Vec<Ino> {
+        let inner = self.lock();
+        let written = inner
+            .open
+            .iter()
+            .filter(|(_, open)| open.writes && !inner.refuses_changes(open));
+        written.map(|(ino, _)| ino).collect()
     }
 
     /// Adds a waiter to the queue of the inode.

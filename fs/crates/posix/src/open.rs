@@ -3,7 +3,8 @@
 use bramble_backend::ReadSet;
 use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{
-    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, UNNAMED_FILES_LEVEL,
+    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, SessionId,
+    UNNAMED_FILES_LEVEL,
 };
 
 use super::free_space::ENTRY_BYTES;
@@ -32,6 +33,7 @@ impl Vfs {
     ) -> Result<OpenedFile, FsError> {
         let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
+        self.backend.announce_open(ino).await;
         let inode = self.still_there(&opening, ino).await?;
         // If the session ends after this, the handle is lost. An open that had to wait for a new session is
         // valid.
@@ -189,6 +191,25 @@ impl Vfs {
     pub fn uncommitted_inodes(&self) -> Vec<(Ino, bool)> {
         let inodes = self.backend.uncommitted_inodes().into_iter();
         inodes.map(|ino| (ino, self.locks.is_written(ino))).collect()
+    }
+
+    /// The inode of each handle that takes changes, in ascending order.
+    #[must_use]
+    pub fn written_files(&self) -> Vec<Ino> {
+        self.locks.written_files()
+    }
+
+    /// The newest session of this node that has ended.
+    #[must_use]
+    pub fn last_ended_session(&self) -> SessionId {
+        self.locks.last_ended_session()
+    }
+
+    /// The inode of each handle that was open for writing when a session ended, in ascending order. Such a handle
+    /// takes no changes.
+    #[must_use]
+    pub fn refused_files(&self) -> Vec<Ino> {
+        self.locks.refused_files()
     }
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {

@@ -66,6 +66,10 @@ impl OpenHandles {
             .map(|(ino, _)| *ino)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Ino, &OpenHandle)> {
+        self.handles.iter().map(|((ino, _), open)| (*ino, &**open))
+    }
+
     /// The handles of one inode.
     pub(super) fn of_inode(&self, ino: Ino) -> impl Iterator<Item = &OpenHandle> {
         self.handles

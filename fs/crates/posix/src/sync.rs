@@ -40,6 +40,13 @@ impl Vfs {
         self.locks.check(ino, Changer::through(handle))
     }
 
+    /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.
+    pub async fn close_descriptor(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
+        self.backend.note_close(ino);
+        self.unlock_process(ino, owner).await?;
+        self.check_written(ino, Some(handle))
+    }
+
     /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.
     /// Fails each time, because several processes may close the same open file, and most ignore the error.
     pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {

@@ -77,7 +77,8 @@ impl Vfs {
             return Err(Refusal::TooLarge.into());
         }
         self.check_write_space(request.ino, request.offset, len).await?;
-        self.backend.pace(len).await;
+        let overwrites = !request.append && self.size(request.ino).is_ok_and(|size| request.offset < size);
+        self.backend.pace(len, overwrites).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
         }

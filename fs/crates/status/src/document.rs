@@ -179,6 +179,9 @@ pub struct ClusterStatus {
     /// Bytes that programs can still write. `null` without a quorum or a mount.
     #[serde(default)]
     pub free_bytes: Option<u64>,
+    /// The rate to which each node slows overwrites, until the cleaner has made room. Mostly `null`.
+    #[serde(default)]
+    pub paced_bytes_per_s: Option<u64>,
     /// Bytes that files have allocated and not written. `free_bytes` does not include them.
     #[serde(default)]
     pub reserved_bytes: u64,
@@ -217,6 +220,18 @@ pub struct MemberStatus {
     pub reachable: bool,
     /// Log entries that it had not applied yet when the leader last heard from it.
     pub lag_entries: Option<u64>,
+    /// Age of the oldest log entry that it knew of and had not applied. `null` from an older program.
+    #[serde(default)]
+    pub lag_ms: Option<u64>,
+    /// Whether it answers, but lags or has a slow link. It then counts as failed.
+    #[serde(default)]
+    pub is_slow: bool,
+    /// The measured rate of its link, only if that is slow. 0 if large packets do not pass.
+    #[serde(default)]
+    pub slow_link_bits_per_s: Option<u64>,
+    /// The nodes that it does not reach, although a third node reaches both.
+    #[serde(default)]
+    pub cut_from: Vec<String>,
     /// Time since the leader last heard from it.
     pub silent_ms: Option<u64>,
     pub version: String,

@@ -388,7 +388,12 @@ impl Inspector {
             let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
             let has_device = temporary(&member.name).is_none();
             let mut vitals = probed.remove(id).flatten();
+            let limp = view.pace.limping.get(id);
+            let cut_from = members.iter().filter(|(other, _)| view.pace.is_cut(*id, **other));
             MemberStatus {
+                is_slow: limp.is_some(),
+                slow_link_bits_per_s: limp.and_then(|limp| limp.link_bits_per_s),
+                cut_from: cut_from.map(|(_, other)| other.name.clone()).collect(),
                 role: role.to_owned(),
                 // Its temporary node answers at its address.
                 reachable: reachable.contains(id) && has_device,
@@ -422,6 +427,7 @@ impl Inspector {
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),
             free_bytes: parts.space.free_bytes().filter(|_| waiting_for.is_none()),
+            paced_bytes_per_s: parts.space.paced_bytes_per_s(),
             reserved_bytes: reader.claimed_bytes().unwrap_or(0),
             waiting_for,
             full_devices: full_devices(&nodes),
@@ -626,12 +632,23 @@ impl Inspector {
             Some(rival) => Some(format!(
                 "a second cluster runs on {rival}: `bramble status` says what to do"
             )),
+            None if self.parts.daemon.is_draining() => Some("this node is draining".into()),
             None => self
-                .parts
-                .daemon
-                .is_draining()
-                .then(|| "this node is draining".into()),
+                .has_better_peers()
+                .then(|| "this node is slow: `bramble status` says why".into()),
         }
+    }
+
+    /// Whether this node limps, and most nodes do not. If all refused the address, no site would answer.
+    fn has_better_peers(&self) -> bool {
+        let view = self.parts.session.view().borrow().clone();
+        let is_better = |node: &&NodeReport| {
+            view.is_heard(node)
+                && !view.pace.limping.contains_key(&node.node_id)
+                && node.stats.is_some_and(|stats| !stats.draining)
+        };
+        view.pace.limping.contains_key(&self.parts.id)
+            && view.nodes.iter().filter(is_better).count() > view.nodes.len() / 2
     }
 }
 
@@ -662,6 +679,7 @@ fn member_status(
         name: member.name.clone(),
         listen: member.listen.clone(),
         lag_entries: heard.map(|report| newest.saturating_sub(report.applied_index)),
+        lag_ms: heard.and_then(|report| Some(report.pace.as_ref()?.lag_ms)),
         silent_ms: heard
             .and_then(|report| report.silent_ms)
             .map(|silent| silent.saturating_add(since)),

@@ -1,6 +1,6 @@
 //! Derives from the status how many nodes may fail, and what is wrong.
 
-use bramble_base::human::human_list;
+use bramble_base::human::{human_bytes, human_list};
 
 use super::document::{ClusterStatus, MemberStatus, Status, VolumeUse};
 
@@ -22,6 +22,14 @@ pub enum FaultTolerance {
 }
 
 impl ClusterStatus {
+    /// Says that the nodes slow writers down, while they do.
+    pub(crate) fn pacing(&self) -> Option<String> {
+        let rate = human_bytes(self.paced_bytes_per_s?);
+        Some(format!(
+            "Until garbage is freed, each node slows overwrites to {rate}/s."
+        ))
+    }
+
     #[must_use]
     pub fn nodes_may_fail(&self) -> usize {
         match self.fault_tolerance() {
@@ -46,6 +54,14 @@ impl ClusterStatus {
             } else {
                 format!("{} cannot be reached", names(&away))
             });
+        }
+        // A commit needs a majority that keeps up, and whose nodes reach each other.
+        let is_impaired =
+            |node: &&MemberStatus| node.is_slow || node.cut_from.iter().any(|other| *other < node.name);
+        let impaired: Vec<_> = reachable.iter().copied().filter(is_impaired).collect();
+        let may_fail = may_fail.saturating_sub(impaired.len());
+        if may_fail == 0 {
+            return FaultTolerance::None(format!("{} is slow, or has a bad link", names(&impaired)));
         }
         // The node that fails may have the only copy of a chunk that another node has yet to copy.
         let copying: Vec<_> = self
@@ -130,7 +146,11 @@ impl Status {
             FaultTolerance::None(_) if away => "NO other node may fail now.".to_owned(),
             FaultTolerance::None(_) => "NO node may fail now.".to_owned(),
         };
-        Some(format!("{files} {usable}. {tolerance}"))
+        let pacing = cluster
+            .pacing()
+            .map(|text| format!(" {text}"))
+            .unwrap_or_default();
+        Some(format!("{files} {usable}. {tolerance}{pacing}"))
     }
 }
 
@@ -185,6 +205,17 @@ mod tests {
             text.contains("NONE may fail now: pi-3 cannot be reached") && !text.contains("of them may fail"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn names_the_pacing() {
+        let mut status = Status {
+            cluster: cluster(3),
+            ..Status::default()
+        };
+        (status.node.mounted, status.cluster.paced_bytes_per_s) = (true, Some(256 << 10));
+        let state = status.state().unwrap();
+        assert!(state.ends_with("slows overwrites to 256 KiB/s."), "{state}");
     }
 
     #[test]

@@ -21,6 +21,7 @@ use raftstore::meta::{
     ChunkId, Dirent, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
 };
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::WriteBehindOptions;
 use super::flush_requests::FlushCause;
@@ -33,6 +34,10 @@ use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
 const RESERVED_INODES: u32 = 4096;
 /// How often a write close to a quota's limit waits for a flush, at most.
 const QUOTA_FLUSHES_MAX: u32 = 8;
+/// A call keeps its leases from other nodes for this time, while it waits for this node's log.
+const PINNED_WAIT: Duration = Duration::from_secs(1);
+/// The same, once the call has seen that the log lags less than this. A dead node costs the others more.
+const TOLERATED_LAG_MAX: Duration = Duration::from_secs(4);
 /// How often a change that a quota refuses waits for the space of removed files, at most.
 const QUOTA_WAITS_MAX: u32 = 8;
 /// A waiting call tries again after this time, even if no change of the state has woken it.
@@ -99,7 +104,7 @@ impl WriteBehindShared {
     ) -> Result<T, BackendError> {
         let mut pins: Option<PinGuard> = None;
         let mut request: Option<AwaitedLeases> = None;
-        let mut flushes = 0;
+        let (mut flushes, mut lag) = (0, None);
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Registered before the attempt, so that it misses no change.
@@ -124,11 +129,16 @@ impl WriteBehindShared {
                     // [`WriteBehindState::may_write_back`].
                     tokio::select! {
                         biased;
-                        granted = &mut awaited.answer => pins = self.take_over(granted.ok()).await?,
+                        // Without a grant, the session has ended.
+                        granted = &mut awaited.answer => if let Ok(Granted { pinned, since }) = granted {
+                            let shared = Arc::clone(self);
+                            pins = Some(PinGuard { shared, pinned });
+                            self.catch_up(since, &mut pins, &mut lag).await?;
+                        },
                         () = changed => request = Some(awaited),
                     }
                 }
-                Err(Attempt::CatchUp(index)) => self.wait_applied(index).await?,
+                Err(Attempt::CatchUp(index)) => self.catch_up(index, &mut pins, &mut lag).await?,
                 Err(Attempt::Pause(time)) => tokio::time::sleep(time).await,
                 Err(Attempt::ReserveInodes) => self.reserve_inodes().await?,
                 Err(Attempt::Flush(files)) => {
@@ -161,18 +171,27 @@ impl WriteBehindShared {
         }
     }
 
-    /// Waits until this node may use the granted leases, and returns them pinned. `None` if the session ended
-    /// meanwhile.
-    async fn take_over(self: &Arc<Self>, granted: Option<Granted>) -> Result<Option<PinGuard>, BackendError> {
-        let Some(granted) = granted else {
-            return Ok(None);
+    /// Waits until this node has applied `index`. If that takes long, drops `pins`, so that no other node waits for
+    /// this node's log. `lag` is the duration of the call's last long wait.
+    async fn catch_up(
+        &self,
+        index: u64,
+        pins: &mut Option<PinGuard>,
+        lag: &mut Option<Duration>,
+    ) -> Result<(), BackendError> {
+        let begun = Instant::now();
+        // A node that always lags a little must still get a file that other nodes keep changing.
+        let patience = match *lag {
+            Some(lag) if lag < TOLERATED_LAG_MAX => TOLERATED_LAG_MAX,
+            _ => PINNED_WAIT,
         };
-        let pins = PinGuard {
-            shared: Arc::clone(self),
-            pinned: granted.pinned,
-        };
-        self.wait_applied(granted.since).await?;
-        Ok(Some(pins))
+        if let Ok(applied) = tokio::time::timeout(patience, self.wait_applied(index)).await {
+            return applied;
+        }
+        drop(pins.take());
+        self.wait_applied(index).await?;
+        *lag = Some(begun.elapsed());
+        Ok(())
     }
 
     /// Releases unused leases if this node holds too many.
@@ -596,8 +615,12 @@ impl Backend for LeasedBackend {
         self.shared.inner.end_if_silent(other).await
     }
 
-    async fn pace(&self, bytes: u64) {
-        self.shared.inner.pace(bytes).await;
+    async fn announce_open(&self, ino: Ino) {
+        self.shared.inner.announce_open(ino).await;
+    }
+
+    async fn pace(&self, bytes: u64, overwrites: bool) {
+        self.shared.inner.pace(bytes, overwrites).await;
     }
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
@@ -660,6 +683,11 @@ impl Backend for LeasedBackend {
             }
         };
         CachePermit::new(time, Box::new(on_drop))
+    }
+
+    fn note_close(&self, ino: Ino) {
+        let state = &mut *self.shared.state();
+        state.closed.note_close(ino, &state.pending);
     }
 
     fn forget_unreadable(&self, ino: Ino, is_open: &dyn Fn() -> bool) {

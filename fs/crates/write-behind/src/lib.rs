@@ -16,6 +16,7 @@
 //! same inodes.
 
 mod backend;
+mod closed_files;
 mod dirty;
 mod dirty_file;
 mod file_runs;

@@ -116,6 +116,8 @@ impl LeaseHolder for WriteBehindHolder {
 /// 5. Commit the changes that were made under it.
 /// 6. Release it.
 async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
+    let recall = (shared.now(), ino);
+    shared.state().recalls.insert(recall);
     shared.hold_while_busy(ino).await;
     let mut tries = 0;
     loop {
@@ -149,6 +151,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
             }
         }
     }
+    shared.state().recalls.remove(&recall);
     shared.changed.notify_waiters();
 }
 

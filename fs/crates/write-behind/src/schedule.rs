@@ -178,6 +178,15 @@ impl WriteBehindState {
             // Many small files fill a chunk. Fewer of them wait for the next batch.
             selection.large.extend(overflow);
         }
+        if self.flush_requests.iter().next().is_some() {
+            let mut carried = self.closed.carried(&self.pending);
+            // Their own flushes wait for these files' chunks.
+            for ino in &selection.large {
+                carried.remove(ino);
+            }
+            selection.small.append(&mut carried);
+        }
+        selection.large.extend(self.closed.left_behind(&self.pending));
         self.add_due(&mut selection, small_bytes);
         if selection.needs_batch
             && self

@@ -18,6 +18,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId};
 
 use super::WriteBehindOptions;
+use super::closed_files::ClosedFiles;
 use super::file_runs::RecentRuns;
 use super::flush_requests::FlushRequests;
 use super::lock_waits::LockWaits;
@@ -111,6 +112,9 @@ pub(super) struct WriteBehindState {
     pub(super) lock_waits: LockWaits,
     /// Files that programs sync, the most recent one last.
     pub(super) synced: VecDeque<Ino>,
+    pub(super) closed: ClosedFiles,
+    /// The unanswered recalls, by the time of their arrival.
+    pub(super) recalls: BTreeSet<(Duration, Ino)>,
     /// The mean duration of the last batches.
     pub(super) commit_time: Duration,
     /// Changes that this node acknowledged and then lost.
@@ -152,6 +156,8 @@ impl WriteBehindState {
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
             synced: VecDeque::new(),
+            closed: ClosedFiles::default(),
+            recalls: BTreeSet::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,
             failed: None,
@@ -780,6 +786,7 @@ impl WriteBehindState {
             pending_bytes: self.pending.written_bytes(),
             pending_changes: self.pending.queued(),
             oldest: oldest.map(|at| now.saturating_sub(at)),
+            oldest_recall: self.recalls.first().map(|(at, _)| now.saturating_sub(*at)),
             batch_bytes: self.options.background_bytes,
             inline_bytes_max: self.options.inline_bytes_max,
         }

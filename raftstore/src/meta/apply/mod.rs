@@ -125,6 +125,7 @@ fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
     match op {
         Op::OpenSession { node } => sessions::open(step, *node),
         Op::ExpireSession { session } => sessions::expire(step, *session),
+        Op::SetSuspension { session, suspension } => sessions::set_suspension(step, *session, *suspension),
         Op::Create {
             parent,
             name,

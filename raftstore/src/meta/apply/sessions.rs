@@ -44,6 +44,9 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
             answer.unwrap_or(Err(MetaError::Stale)),
         )));
     }
+    if tables::suspension(txn, proposal.session)?.is_some() {
+        return refuse(MetaError::SessionSuspended);
+    }
     let chunk_floor = session.chunk_floor.max(proposal.chunk_floor);
     if (ack_floor, chunk_floor) != (session.ack_floor, session.chunk_floor) {
         let known_end = session.ack_floor.saturating_add(ANSWERS_MAX);
@@ -103,6 +106,20 @@ pub(super) fn expire(step: &mut Step<'_, '_>, session: SessionId) -> Result<Repl
     Ok(Reply::Done)
 }
 
+pub(super) fn set_suspension(
+    step: &mut Step<'_, '_>,
+    session: SessionId,
+    suspension: Option<Suspension>,
+) -> Result<Reply, Fail> {
+    let key = keys::suspension(session).into();
+    match suspension {
+        Some(_) if tables::session(step.txn, session)?.is_none() => {}
+        Some(suspension) => step.txn.put(key, value::encode(&suspension)?),
+        None => step.txn.delete(key),
+    }
+    Ok(Reply::Done)
+}
+
 impl Step<'_, '_> {
     /// Releases a session's locks until the budget is used up. The leader proposes the rest:
     /// [`crate::meta::Reader::expired_lock_holder`].
@@ -121,6 +138,10 @@ impl Step<'_, '_> {
         self.release_locks(session)?;
         self.delete_all(&keys::answers(session))?;
         self.txn.delete(keys::session(session).into());
+        // Older programs delete nothing here, and each deletion counts for the entry's limit.
+        if tables::suspension(self.txn, session)?.is_some() {
+            self.txn.delete(keys::suspension(session).into());
+        }
         self.events.push(Event::SessionExpired { session });
         Ok(())
     }

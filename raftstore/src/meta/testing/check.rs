@@ -12,8 +12,8 @@ use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
     CHARGED_ROWS_LEVEL, ChunkId, Dirent, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode,
-    Lock, NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source, Usage,
-    VolumeHold, name_charge_bytes, value,
+    Lock, NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source,
+    Suspension, Usage, VolumeHold, name_charge_bytes, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -393,6 +393,12 @@ impl Check<'_> {
             .into_iter()
             .map(|session| session.id)
             .collect();
+        for (key, _) in rows::<Suspension>(self.kv, Table::Suspension)? {
+            let session = SessionId(part(&key, 1));
+            self.rule(sessions.contains(&session), || {
+                format!("{session:?} has ended, and is suspended")
+            });
+        }
         let mut locked = BTreeSet::new();
         for (key, lock) in rows::<Lock>(self.kv, Table::Lock)? {
             let ino = part(&key, 1);

@@ -124,6 +124,8 @@ pub struct HolderStatus {
     pub pending_changes: usize,
     /// Age of the oldest uncommitted change.
     pub oldest: Option<Duration>,
+    /// For how long the oldest unanswered recall has waited.
+    pub oldest_recall: Option<Duration>,
     /// From this number of pending bytes on, they are committed although nobody waits.
     pub batch_bytes: usize,
     /// If a batch has more bytes than this, they are stored as chunks.

@@ -23,6 +23,7 @@ use super::{
     is_range, range_of,
 };
 
+mod bypass;
 mod ranges;
 
 /// A message for a session. Messages to the same session must arrive in this order.
@@ -125,6 +126,7 @@ pub struct LeaseTable {
     next_position: QueuePosition,
     /// Sessions that have not reported their leases yet. Until then nothing is granted.
     awaited: BTreeSet<SessionId>,
+    bypassed: BTreeMap<SessionId, bypass::TakenLeases>,
     orders: Vec<LeaseOrder>,
     session_leases_max: usize,
 }
@@ -144,6 +146,7 @@ impl LeaseTable {
             requests: BTreeMap::new(),
             next_position: 0,
             awaited: awaited.into_iter().collect(),
+            bypassed: BTreeMap::new(),
             orders: Vec::new(),
             session_leases_max,
         }
@@ -294,6 +297,7 @@ impl LeaseTable {
                 refused.push(ino);
             } else {
                 add_lease(&mut self.entries, &mut claiming, session, Lease { ino, mode }, 0);
+                self.note_taken(Lease { ino, mode });
                 to_check.extend(self.waiting(ino));
             }
         }
@@ -374,6 +378,7 @@ impl LeaseTable {
                 !is_taken(ino) && !is_taken(range_of(ino)),
                 "another session holds the lease of {ino}"
             );
+            self.note_taken(Lease { ino, mode });
         }
         let Some(granted) = self.sessions.get_mut(&session) else {
             return to_check;
@@ -456,6 +461,7 @@ impl LeaseTable {
 
     /// Removes a session with its leases and requests. Returns the requests that must be checked again.
     fn remove_session(&mut self, session: SessionId) -> BTreeSet<QueuePosition> {
+        self.bypassed.remove(&session);
         let mut to_check = self.drop_requests(session);
         let Some(gone) = self.sessions.remove(&session) else {
             return to_check;

@@ -18,6 +18,8 @@ use tonic::transport::Channel;
 use super::directory::Directory;
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use super::wire::WireError;
+use crate::ClusterParts;
+use crate::pace::PaceMeter;
 
 /// A node that takes longer to store or send a chunk counts as unreachable.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,18 +32,20 @@ pub struct GrpcChunkTransport {
     peers: Arc<Peers>,
     directory: Arc<Directory>,
     clock: Arc<dyn Clock>,
+    pace: Arc<PaceMeter>,
     /// When each unreachable node was last called.
     unreachable: Mutex<HashMap<NodeId, Duration>>,
 }
 
 impl GrpcChunkTransport {
     #[must_use]
-    pub fn new(id: NodeId, peers: Arc<Peers>, directory: Arc<Directory>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(parts: ClusterParts, pace: Arc<PaceMeter>) -> Self {
         Self {
-            id,
-            peers,
-            directory,
-            clock,
+            id: parts.id,
+            peers: parts.peers,
+            directory: parts.directory,
+            clock: parts.clock,
+            pace,
             unreachable: Mutex::default(),
         }
     }
@@ -118,7 +122,7 @@ impl ChunkTransport for GrpcChunkTransport {
         origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError> {
         let mut client = self.client(to)?;
-        let crc = crc32fast::hash(&data);
+        let (crc, bytes) = (crc32fast::hash(&data), data.len());
         let request = PutChunkRequest {
             name: Some(name_of(id)),
             data,
@@ -127,7 +131,9 @@ impl ChunkTransport for GrpcChunkTransport {
             enough,
             from_cleaner: origin == ChunkOrigin::Cleaner,
         };
-        Ok(self.call(to, Some(id), client.put(request)).await?.durable)
+        let response = self.call(to, Some(id), client.put(request)).await?;
+        self.pace.note_traffic(to, bytes);
+        Ok(response.durable)
     }
 
     async fn get(&self, from: NodeId, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, TransportError> {
@@ -144,6 +150,7 @@ impl ChunkTransport for GrpcChunkTransport {
                 "the data was damaged in transit".into(),
             ));
         }
+        self.pace.note_traffic(from, response.data.len());
         Ok(response.data)
     }
 
@@ -165,6 +172,7 @@ impl ChunkTransport for GrpcChunkTransport {
                 .is_none_or(|at| now.saturating_sub(*at) >= UNREACHABLE_FOR)
         };
         let mut near: Vec<NodeId> = nodes.iter().copied().filter(reachable).collect();
+        near.retain(|node| *node == self.id || !self.pace.limps(*node));
         // This node comes first; all others are equally near.
         near.sort_by_key(|node| *node != self.id);
         near

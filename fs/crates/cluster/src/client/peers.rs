@@ -39,6 +39,8 @@ pub enum Lane {
     Urgent,
     /// Snapshots, and log entries for older nodes.
     Bulk,
+    /// Measurements of the link, which must not wait behind other messages.
+    Probes,
     /// Chunks of this node. The runtime for chunks serves both ends of the connection.
     Chunks(NodeId),
 }
@@ -132,7 +134,7 @@ impl Peers {
             return Ok(channel.clone());
         }
         let endpoint = match lane {
-            Lane::Urgent | Lane::Bulk => endpoint(listen, self.tls.clone())?,
+            Lane::Urgent | Lane::Bulk | Lane::Probes => endpoint(listen, self.tls.clone())?,
             Lane::Chunks(node) => {
                 let endpoint = endpoint(listen, self.tls.clone().domain_name(tls::node_name(node)))?;
                 match &self.chunk_runtime {
@@ -144,16 +146,6 @@ impl Peers {
         let channel = self.names.connect(&endpoint, CONNECT_TIMEOUT);
         channels.insert(key, channel.clone());
         Ok(channel)
-    }
-
-    /// Whether the kernel on `listen` accepts a connection. It does so also for a daemon that hangs, and between two
-    /// daemons.
-    pub async fn is_port_open(&self, listen: &str) -> bool {
-        let Ok(uri) = format!("https://{listen}").parse() else {
-            return false;
-        };
-        let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.names.open(uri, CONNECT_TIMEOUT)).await;
-        matches!(opened, Ok(Ok(_)))
     }
 
     /// Makes the next call open a new connection. After a brief outage, an old connection may hang for much

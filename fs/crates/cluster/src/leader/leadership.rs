@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_data_dir::config::SEGMENT_BYTES_MIN;
-use bramble_proto::{KeepAliveRequest, KeepAliveResponse};
+use bramble_proto::{KeepAliveRequest, KeepAliveResponse, NodeReport};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -228,8 +228,13 @@ impl Leadership {
         self.contacts.note(term);
         self.liveness.record_keep_alive(request);
         let alive = request.session != SessionId::SYSTEM.0 && self.is_alive(request).await?;
-        let nodes = self.liveness.report(self.directory.members().keys().copied());
+        let nodes = self.reports();
         Ok(KeepAliveResponse { alive, nodes })
+    }
+
+    /// What the last keep-alive of each member has said.
+    pub(super) fn reports(&self) -> Vec<NodeReport> {
+        self.liveness.report(self.directory.members().keys().copied())
     }
 
     /// Whether the caller's session is open. A majority still followed this leader after the call arrived. So
@@ -248,8 +253,13 @@ impl Leadership {
             }
             self.keep_session(request)?
         };
-        if self.liveness.is_condemned(SessionId(request.session)) {
-            return Err(WireError::NotNow("the session is being expired".into()));
+        let session = SessionId(request.session);
+        // In this order, because a verdict ends only after its suspension is applied. The answer to a starting daemon
+        // extends no lease, and that daemon must report its leases before the session can resume.
+        if self.liveness.is_condemned(session)
+            || (request.stats.is_some() && self.meta.reader().suspension(session)?.is_some())
+        {
+            return Err(WireError::NotNow("the session is suspended".into()));
         }
         // Checked after `keep_session`: a fence that rises later then waits for this keep-alive too.
         if alive && self.liveness.is_fenced(request.node_id) {

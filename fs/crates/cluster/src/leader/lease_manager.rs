@@ -1,6 +1,6 @@
 //! Keeps the leader's lease table, and its connections to the lease holders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition};
@@ -49,6 +49,18 @@ pub struct BlockingSession {
     oldest_request: QueuePosition,
 }
 
+/// What this leader knows about the leases of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaseKnowledge {
+    /// The leader grants nothing until the session reports its leases.
+    Awaited,
+    /// The leader grants leases without that report.
+    Bypassed,
+    /// The report has named a lease that another session had got meanwhile.
+    Taken,
+    Reported,
+}
+
 /// Grants and recalls leases while this node leads.
 pub struct LeaseManager {
     meta: Arc<MetaStore>,
@@ -61,6 +73,8 @@ struct LeaseState {
     table: Option<LeaseTable>,
     term: u64,
     links: BTreeMap<SessionId, Outgoing>,
+    /// See [`LeaseKnowledge::Taken`].
+    taken_from: BTreeSet<SessionId>,
     next_number: u64,
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
@@ -99,6 +113,7 @@ impl LeaseManager {
         // The lock is taken first, so that no session can end unnoticed after this.
         let mut state = self.state();
         state.links.clear();
+        state.taken_from.clear();
         let sessions = self.meta.reader().sessions()?;
         state.table = Some(LeaseTable::begin(sessions.into_iter().map(|session| session.id)));
         state.log_floor = self.meta.applied_index();
@@ -135,6 +150,27 @@ impl LeaseManager {
             .collect()
     }
 
+    pub(super) fn knowledge(&self, session: SessionId) -> LeaseKnowledge {
+        let state = self.state();
+        match &state.table {
+            _ if state.taken_from.contains(&session) => LeaseKnowledge::Taken,
+            Some(table) if table.bypassed().any(|other| other == session) => LeaseKnowledge::Bypassed,
+            Some(table) if !table.awaited().contains(&session) => LeaseKnowledge::Reported,
+            _ => LeaseKnowledge::Awaited,
+        }
+    }
+
+    /// Stops waiting for the report of a session, if this node still leads in `term`. This node must have applied the
+    /// session's suspension.
+    pub(super) fn bypass(&self, session: SessionId, term: u64) {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
+            table.bypass(session);
+            self.dispatch(state);
+        }
+    }
+
     /// Opens a link to a session of the node `caller`, and closes the session's earlier one. `is_starting` is what the
     /// caller's last keep-alive said.
     ///
@@ -156,6 +192,12 @@ impl LeaseManager {
         let Some(table) = &mut state.table else {
             return Err(WireError::NotNow("this node does not lead now".into()));
         };
+        if state.taken_from.contains(&hello.session) || table.has_taken_from(hello.session, &hello.held) {
+            state.taken_from.insert(hello.session);
+            return Err(WireError::NotNow(
+                "another node has got a lease of this session".into(),
+            ));
+        }
         let is_report = hello.log_index == REPORT_ONLY;
         let expects_report = table.awaited().contains(&hello.session)
             || (is_starting && !state.links.contains_key(&hello.session));
@@ -240,6 +282,7 @@ impl LeaseManager {
         let mut guard = self.state();
         let state = &mut *guard;
         state.links.remove(&session);
+        state.taken_from.remove(&session);
         let Some(table) = &mut state.table else { return };
         state.log_floor = state.log_floor.max(index);
         table.session_over(session);

@@ -1,17 +1,17 @@
 //! Remembers the keep-alives that the leader receives. They are only in memory: with a new leader, all
 //! timeouts start again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_proto::{KeepAliveRequest, NodeReport, NodeStats};
+use bramble_proto::{KeepAliveRequest, NodePace, NodeReport, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
 use raftstore::meta::{NodeId, SessionId};
 
 use super::placement::StorageNode;
-use super::session_timer::SessionTimer;
+use super::session_timer::{JudgedSession, SessionTimer, SessionVerdict};
 
 /// A node that has sent no keep-alive for this long counts as unreachable.
 pub const SILENT_AFTER: Duration = Duration::from_secs(4);
@@ -34,6 +34,7 @@ pub struct LastKeepAlive {
     pub version: String,
     /// Memory and device, as last reported. The capacity is 0 if the node has reported nothing.
     pub stats: NodeStats,
+    pub pace: Option<NodePace>,
     /// The address on which it listens.
     pub listen: String,
     /// The highest feature level that its program supports. 0 until that program has mounted the filesystem.
@@ -56,9 +57,9 @@ struct LivenessState {
     last_join: Duration,
     nodes: BTreeMap<NodeId, LastKeepAlive>,
     sessions: BTreeMap<SessionId, SessionTimer>,
-    /// Sessions that are being expired. They get no more keep-alives confirmed: that would let a node use its
+    /// Sessions that are being suspended or ended. They get no keep-alives confirmed: that would let a node use its
     /// leases for a while.
-    condemned: BTreeSet<SessionId>,
+    condemned: BTreeMap<SessionId, SessionVerdict>,
 }
 
 impl LivenessState {
@@ -114,7 +115,7 @@ impl Liveness {
     }
 
     /// Starts all timeouts again, because this node was suspended, or had no majority for a while. Sessions
-    /// that are being expired stay so: their expiry may be in the log already.
+    /// keep their verdicts, which may be in the log already.
     pub fn restart(&self) {
         let mut state = self.state();
         *state = LivenessState {
@@ -141,6 +142,7 @@ impl Liveness {
                 chunks_complete: false,
                 ..before.map(|last| last.stats).unwrap_or_default()
             }),
+            pace: request.pace.clone(),
             listen: if is_taken {
                 String::new()
             } else {
@@ -255,27 +257,31 @@ impl Liveness {
         self.is_live(node) || self.clock.monotonic().saturating_sub(began) < SILENT_AFTER
     }
 
-    /// Returns the sessions that must be expired. `sessions` must have all open sessions. One that this leader has
-    /// not seen before gets the full time. Other nodes wait for leases of those in `blocking`.
-    /// Later keep-alives do not change the result.
+    /// Returns the sessions that must be suspended or ended. `sessions` must have all open sessions. One that this leader
+    /// has not seen before gets the full time. Later keep-alives do not change a verdict.
     #[must_use]
-    pub fn expired(&self, sessions: &[SessionId], blocking: &[SessionId]) -> Vec<SessionId> {
+    pub fn verdicts(&self, sessions: &[JudgedSession]) -> BTreeMap<SessionId, SessionVerdict> {
         let now = self.clock.monotonic();
         let mut guard = self.state();
         let state = &mut *guard;
-        state.sessions.retain(|session, _| sessions.contains(session));
-        state.condemned.retain(|session| sessions.contains(session));
+        let is_open = |id: &SessionId| sessions.iter().any(|session| session.id == *id);
+        state.sessions.retain(|id, _| is_open(id));
+        state.condemned.retain(|id, _| is_open(id));
         for session in sessions {
-            let timer = state.sessions.entry(*session).or_insert(SessionTimer::new(now));
-            let is_blocking = blocking.contains(session);
-            if !is_blocking && now >= state.since + REQUESTS_REPEATED_WITHIN {
+            let timer = state.sessions.entry(session.id).or_insert(SessionTimer::new(now));
+            if !session.is_blocking && now >= state.since + REQUESTS_REPEATED_WITHIN {
                 timer.note_unwanted(now);
             }
-            if now >= timer.deadline(is_blocking) {
-                state.condemned.insert(*session);
+            if let Some(verdict) = timer.verdict(now, session) {
+                state.condemned.entry(session.id).or_insert(verdict);
             }
         }
-        state.condemned.iter().copied().collect()
+        state.condemned.clone()
+    }
+
+    /// Called once this node has applied the suspension. From then on, that withholds the session's leases.
+    pub fn note_suspended(&self, session: SessionId) {
+        self.state().condemned.remove(&session);
     }
 
     /// Whether the session has missed a keep-alive.
@@ -295,23 +301,16 @@ impl Liveness {
         }
     }
 
-    /// Records that the node of a silent session has accepted a connection.
-    pub fn record_open_port(&self, session: SessionId) {
-        if let Some(timer) = self.state().sessions.get_mut(&session) {
-            timer.note_open_port(self.clock.monotonic());
-        }
-    }
-
     /// See [`LastKeepAlive::is_starting`].
     #[must_use]
     pub fn is_starting(&self, node: NodeId) -> bool {
         self.state().nodes.get(&node).is_some_and(|last| last.is_starting)
     }
 
-    /// Whether the session is being expired.
+    /// Whether the session is being suspended or ended.
     #[must_use]
     pub fn is_condemned(&self, session: SessionId) -> bool {
-        self.state().condemned.contains(&session)
+        self.state().condemned.contains_key(&session)
     }
 
     pub(super) fn fence(&self, nodes: &[NodeId]) {
@@ -358,6 +357,7 @@ impl Liveness {
                 applied_index: last.applied_index,
                 version: last.version.clone(),
                 stats: Some(last.stats).filter(|stats| !last.is_starting || stats.capacity_bytes > 0),
+                pace: last.pace.clone(),
                 silent_ms: u64::try_from(now.saturating_sub(last.at).as_millis()).ok(),
             },
         };

@@ -26,7 +26,6 @@ use super::orphan_list::{OrphanList, PAGE_ORPHANS};
 use super::placement::{self, StorageNode};
 use super::sessions::SessionWatch;
 use super::temporary;
-use super::transfer::LeadershipTransfer;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
@@ -61,9 +60,6 @@ const RELEASES_PER_ROUND: usize = 16;
 /// A new leader that has not caught up tries again after this time.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A witness leads for this long before it hands over. The last leader may have had a reason to stop.
-const WITNESS_LEADS_MIN: Duration = Duration::from_secs(15);
-
 /// Does the leader's periodic work.
 pub struct Reconciler {
     id: NodeId,
@@ -79,7 +75,6 @@ pub struct Reconciler {
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Duration>,
     orphans: Arc<OrphanList>,
-    hand_over_at: Duration,
     /// State in which the placement table was last found correct: the applied index, and the nodes that get
     /// chunks.
     placed: Option<(u64, Vec<StorageNode>)>,
@@ -103,7 +98,6 @@ impl Reconciler {
             join_timers: JoinTimers::default(),
             temporary_since: BTreeMap::new(),
             orphans,
-            hand_over_at: Duration::ZERO,
             placed: None,
         }
     }
@@ -165,7 +159,6 @@ impl Reconciler {
         self.leadership.liveness().become_leader();
         self.temporary_since.clear();
         self.orphans.reset();
-        self.hand_over_at = self.clock.monotonic() + WITNESS_LEADS_MIN;
         self.leadership.catch_up().await?;
         self.directory.update(&self.meta.reader())?;
         self.sessions.inherit(term).await?;
@@ -322,10 +315,9 @@ impl Reconciler {
         Ok(())
     }
 
-    async fn change_membership(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+    async fn change_membership(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
         let Some(step) = membership::next_change(&view) else {
-            self.hand_over_from_witness(&view).await;
             return Ok(());
         };
         tracing::info!(?step, "changing the membership");
@@ -357,20 +349,6 @@ impl Reconciler {
         changed
             .map(drop)
             .map_err(|error| RoundError::Membership(error.to_string()))
-    }
-
-    /// A node without data leads only while no other can, because its device is usually the slowest.
-    async fn hand_over_from_witness(&mut self, view: &MembershipView) {
-        let now = self.clock.monotonic();
-        if !view.without_data.contains(&self.id) || now < self.hand_over_at {
-            return;
-        }
-        let transfer = LeadershipTransfer::new(self.id, self.raft.clone(), Arc::clone(&self.leadership));
-        let ready = &(&view.caught_up & &view.following) - &view.without_data;
-        if let Some(target) = transfer.undrained_among(|node| ready.contains(&node)) {
-            self.hand_over_at = now + WITNESS_LEADS_MIN;
-            transfer.transfer_to(target).await;
-        }
     }
 
     /// Assigns placement groups to the members of Raft that keep data.

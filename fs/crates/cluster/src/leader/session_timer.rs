@@ -1,8 +1,10 @@
-//! Decides when the leader ends a session. All times are on the leader's monotonic clock.
+//! Decides when the leader suspends or ends a session. All times are on the leader's monotonic clock.
 
 use std::time::Duration;
 
-/// A session without a keep-alive for this long expires, unless its node is only slow.
+use raftstore::meta::SessionId;
+
+/// The leader suspends a session without a keep-alive for this long.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
 /// when the keep-alive arrived, or from when it began to lead. Both are later.
@@ -16,10 +18,10 @@ const BLOCKING_MAX: Duration = Duration::from_millis(5500);
 const SUSPECT_AFTER: Duration = Duration::from_millis(1500);
 /// Extra time for a node whose link is back. It may have to find the leader first.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
-/// A slow node keeps a session that nobody wants for this long. Meanwhile the cluster frees no removed files.
-const SLOW_SILENCE_MAX: Duration = Duration::from_secs(180);
-/// Time for a slow node to return a lease. It needs no device for a lease without uncommitted changes.
-const SLOW_RECALL_MAX: Duration = Duration::from_secs(1);
+/// A silent node keeps a session that nobody wants for this long. Meanwhile the cluster frees no removed files.
+const SILENCE_MAX: Duration = Duration::from_secs(180);
+/// Time for a silent node to return a lease. It needs no device for a lease without uncommitted changes.
+const SILENT_RECALL_MAX: Duration = Duration::from_secs(1);
 
 // This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
 const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INVALID_AFTER.as_millis());
@@ -40,6 +42,25 @@ enum SessionPhase {
     Reconnecting,
 }
 
+/// An open session, as the leader sees it now.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct JudgedSession {
+    pub id: SessionId,
+    /// Another node waits for it, and it does not answer.
+    pub is_blocking: bool,
+    /// It has not reported its leases to this leader.
+    pub is_awaited: bool,
+    pub is_suspended: bool,
+}
+
+/// What the leader must do with a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionVerdict {
+    /// Its node is silent, and no other node wants the session.
+    Suspend,
+    End,
+}
+
 #[derive(Debug)]
 pub(super) struct SessionTimer {
     phase: SessionPhase,
@@ -49,9 +70,6 @@ pub(super) struct SessionTimer {
     renewed_at: Duration,
     /// The last moment at which no other node waited for the session.
     unwanted_at: Duration,
-    /// The node's port has accepted a connection during this silence. So its machine runs, and has a daemon or waits for
-    /// the next one.
-    is_slow: bool,
     /// Another node has wanted a lock of the session since the last keep-alive.
     is_lock_wanted: bool,
 }
@@ -64,7 +82,6 @@ impl SessionTimer {
             heard_at: now,
             renewed_at: now,
             unwanted_at: now,
-            is_slow: false,
             is_lock_wanted: false,
         }
     }
@@ -78,7 +95,7 @@ impl SessionTimer {
     }
 
     pub(super) fn note_keep_alive(&mut self, now: Duration, is_starting: bool) {
-        (self.heard_at, self.is_slow, self.is_lock_wanted) = (now, false, false);
+        (self.heard_at, self.is_lock_wanted) = (now, false);
         if is_starting {
             self.phase = SessionPhase::Starting;
         } else {
@@ -95,10 +112,6 @@ impl SessionTimer {
         };
     }
 
-    pub(super) fn note_open_port(&mut self, now: Duration) {
-        self.is_slow = self.is_suspect(now);
-    }
-
     pub(super) fn note_lock_wanted(&mut self) {
         self.is_lock_wanted = true;
     }
@@ -111,8 +124,23 @@ impl SessionTimer {
         now >= self.heard_at + SUSPECT_AFTER
     }
 
-    /// When the session expires. `is_blocking` says that another node waits for a lease that it does not return.
-    pub(super) fn deadline(&self, is_blocking: bool) -> Duration {
+    pub(super) fn verdict(&self, now: Duration, session: &JudgedSession) -> Option<SessionVerdict> {
+        // Without the session's report, no node is known to want its leases. The suspension ends the wait for it.
+        let is_lease_wanted =
+            session.is_blocking && !session.is_awaited && now >= self.unwanted_at + SILENT_RECALL_MAX;
+        let is_wanted = self.is_lock_wanted || is_lease_wanted;
+        // A suspended session has no valid lease, so no node needs to wait for it.
+        let is_due = now >= self.deadline(session.is_blocking)
+            || (session.is_suspended && (is_wanted || session.is_awaited));
+        if (is_due && is_wanted) || now >= self.heard_at + SILENCE_MAX {
+            Some(SessionVerdict::End)
+        } else {
+            is_due.then_some(SessionVerdict::Suspend)
+        }
+    }
+
+    /// Until then, other nodes wait for the session.
+    fn deadline(&self, is_blocking: bool) -> Duration {
         let silent = self.heard_at + SESSION_TIMEOUT;
         let deadline = match self.phase {
             SessionPhase::Unheard => silent,
@@ -121,14 +149,7 @@ impl SessionTimer {
             _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
             _ => silent,
         };
-        let deadline = deadline.max(self.invalid_at());
-        if !self.is_slow || self.is_lock_wanted {
-            deadline
-        } else if is_blocking {
-            deadline.max(self.unwanted_at + SLOW_RECALL_MAX)
-        } else {
-            self.heard_at + SLOW_SILENCE_MAX
-        }
+        deadline.max(self.invalid_at())
     }
 
     /// From then on the node uses no lease, unless a leader confirms another keep-alive.

@@ -1,6 +1,6 @@
-//! Ends the sessions of dead nodes, and those of slow nodes whose leases or locks another node wants.
+//! Suspends the sessions of silent nodes. Ends such a session if another node wants it, and resumes it otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +13,19 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{MetaStore, NodeId, Op, SLOW_NODES_LEVEL, Session, SessionId};
+use raftstore::meta::{MetaStore, NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
 use super::leadership::Leadership;
-use super::lease_manager::BlockingSession;
+use super::lease_manager::{BlockingSession, LeaseKnowledge};
 use super::liveness::SILENT_AFTER;
+use super::resumption::ResumptionCheck;
+use super::session_timer::{JudgedSession, SessionVerdict};
 use crate::ClusterParts;
 use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
+use crate::client::wire::WireError;
 use crate::raft::Raft;
 
 /// Time between two checks of the sessions.
@@ -36,7 +39,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that does not answer within this time counts as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Ends sessions of dead nodes while this node leads.
+/// Watches the sessions while this node leads.
 pub struct SessionWatch {
     id: NodeId,
     raft: Raft,
@@ -57,6 +60,10 @@ struct WatchState {
     is_alert: bool,
     blocking: Vec<BlockingSession>,
     probes: BTreeMap<SessionId, AbortOnDropHandle<()>>,
+    /// By term and session.
+    resumptions: BTreeMap<(u64, SessionId), AbortOnDropHandle<Option<bool>>>,
+    /// The sessions that this leader has bypassed, each with its term.
+    bypassed: BTreeSet<(u64, SessionId)>,
 }
 
 impl SessionWatch {
@@ -154,24 +161,33 @@ impl SessionWatch {
 
     async fn check(&self, state: &mut WatchState) -> Result<(), RoundError> {
         let (liveness, term) = (self.leadership.liveness(), self.leadership.term());
-        let sessions = self.meta.reader().sessions()?;
-        let ids: Vec<_> = sessions.iter().map(|session| session.id).collect();
+        let mut sessions = Vec::new();
+        for session in self.meta.reader().sessions()? {
+            let suspension = self.meta.reader().suspension(session.id)?;
+            sessions.push((session, suspension));
+        }
+        let is_current = |(of, id): &(u64, SessionId)| {
+            *of == term
+                && sessions
+                    .iter()
+                    .any(|(open, suspension)| open.id == *id && suspension.is_some())
+        };
+        state.resumptions.retain(|key, _| is_current(key));
+        state.bypassed.retain(is_current);
         let was_cut_off = state.cut_off_in == Some(term);
-        state.is_alert = was_cut_off
-            || self
-                .leadership
-                .leases()
-                .blocking()
-                .iter()
-                .any(|holder| !holder.has_link);
+        let blocking = self.leadership.leases().blocking();
+        state.is_alert = was_cut_off || blocking.iter().any(|holder| !holder.has_link);
         state.probes.retain(|_, probe| !probe.is_finished());
-        for session in sessions.iter().filter(|session| liveness.is_suspect(session.id)) {
-            state.is_alert = true;
-            let may_be_slow = self.meta.reader().feature_level()? >= SLOW_NODES_LEVEL;
-            state
-                .probes
-                .entry(session.id)
-                .or_insert_with(|| self.probe(session, may_be_slow));
+        for (session, suspension) in &sessions {
+            if suspension.is_some() {
+                state.is_alert |= !liveness.is_suspect(session.id) || !blocking.is_empty();
+            } else if liveness.is_suspect(session.id) {
+                state.is_alert = true;
+                state
+                    .probes
+                    .entry(session.id)
+                    .or_insert_with(|| self.probe(session));
+            }
         }
         let is_cut_off = state.is_alert && !self.has_majority().await;
         state.cut_off_in = is_cut_off.then_some(term);
@@ -188,36 +204,148 @@ impl SessionWatch {
             liveness.restart();
             return Ok(());
         }
-        for session in liveness.expired(&ids, &self.stuck_sessions(state)) {
-            if liveness.is_suspect(session) {
-                tracing::warn!(session = session.0, "expiring the session of a silent node");
-            } else {
-                tracing::warn!(
-                    session = session.0,
-                    "expiring the session of a starting node: others wait for its files"
-                );
+        let verdicts = liveness.verdicts(&self.judged(state, &sessions));
+        let can_suspend = self.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
+        for (session, suspension) in sessions {
+            let (id, leases) = (session.id, self.leadership.leases().knowledge(session.id));
+            match verdicts.get(&id) {
+                Some(SessionVerdict::End) => {
+                    self.end(id, "another node wants it, or its time is over").await?
+                }
+                Some(SessionVerdict::Suspend) if !can_suspend => self.end(id, "its node is silent").await?,
+                _ if leases == LeaseKnowledge::Taken => {
+                    self.end(id, "another node has got its leases").await?
+                }
+                _ if suspension == Some(Suspension::LeasesBypassed)
+                    && !state.bypassed.contains(&(term, id)) =>
+                {
+                    self.end(id, "an earlier leader may have granted its leases")
+                        .await?;
+                }
+                Some(SessionVerdict::Suspend) => {
+                    state.resumptions.remove(&(term, id));
+                    self.suspend(state, term, id, suspension).await?;
+                }
+                None if suspension.is_some()
+                    && leases == LeaseKnowledge::Reported
+                    && !liveness.is_suspect(id) =>
+                {
+                    self.resume(state, term, &session).await?;
+                }
+                None => {}
             }
-            self.leadership
-                .propose_system(Op::ExpireSession { session })
-                .await?;
         }
         Ok(())
     }
 
-    /// The sessions that keep another one waiting for a lease, and do not return it.
-    fn stuck_sessions(&self, state: &mut WatchState) -> Vec<SessionId> {
+    async fn end(&self, session: SessionId, reason: &str) -> Result<(), RoundError> {
+        tracing::warn!(
+            session = session.0,
+            reason,
+            "expiring the session of a silent node"
+        );
+        self.leadership
+            .propose_system(Op::ExpireSession { session })
+            .await?;
+        Ok(())
+    }
+
+    /// Commits a change that relies on what this node has learned as the leader of `term`.
+    async fn set_suspension(
+        &self,
+        term: u64,
+        session: SessionId,
+        suspension: Option<Suspension>,
+    ) -> Result<(), RoundError> {
+        if self.leadership.term() != term {
+            return Err(WireError::unconfirmed_leader().into());
+        }
+        let op = Op::SetSuspension { session, suspension };
+        self.leadership.propose_system(op).await?;
+        Ok(())
+    }
+
+    async fn suspend(
+        &self,
+        state: &mut WatchState,
+        term: u64,
+        session: SessionId,
+        before: Option<Suspension>,
+    ) -> Result<(), RoundError> {
+        let leases = self.leadership.leases();
+        if leases.knowledge(session) == LeaseKnowledge::Awaited {
+            self.set_suspension(term, session, Some(Suspension::LeasesBypassed))
+                .await?;
+            state.bypassed.insert((term, session));
+            leases.bypass(session, term);
+        } else if before.is_none() {
+            self.set_suspension(term, session, Some(Suspension::LeasesKept))
+                .await?;
+        }
+        if before.is_none() {
+            tracing::warn!(session = session.0, "suspended the session of a silent node");
+        }
+        self.leadership.liveness().note_suspended(session);
+        Ok(())
+    }
+
+    /// Starts the questions to the nodes, or acts on their answers. Other sessions must not wait for them.
+    async fn resume(&self, state: &mut WatchState, term: u64, session: &Session) -> Result<(), RoundError> {
+        let key = (term, session.id);
+        let answers = state.resumptions.entry(key).or_insert_with(|| {
+            let check = ResumptionCheck {
+                leadership: Arc::clone(&self.leadership),
+                directory: Arc::clone(&self.directory),
+                peers: Arc::clone(&self.peers),
+            };
+            AbortOnDropHandle::new(task::spawn(check.may_resume(session.node)))
+        });
+        if !answers.is_finished() {
+            return Ok(());
+        }
+        let may_resume = answers.await.ok().flatten();
+        state.resumptions.remove(&key);
+        match may_resume {
+            Some(true) => {
+                tracing::info!(
+                    session = session.id.0,
+                    "resuming the session of a node that is back"
+                );
+                self.set_suspension(term, session.id, None).await
+            }
+            Some(false) => {
+                self.end(session.id, "another node may have opened its files")
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn judged(
+        &self,
+        state: &mut WatchState,
+        sessions: &[(Session, Option<Suspension>)],
+    ) -> Vec<JudgedSession> {
         let before = std::mem::replace(&mut state.blocking, self.leadership.leases().blocking());
-        // A node whose device hangs may return one lease after the other. Then another request waits at each check.
-        let is_stuck = |holder: &&BlockingSession| {
-            !holder.has_link
-                || (self.leadership.liveness().is_suspect(holder.session) && before.contains(holder))
+        let judge = |(session, suspension): &(Session, Option<Suspension>)| {
+            let (id, is_suspended) = (session.id, suspension.is_some());
+            // A node whose device hangs may return one lease after the other. Then another request waits at each check.
+            let is_stuck = |holder: &BlockingSession| {
+                !holder.has_link
+                    || ((is_suspended || self.leadership.liveness().is_suspect(id))
+                        && before.contains(holder))
+            };
+            JudgedSession {
+                id,
+                is_blocking: state
+                    .blocking
+                    .iter()
+                    .any(|holder| holder.session == id && is_stuck(holder)),
+                is_awaited: self.leadership.leases().knowledge(id) == LeaseKnowledge::Awaited,
+                is_suspended,
+            }
         };
-        state
-            .blocking
-            .iter()
-            .filter(is_stuck)
-            .map(|holder| holder.session)
-            .collect()
+        sessions.iter().map(judge).collect()
     }
 
     async fn has_majority(&self) -> bool {
@@ -230,8 +358,8 @@ impl SessionWatch {
         tokio::time::timeout(MAJORITY_TIMEOUT, confirmed).await.is_ok()
     }
 
-    /// Finds out whether the session's node answers. With `may_be_slow`, also finds out whether its port is open.
-    fn probe(&self, session: &Session, may_be_slow: bool) -> AbortOnDropHandle<()> {
+    /// Finds out whether the session's node answers.
+    fn probe(&self, session: &Session) -> AbortOnDropHandle<()> {
         let (listen, peers) = (self.directory.listen(session.node), Arc::clone(&self.peers));
         let (leadership, session) = (Arc::clone(&self.leadership), session.id);
         AbortOnDropHandle::new(task::spawn(async move {
@@ -242,12 +370,7 @@ impl SessionWatch {
                 let channel = peers.channel(&listen, Lane::Urgent).ok()?;
                 ClusterClient::new(channel).members(MembersRequest {}).await.ok()
             };
-            let check_port = async {
-                if may_be_slow && peers.is_port_open(&listen).await {
-                    leadership.liveness().record_open_port(session);
-                }
-            };
-            let (answer, ()) = tokio::join!(tokio::time::timeout(ANSWER_TIMEOUT, call), check_port);
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await;
             let has_answered = matches!(answer, Ok(Some(_)));
             leadership.liveness().record_probe(session, has_answered);
             if has_answered {

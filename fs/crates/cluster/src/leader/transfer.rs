@@ -1,96 +1,171 @@
 //! Hands over leadership, so that the other nodes need no election.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_chunk::roles;
 use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::meta::NodeId;
+use parking_lot::Mutex;
+use raftstore::kv::KvError;
+use raftstore::meta::{NodeId, Suspension};
 
-use super::leadership::Leadership;
-use crate::raft::Raft;
+use super::ranking::{Advantage, HandOverBrake, LeaderRank};
+use super::reconcile::membership_view;
+use crate::pace::PaceVerdict;
+use crate::{ClusterParts, raft};
 
 /// A leader waits no longer than this for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What only this node knows about its fitness as the leader.
+#[derive(Debug, Clone, Copy)]
+pub struct OwnFitness {
+    /// Its device hangs or is full.
+    pub is_failing: bool,
+    pub is_draining: bool,
+}
+
 /// Chooses the next leader, and hands leadership over to it.
 #[derive(Clone)]
 pub struct LeadershipTransfer {
-    id: NodeId,
-    raft: Raft,
-    leadership: Arc<Leadership>,
+    parts: ClusterParts,
+    brake: Arc<Mutex<HandOverBrake>>,
 }
 
 impl LeadershipTransfer {
     #[must_use]
-    pub fn new(id: NodeId, raft: Raft, leadership: Arc<Leadership>) -> Self {
-        Self { id, raft, leadership }
+    pub fn new(parts: ClusterParts) -> Self {
+        let brake = Arc::default();
+        Self { parts, brake }
     }
 
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.leadership.leads()
+        self.parts.leadership.leads()
     }
 
-    /// Returns the best next leader, if this node leads: the live voter with the most log entries whose
-    /// device has space for metadata. A draining node is chosen only if there is no other.
-    #[must_use]
-    pub fn target(&self) -> Option<NodeId> {
-        self.undrained_target().or_else(|| self.best(|_| true))
-    }
-
-    /// Like [`LeadershipTransfer::target`], but never a draining node.
-    #[must_use]
-    pub fn undrained_target(&self) -> Option<NodeId> {
-        self.undrained_among(|_| true)
-    }
-
-    pub(super) fn undrained_among(&self, may: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let liveness = self.leadership.liveness();
-        self.best(|id| {
-            liveness
-                .last_keep_alive(id)
-                .is_some_and(|last| !last.stats.draining && may(id))
-        })
-    }
-
-    fn best(&self, may: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        if !self.leadership.leads() {
-            return None;
+    /// Hands leadership to the best other voter, if this node leads.
+    pub async fn step_down(&self) {
+        let (_, candidates) = self.ranks();
+        if let Some((target, _)) = candidates.first().filter(|_| self.leads()) {
+            self.transfer_to(*target).await;
         }
-        let metrics = self.raft.metrics();
+    }
+
+    /// Hands leadership over if this node leads, and another voter is strictly better.
+    pub async fn review(&self, fitness: OwnFitness) {
+        let Some(term) = raft::leading_term(&self.parts.raft) else {
+            return;
+        };
+        let now = self.parts.clock.monotonic();
+        self.brake.lock().note_leading(term, now);
+        let (own, candidates) = self.ranks();
+        let own = LeaderRank {
+            is_failing: fitness.is_failing,
+            is_draining: fitness.is_draining,
+            ..own
+        };
+        let better = candidates.into_iter().find_map(|(node, rank)| {
+            let advantage = rank.advantage_over(own)?;
+            self.is_ready(node, advantage).then_some((node, advantage))
+        });
+        if let Some((target, advantage)) = better
+            && self.brake.lock().admit(advantage, now)
+        {
+            tracing::info!(target, ?own, "handing leadership to a better node");
+            self.transfer_to(target).await;
+        }
+    }
+
+    /// The rank of this node, and the voters that can take over. The best one with the most log entries comes first.
+    fn ranks(&self) -> (LeaderRank, Vec<(NodeId, LeaderRank)>) {
+        let ClusterParts {
+            id,
+            raft,
+            meta,
+            leadership,
+            ..
+        } = &self.parts;
+        let (liveness, pace) = (leadership.liveness(), PaceVerdict::of(&leadership.reports()));
+        let without_data = roles::nodes_without_data(&meta.reader()).unwrap_or_default();
+        let rank = |node| LeaderRank {
+            limps: pace.limping.contains_key(&node),
+            cut_links: pace.cut_links(node),
+            is_without_data: without_data.contains(&node),
+            ..LeaderRank::default()
+        };
+        let candidate = |node| {
+            let last = liveness.last_keep_alive(node)?;
+            let can_lead =
+                node != *id && liveness.is_live(node) && !last.is_starting && !last.stats.lacks_space;
+            let is_draining = last.stats.draining;
+            can_lead.then(|| {
+                (
+                    node,
+                    LeaderRank {
+                        is_draining,
+                        ..rank(node)
+                    },
+                )
+            })
+        };
+        let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let voters = metrics.membership_config.membership().voter_ids();
-        let progress = metrics.replication.as_ref();
-        let lacks_space = |id: NodeId| {
-            let last = self.leadership.liveness().last_keep_alive(id);
-            last.is_some_and(|last| last.stats.lacks_space)
+        let matched = |node: &NodeId| Some((*metrics.replication.as_ref()?.get(node)?)?.index);
+        let mut candidates = Vec::from_iter(
+            metrics
+                .membership_config
+                .membership()
+                .voter_ids()
+                .filter_map(candidate),
+        );
+        candidates.sort_by_key(|(node, rank)| (*rank, Reverse(matched(node))));
+        (rank(*id), candidates)
+    }
+
+    fn is_ready(&self, node: NodeId, advantage: Advantage) -> bool {
+        let liveness = self.parts.leadership.liveness();
+        let follows = || {
+            membership_view(&self.parts.raft, &self.parts.meta, liveness).is_ok_and(|view| {
+                !view.joint && view.caught_up.contains(&node) && view.following.contains(&node)
+            })
         };
-        let can = |id: &NodeId| {
-            let liveness = self.leadership.liveness();
-            *id != self.id
-                && liveness.is_live(*id)
-                && !liveness.is_starting(*id)
-                && !lacks_space(*id)
-                && may(*id)
-        };
-        let matched = |id: &NodeId| {
-            let matched = progress.and_then(|progress| progress.get(id).cloned().flatten());
-            matched.map_or(0, |log_id| log_id.index)
-        };
-        voters.filter(can).max_by_key(matched)
+        match advantage {
+            Advantage::Urgent => true,
+            // An older program measures nothing, so it only seems to be better.
+            Advantage::Measured => {
+                follows()
+                    && liveness
+                        .last_keep_alive(node)
+                        .is_some_and(|last| last.pace.is_some())
+            }
+            // The next leader would have to end a bypassed session.
+            Advantage::Role => follows() && matches!(self.has_bypassed_session(), Ok(false)),
+        }
+    }
+
+    fn has_bypassed_session(&self) -> Result<bool, KvError> {
+        let reader = self.parts.meta.reader();
+        for session in reader.sessions()? {
+            if reader.suspension(session.id)? == Some(Suspension::LeasesBypassed) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Hands leadership over to `target`, and waits a moment until another node leads.
-    pub async fn transfer_to(&self, target: NodeId) {
-        if self.raft.trigger().transfer_leader(target).await.is_err() {
+    async fn transfer_to(&self, target: NodeId) {
+        if self.parts.raft.trigger().transfer_leader(target).await.is_err() {
             return;
         }
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.parts.raft.server_metrics();
         let handed_over = async {
             while metrics
                 .borrow_and_update()
                 .current_leader
-                .is_none_or(|leader| leader == self.id)
+                .is_none_or(|leader| leader == self.parts.id)
             {
                 if metrics.changed().await.is_err() {
                     return;

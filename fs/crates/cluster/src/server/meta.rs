@@ -6,9 +6,10 @@ use std::time::Duration;
 use bramble_base::task;
 use bramble_proto::meta_server::Meta;
 use bramble_proto::{
-    KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, OpenInodesRequest, OpenInodesResponse,
-    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, UncommittedInodesRequest,
-    UncommittedInodesResponse, UnfinishedFilesRequest, UnfinishedFilesResponse,
+    GuardFilesRequest, GuardFilesResponse, KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse,
+    LinkProbe, OpenInodesRequest, OpenInodesResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
+    ReadIndexResponse, UncommittedInodesRequest, UncommittedInodesResponse, UnfinishedFilesRequest,
+    UnfinishedFilesResponse, WrittenFilesRequest, WrittenFilesResponse,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -23,6 +24,8 @@ use crate::client::lease_wire::FromHolder;
 use crate::client::wire::{WireError, decode, encode};
 use crate::leader::leadership::{Decided, Leadership};
 use crate::leader::lease_server;
+use crate::open_record::OpenRecord;
+use crate::session::SessionKeeper;
 
 /// A request waits no longer than this until this node has applied the log far enough.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,6 +47,9 @@ pub trait OpenFiles: Send + Sync + 'static {
     /// Returns those of `inodes` that may be open for writing, or have uncommitted changes.
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
+    /// The inodes that programs have open for writing, in ascending order.
+    fn written(&self) -> Vec<Ino>;
+
     /// The inodes with changes that this node could commit.
     /// With each comes whether a program has it open for writing.
     fn uncommitted(&self) -> Vec<(Ino, bool)>;
@@ -54,6 +60,8 @@ pub struct MetaService {
     meta: Arc<MetaStore>,
     open_files: Arc<dyn OpenFiles>,
     waiters: Arc<CommitWaiters>,
+    session: Arc<SessionKeeper>,
+    opens: Arc<OpenRecord>,
 }
 
 impl MetaService {
@@ -63,12 +71,16 @@ impl MetaService {
         meta: Arc<MetaStore>,
         open_files: Arc<dyn OpenFiles>,
         waiters: Arc<CommitWaiters>,
+        session: Arc<SessionKeeper>,
+        opens: Arc<OpenRecord>,
     ) -> Self {
         Self {
             leadership,
             meta,
             open_files,
             waiters,
+            session,
+            opens,
         }
     }
 
@@ -117,6 +129,7 @@ fn is_reserved(op: &Op) -> bool {
             | Op::RemoveNode { .. }
             | Op::SetPlacement { .. }
             | Op::SetFeatureLevel { .. }
+            | Op::SetSuspension { .. }
             | Op::AddTemporaryNode { .. }
             | Op::RemoveTemporaryNode { .. }
     )
@@ -219,6 +232,28 @@ impl Meta for MetaService {
         let inodes = self.open_files.unfinished_of(&request.get_ref().inodes);
         let log_index = self.meta.applied_state().index();
         Ok(Response::new(UnfinishedFilesResponse { inodes, log_index }))
+    }
+
+    async fn written_files(
+        &self,
+        _request: Request<WrittenFilesRequest>,
+    ) -> Result<Response<WrittenFilesResponse>, Status> {
+        let mut inodes = self.open_files.written();
+        inodes.dedup();
+        let absent_ms = self.session.absence().as_millis() as u64;
+        Ok(Response::new(WrittenFilesResponse { inodes, absent_ms }))
+    }
+
+    async fn guard_files(
+        &self,
+        request: Request<GuardFilesRequest>,
+    ) -> Result<Response<GuardFilesResponse>, Status> {
+        let was_opened = self.opens.guard(request.into_inner());
+        Ok(Response::new(GuardFilesResponse { was_opened }))
+    }
+
+    async fn probe(&self, request: Request<LinkProbe>) -> Result<Response<LinkProbe>, Status> {
+        Ok(Response::new(request.into_inner()))
     }
 
     async fn open_inodes(

@@ -16,7 +16,9 @@ use bramble_cluster::raft;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::SessionState;
 use bramble_data_dir::config::ResourceLimits;
+use bramble_data_dir::device;
 use bramble_data_dir::layout::{self, Store};
+use bramble_status::process::written_bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::blocking;
 use raftstore::meta::{Event, Observer};
@@ -33,6 +35,8 @@ use crate::upkeep::reserve::SpaceReserve;
 
 /// The cluster rests after this time without a write. A database that is in use writes more often.
 const REST_TIME: Duration = Duration::from_secs(10);
+/// Within this time, the bytes in the page cache hardly change the mean write rate.
+const WRITE_RATE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(
     tasks: &mut JoinSet<()>,
@@ -53,6 +57,8 @@ pub(crate) fn start(
     let reconciler = Reconciler::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>);
     tasks.spawn_boxed(reconciler.run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
+    let cluster = shared.cluster();
+    tasks.spawn_boxed(Arc::clone(&shared.pace).run(cluster.directory, cluster.peers));
     let limits = store.config.limits.clone();
     let housekeeping = Housekeeping {
         raft: shared.raft.clone(),
@@ -66,6 +72,7 @@ pub(crate) fn start(
         interval: housekeeping_interval,
     };
     tasks.spawn_boxed(housekeeping.run());
+    correct_device_speed(tasks, shared, store);
     let reserve = SpaceReserve::new(&store.layout);
     tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));
     let leftovers = Arc::clone(&shared.leftovers);
@@ -76,6 +83,24 @@ pub(crate) fn start(
     follow_members(tasks, shared, store);
     let former = FormerMembers::load(&store.layout);
     tasks.spawn_boxed(former.watch(Arc::clone(&shared.directory), Arc::clone(&shared.peers)));
+}
+
+/// The next start then gives repair and merging their share of the true rate.
+fn correct_device_speed(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
+    let Some(mut speed) = shared.device else { return };
+    let (layout, clock) = (store.layout.clone(), Arc::clone(&shared.clock));
+    let (journal, chunks) = (Arc::clone(&shared.journal), Arc::clone(shared.chunks.store()));
+    tasks.spawn_boxed(async move {
+        loop {
+            let (begun, before) = (clock.monotonic(), written_bytes(&journal, &chunks));
+            tokio::time::sleep(WRITE_RATE_INTERVAL).await;
+            let bytes = written_bytes(&journal, &chunks).saturating_sub(before);
+            let bytes_per_s = bytes / (clock.monotonic() - begun).as_secs().max(1);
+            if bytes_per_s > speed.write_bytes_per_s {
+                blocking::in_place(|| device::correct(&layout, &mut speed, bytes_per_s));
+            }
+        }
+    });
 }
 
 /// Compares this node's metadata with that of the other nodes.

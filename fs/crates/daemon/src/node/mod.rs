@@ -54,8 +54,8 @@ use self::volume_host::VolumeHost;
 use self::writers::PeerWriters;
 use super::control::commands::AdminCommands;
 use super::offline::recovery;
+use super::upkeep::stall;
 use super::upkeep::storage::{Storage, StorageError};
-use super::upkeep::{drain, stall};
 
 pub struct RunningNode {
     id: NodeId,
@@ -211,12 +211,12 @@ impl RunningNode {
             interval,
             handles,
         );
-        let transfer = LeadershipTransfer::new(id, shared.raft.clone(), Arc::clone(&shared.leadership));
-        tasks.spawn_boxed(drain::give_leadership_away(
+        let transfer = LeadershipTransfer::new(shared.cluster());
+        tasks.spawn_boxed(stall::watch(
+            Arc::clone(&shared.stall),
             Arc::clone(&shared.drain),
             transfer.clone(),
         ));
-        tasks.spawn_boxed(stall::watch(Arc::clone(&shared.stall), transfer.clone()));
         if let Some(docker) = environment.docker.clone() {
             tasks.spawn_boxed(SwarmRoles::new(&shared, docker).follow_votes());
         }
@@ -315,9 +315,7 @@ impl RunningNode {
     /// Prepares for the end of this process, after which another daemon continues its session: gives leadership to
     /// another node, and writes the counters and the metadata to the device.
     pub(super) async fn prepare_successor(&self) {
-        if let Some(target) = self.transfer.target() {
-            self.transfer.transfer_to(target).await;
-        }
+        self.transfer.step_down().await;
         let monitoring = self.monitoring.clone();
         let _ = tokio::task::spawn_blocking(move || monitoring.finish()).await;
         let meta = Arc::clone(&self.meta);
@@ -360,9 +358,7 @@ impl RunningNode {
 
     /// Hands leadership over, flushes the metadata, and stops.
     pub async fn stop(mut self) {
-        if let Some(target) = self.transfer.target() {
-            self.transfer.transfer_to(target).await;
-        }
+        self.transfer.step_down().await;
         self.session.end().await;
         if self.store.identity.is_temporary
             && let Err(error) = self.commands.remove_temporary().await

@@ -85,6 +85,10 @@ impl OpenFiles for OpenFilesSlot {
         self.ask(|files| files.unfinished_of(inodes))
     }
 
+    fn written(&self) -> Vec<Ino> {
+        self.ask(OpenFiles::written)
+    }
+
     fn uncommitted(&self) -> Vec<(Ino, bool)> {
         self.ask(OpenFiles::uncommitted)
     }

@@ -22,6 +22,8 @@ use bramble_cluster::client::raft_network::Network;
 use bramble_cluster::client::transfers::Transfers;
 use bramble_cluster::leader::contacts::LeaderContacts;
 use bramble_cluster::leader::leadership::Leadership;
+use bramble_cluster::open_record::OpenRecord;
+use bramble_cluster::pace::PaceMeter;
 use bramble_cluster::proposer::Proposer;
 use bramble_cluster::raft::{self, Raft};
 use bramble_cluster::session::SessionKeeper;
@@ -67,6 +69,8 @@ pub(crate) struct NodeParts {
     pub(crate) contacts: Arc<LeaderContacts>,
     pub(crate) leader: Arc<LeaderClient>,
     pub(crate) session: Arc<SessionKeeper>,
+    pub(crate) pace: Arc<PaceMeter>,
+    pub(crate) opens: Arc<OpenRecord>,
     pub(crate) chunks: Arc<ChunkReplicator>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) device: Option<DeviceSpeed>,
@@ -151,12 +155,20 @@ pub(crate) fn build(
         Arc::clone(&clock),
     ));
     let checksums = Arc::<MetaChecksums>::default();
-    let session = Arc::new(SessionKeeper::new(
+    let pace = Arc::new(PaceMeter::new(id, Arc::clone(&clock)));
+    let cluster = ClusterParts {
         id,
+        raft: raft.clone(),
+        meta: Arc::clone(&meta),
+        directory: Arc::clone(&directory),
+        peers: Arc::clone(&peers),
+        leadership: Arc::clone(&leadership),
+        clock: Arc::clone(&clock),
+    };
+    let session = Arc::new(SessionKeeper::new(
+        cluster.clone(),
         store.config.listen.to_string(),
         Arc::clone(&leader),
-        Arc::clone(&meta),
-        Arc::clone(&clock),
         Arc::new(ProcessStats {
             layout: store.layout.clone(),
             feature_level: environment.feature_level,
@@ -170,13 +182,13 @@ pub(crate) fn build(
             checksums: Arc::clone(&checksums),
             weight: Default::default(),
         }),
+        Arc::clone(&pace),
         environment
             .earlier
             .as_ref()
             .and_then(|earlier| earlier.session.clone()),
     ));
-    let transport =
-        GrpcChunkTransport::new(id, Arc::clone(&peers), Arc::clone(&directory), Arc::clone(&clock));
+    let transport = GrpcChunkTransport::new(cluster, Arc::clone(&pace));
     let chunks = ChunkReplicator::new(
         ReplicatorParts {
             node: id,
@@ -199,6 +211,8 @@ pub(crate) fn build(
         contacts,
         leader,
         session,
+        pace,
+        opens: Arc::new(OpenRecord::new(Arc::clone(&clock))),
         chunks,
         clock,
         device,
@@ -297,7 +311,8 @@ pub(crate) fn backend(
     ));
     Arc::new(NodeBackend::new(NodeBackendParts {
         maintenance: Arc::clone(&shared.maintenance),
-        node: shared.id,
+        cluster: shared.cluster(),
+        opens: Arc::clone(&shared.opens),
         leader: Arc::clone(&shared.leader),
         proposer,
         session: Arc::clone(&shared.session),

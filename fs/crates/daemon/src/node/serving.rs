@@ -73,6 +73,8 @@ pub(crate) fn serve(
             Arc::clone(&shared.meta),
             files,
             parts.waiters,
+            Arc::clone(&shared.session),
+            Arc::clone(&shared.opens),
         ),
         chunk: ChunkService::new(Arc::clone(&shared.chunks)),
         cluster: ClusterService::new(

@@ -211,7 +211,7 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     let session = lost.state().session.unwrap();
     let before: Vec<usize> = puppets.iter().map(|puppet| puppet.state().connections).collect();
     dead.abort().await;
-    // Nothing is granted before the dead node's session has ended, not even what nobody holds.
+    // Nothing is granted before the dead node's session is suspended, not even what nobody holds.
     puppets[0].ask(10, &[(9, LeaseMode::Exclusive)]);
     puppets[1].ask(10, &[(1000, LeaseMode::Exclusive)]);
     for (node, puppet) in nodes.iter().zip(&puppets) {
@@ -224,7 +224,8 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
         );
         let mut applied = node.meta().applied();
         applied.wait_for(|applied| *applied >= index).await.unwrap();
-        assert_eq!(node.backend().reader().session(session).unwrap(), None);
+        let suspension = node.backend().reader().suspension(session).unwrap();
+        assert_eq!(suspension, Some(raftstore::meta::Suspension::LeasesBypassed));
     }
     for (puppet, before) in puppets.iter().zip(before) {
         assert!(

@@ -1,21 +1,16 @@
 //! Draining prepares a node for a shutdown or for maintenance. The node gives away what moves quickly, such
 //! as leadership. Its data stays, and it continues to serve its mount.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use bramble_cluster::leader::transfer::LeadershipTransfer;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, StoreError};
-use tokio::sync::watch;
-
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether this node is draining. A file in the store keeps it across restarts.
 #[derive(Debug)]
 pub struct Drain {
     layout: Layout,
-    on: watch::Sender<bool>,
+    on: AtomicBool,
 }
 
 impl Drain {
@@ -24,13 +19,13 @@ impl Drain {
         let on = files::read(&**layout.disk(), &layout.draining()).is_ok();
         Self {
             layout: layout.clone(),
-            on: watch::Sender::new(on),
+            on: AtomicBool::new(on),
         }
     }
 
     #[must_use]
     pub fn is_on(&self) -> bool {
-        *self.on.borrow()
+        self.on.load(Ordering::Relaxed)
     }
 
     /// Starts or ends draining, durably.
@@ -47,27 +42,15 @@ impl Drain {
             }
         };
         done.map_err(|error| StoreError::io(&path, error))?;
-        self.on.send_replace(on);
+        self.on.store(on, Ordering::Relaxed);
         Ok(())
-    }
-}
-
-/// Gives leadership away whenever this node leads while it is draining.
-pub async fn give_leadership_away(drain: Arc<Drain>, transfer: LeadershipTransfer) {
-    let mut on = drain.on.subscribe();
-    loop {
-        if on.wait_for(|on| *on).await.is_err() {
-            return;
-        }
-        if let Some(target) = transfer.undrained_target() {
-            transfer.transfer_to(target).await;
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[test]

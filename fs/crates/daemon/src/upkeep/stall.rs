@@ -21,13 +21,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_base::task;
-use bramble_cluster::leader::transfer::LeadershipTransfer;
+use bramble_cluster::leader::transfer::{LeadershipTransfer, OwnFitness};
 use bramble_cluster::raft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::journal::Journal;
 use raftstore::meta::MetaStore;
+
+use super::drain::Drain;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time without a response from its device, a leader gives leadership away.
@@ -123,8 +125,8 @@ impl StallDetector {
     }
 }
 
-/// Checks the device regularly, and gives leadership away if necessary.
-pub async fn watch(stall: Arc<StallDetector>, transfer: LeadershipTransfer) {
+/// Checks the device regularly, and lets a better node take leadership over.
+pub async fn watch(stall: Arc<StallDetector>, drain: Arc<Drain>, transfer: LeadershipTransfer) {
     let mut warned = false;
     loop {
         task::next_round(CHECK_INTERVAL).await;
@@ -140,10 +142,10 @@ pub async fn watch(stall: Arc<StallDetector>, transfer: LeadershipTransfer) {
         }
         warned = hangs;
         let may_block_raft = hangs && stall.journal.has_backlog();
-        if (may_block_raft || waited.applying.max(waited.full) >= LEADER_STALL_MAX)
-            && let Some(target) = transfer.target()
-        {
-            transfer.transfer_to(target).await;
-        }
+        let fitness = OwnFitness {
+            is_failing: may_block_raft || waited.applying.max(waited.full) >= LEADER_STALL_MAX,
+            is_draining: drain.is_on(),
+        };
+        transfer.review(fitness).await;
     }
 }

@@ -480,10 +480,7 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let work = |vfs: Arc<Vfs>| async move {
-            vfs.unlock_process(ino.0, owner.0).await?;
-            vfs.check_written(ino.0, Some(fh.0))
-        };
+        let work = |vfs: Arc<Vfs>| async move { vfs.close_descriptor(ino.0, fh.0, owner.0).await };
         self.serve(CallKind::Close.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 

@@ -16,7 +16,7 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::*;
 use crate::{LockRange, LockRequest};
@@ -135,15 +135,18 @@ pub(super) fn leased_node(
     limits: PosixLimits,
     options: WriteBehindOptions,
 ) -> (Arc<LeasedBackend>, Arc<Vfs>) {
-    node_with_clock(cluster, leader, limits, options, Arc::new(SystemClock))
+    let applied = cluster.store().applied();
+    node_with(cluster, leader, limits, options, Arc::new(SystemClock), applied)
 }
 
-fn node_with_clock(
+/// `applied` tells the node how much of the log it has.
+pub(super) fn node_with(
     cluster: &Arc<LocalCluster>,
     leader: &Arc<LocalLeader>,
     limits: PosixLimits,
     options: WriteBehindOptions,
     clock: Arc<dyn Clock>,
+    applied: watch::Receiver<u64>,
 ) -> (Arc<LeasedBackend>, Arc<Vfs>) {
     let log: Arc<MountLog> = Arc::default();
     let inner = cluster.node().unwrap();
@@ -151,7 +154,7 @@ fn node_with_clock(
     let store = cluster.store();
     let backend = LeasedBackend::new(
         inner.clone(),
-        store.applied(),
+        applied,
         Arc::clone(&clock),
         options,
         QuorumTimeout::default(),
@@ -587,7 +590,8 @@ async fn the_kernel_forgets_a_name_before_another_node_removes_it() {
         cache_ttl_max: TTL,
         ..small_batches()
     };
-    let (_, one) = node_with_clock(&cluster, &leader, small_limits(), options, clock.clone());
+    let applied = cluster.store().applied();
+    let (_, one) = node_with(&cluster, &leader, small_limits(), options, clock.clone(), applied);
     let other = leased_vfs(&cluster, &leader, small_limits());
     let (kernel, mut notifications) = mpsc::channel(1);
     one.set_notifier(Arc::new(SlowKernel(kernel)));

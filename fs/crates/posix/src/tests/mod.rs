@@ -7,6 +7,7 @@ mod extents;
 mod files;
 mod free_space;
 mod full_devices;
+mod lagging;
 mod leases;
 mod load;
 mod lock_leases;

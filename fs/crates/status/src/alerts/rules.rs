@@ -35,6 +35,8 @@ pub(super) const RULES: &[AlertRule] = &[
     rule(FindingKind::NoSpace,        60,    "Reservations no longer prevent writes."),
     rule(FindingKind::DataUnreachable, 60,   "All data can be reached again."),
     rule(FindingKind::NodeAway,       600,   "{} is back."),
+    rule(FindingKind::NodeSlow,       600,   "{} keeps up with the others again."),
+    rule(FindingKind::LinkDown,       600,   "{} reaches the other nodes again."),
     rule(FindingKind::NotMounted,     600,   "The filesystem is mounted on {} again."),
     rule(FindingKind::ContainersCutOff, 600, "No container on {} waits for a restart."),
     rule(FindingKind::VolumeShadowed, 600,   "No local volume on {} hides the cluster's files."),

@@ -9,6 +9,7 @@ mod failures;
 mod finding;
 mod machines;
 mod nodes;
+pub(crate) mod pace;
 #[cfg(test)]
 mod sites_tests;
 mod swarm;
@@ -54,6 +55,7 @@ impl Status {
         }
         findings.extend(self.machine_findings());
         if has_quorum {
+            findings.extend(pace::all(self));
             findings.extend(swarm::all(&self.cluster));
             findings.extend(address::all(&self.cluster));
             findings.extend(cluster::one_data_node(self).or_else(|| cluster::too_small(self)));

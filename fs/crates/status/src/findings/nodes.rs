@@ -12,7 +12,8 @@ const CUT_OFF_WORDS: &str = "these containers cannot use the filesystem";
 const SHADOWED_WORDS: &str = "Docker has volumes on this machine's own disk";
 
 pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    if node.reachable {
+    // Other nodes reach such a node, and it has its own finding.
+    if node.reachable || node.is_slow || node.cut_from.contains(&status.node.name) {
         return None;
     }
     let name = &node.name;

@@ -145,6 +145,12 @@ impl SpaceMeter {
             .ok()
     }
 
+    pub(crate) fn paced_bytes_per_s(&self) -> Option<u64> {
+        tokio::task::unconstrained(self.vfs()?.paced_bytes_per_s())
+            .now_or_never()?
+            .ok()?
+    }
+
     pub(crate) fn files(&self) -> Result<FilesUse, KvError> {
         let running_s = self.sources.wear.running_s();
         let (growth_s, earlier) = self.history.lock().oldest(running_s).unzip();

@@ -69,6 +69,11 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
     ("node_keeps_data", "0 for a witness or a worker.", |node| {
         node.reachable.then_some((!node.without_data).into())
     }),
+    (
+        "node_lag_seconds",
+        "Age of the oldest change that the node has not applied.",
+        |node| reported(node, node.lag_ms? / 1000),
+    ),
     ("node_resident_bytes", "Memory of the daemon.", |node| {
         reported(node, node.memory_resident_bytes)
     }),

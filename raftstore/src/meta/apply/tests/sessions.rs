@@ -116,6 +116,30 @@ fn an_expired_session_is_refused() {
 }
 
 #[test]
+fn a_suspended_session_changes_nothing_until_it_resumes() {
+    let bench = Bench::new();
+    let session = bench.local.session();
+    let set = |suspension| {
+        let op = Op::SetSuspension { session, suspension };
+        assert_eq!(bench.local.system(op).unwrap().1, Ok(Reply::Done));
+    };
+    let propose = |seq, name| bench.local.propose(proposal(session, seq, 90, name)).unwrap().1;
+    let first = propose(90, "before");
+    set(Some(Suspension::LeasesKept));
+    assert_eq!(propose(90, "before"), first, "a repeat gets its first answer");
+    assert_eq!(propose(91, "late"), Err(MetaError::SessionSuspended));
+    assert_eq!(bench.reader().lookup(ROOT_INO, b"late").unwrap(), None);
+    set(None);
+    propose(91, "late").unwrap();
+
+    set(Some(Suspension::LeasesBypassed));
+    bench.local.open_session().unwrap();
+    set(Some(Suspension::LeasesKept));
+    assert_eq!(bench.reader().suspension(session).unwrap(), None);
+    bench.check();
+}
+
+#[test]
 fn only_a_member_opens_a_session() {
     let bench = Bench::new();
     assert_eq!(

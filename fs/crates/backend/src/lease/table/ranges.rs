@@ -31,6 +31,7 @@ impl LeaseTable {
             Lease { ino: range, mode },
             count,
         );
+        self.note_taken(Lease { ino: range, mode });
         self.orders.push(LeaseOrder::Grant { session, id });
         self.recall_excess(session);
         Ok(())

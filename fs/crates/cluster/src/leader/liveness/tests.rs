@@ -19,6 +19,15 @@ fn hear(liveness: &Liveness, node: NodeId, session: u64) {
     liveness.keep_session(&call(node, session));
 }
 
+fn overdue(liveness: &Liveness, sessions: &[SessionId]) -> Vec<SessionId> {
+    let judged = |id: &SessionId| JudgedSession {
+        id: *id,
+        ..JudgedSession::default()
+    };
+    let sessions = Vec::from_iter(sessions.iter().map(judged));
+    liveness.verdicts(&sessions).into_keys().collect()
+}
+
 #[test]
 fn sessions_expire_by_silence_and_a_new_leader_counts_afresh() {
     let clock = ManualClock::at(100_000);
@@ -26,8 +35,7 @@ fn sessions_expire_by_silence_and_a_new_leader_counts_afresh() {
     let advance = |ms: u64| clock.advance(ms);
     let expired = |sessions: &[u64]| -> Vec<u64> {
         let sessions: Vec<SessionId> = sessions.iter().copied().map(SessionId).collect();
-        liveness
-            .expired(&sessions, &[])
+        overdue(&liveness, &sessions)
             .into_iter()
             .map(|session| session.0)
             .collect()
@@ -61,14 +69,14 @@ fn a_session_that_is_being_expired_is_not_brought_back_by_a_late_sign_of_life() 
     let (session, other) = (SessionId(11), SessionId(22));
     hear(&liveness, 1, 11);
     clock.advance(6_000);
-    assert_eq!(liveness.expired(&[session, other], &[]), [session]);
+    assert_eq!(overdue(&liveness, &[session, other]), [session]);
     hear(&liveness, 1, 11);
     assert!(liveness.is_condemned(session) && !liveness.is_condemned(other));
-    assert_eq!(liveness.expired(&[session, other], &[]), [session]);
+    assert_eq!(overdue(&liveness, &[session, other]), [session]);
     // Its expiry may be in the log, so this holds even if this node was suspended since.
     liveness.restart();
     assert!(liveness.is_condemned(session));
-    assert!(liveness.expired(&[other], &[]).is_empty() && !liveness.is_condemned(session));
+    assert!(overdue(&liveness, &[other]).is_empty() && !liveness.is_condemned(session));
 }
 
 #[test]
@@ -153,9 +161,9 @@ fn a_new_leader_counts_from_the_last_contact_with_the_failed_one() {
     hear(&liveness, 2, 22);
     assert!(liveness.is_suspect(failed) && !liveness.is_suspect(healthy));
     clock.advance(3_299);
-    assert!(liveness.expired(&[failed, healthy], &[]).is_empty());
+    assert!(overdue(&liveness, &[failed, healthy]).is_empty());
     clock.advance(1);
-    assert_eq!(liveness.expired(&[failed, healthy], &[]), [failed]);
+    assert_eq!(overdue(&liveness, &[failed, healthy]), [failed]);
 }
 
 #[test]
@@ -168,7 +176,7 @@ fn after_an_outage_of_all_links_every_session_has_its_full_time() {
     liveness.become_leader();
     liveness.inherit([session], last_contact);
     assert!(!liveness.is_suspect(session));
-    assert!(liveness.expired(&[session], &[]).is_empty());
+    assert!(overdue(&liveness, &[session]).is_empty());
     clock.advance(5_999);
-    assert!(liveness.expired(&[session], &[]).is_empty());
+    assert!(overdue(&liveness, &[session]).is_empty());
 }

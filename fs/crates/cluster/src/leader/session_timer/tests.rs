@@ -36,31 +36,56 @@ fn a_node_whose_link_is_back_gets_time_to_find_the_leader() {
     }
 }
 
-fn slow_since_zero() -> SessionTimer {
+fn session(is_blocking: bool, is_suspended: bool) -> JudgedSession {
+    JudgedSession {
+        is_blocking,
+        is_suspended,
+        ..JudgedSession::default()
+    }
+}
+
+#[test]
+fn a_wait_for_the_report_of_a_session_does_not_end_it() {
+    let timer = SessionTimer::inherited(MS(0));
+    let verdict = |at, is_suspended| {
+        let awaited = JudgedSession {
+            is_awaited: true,
+            ..session(true, is_suspended)
+        };
+        timer.verdict(MS(at), &awaited)
+    };
+    assert_eq!(verdict(5_499, false), None);
+    assert_eq!(verdict(5_500, false), Some(SessionVerdict::Suspend));
+    assert_eq!(verdict(0, true), Some(SessionVerdict::Suspend));
+}
+
+#[test]
+fn a_silent_session_ends_only_if_another_node_wants_it() {
+    use SessionVerdict::{End, Suspend};
     let mut timer = SessionTimer::new(MS(0));
     timer.note_lock_wanted();
     timer.note_keep_alive(MS(0), false);
-    timer.note_open_port(MS(2_000));
     timer.note_unwanted(MS(2_000));
-    timer
-}
-
-#[test]
-fn a_slow_node_keeps_its_session_until_another_node_waits() {
-    let mut timer = slow_since_zero();
-    assert_eq!(timer.deadline(false), MS(180_000));
-    assert_eq!(timer.deadline(true), MS(6_000), "as for a dead node");
+    assert_eq!(timer.verdict(MS(5_999), &session(true, false)), None);
+    assert_eq!(timer.verdict(MS(6_000), &session(true, false)), Some(End));
+    assert_eq!(timer.verdict(MS(6_000), &session(false, false)), Some(Suspend));
+    assert_eq!(timer.verdict(MS(179_999), &session(false, true)), Some(Suspend));
+    assert_eq!(timer.verdict(MS(180_000), &session(false, true)), Some(End));
     timer.note_unwanted(MS(90_000));
-    assert_eq!(timer.deadline(true), MS(91_000));
+    assert_eq!(timer.verdict(MS(90_999), &session(true, true)), Some(Suspend));
+    assert_eq!(timer.verdict(MS(91_000), &session(true, true)), Some(End));
     timer.note_lock_wanted();
-    assert_eq!(timer.deadline(false), MS(6_000));
+    assert_eq!(timer.verdict(MS(90_000), &session(false, true)), Some(End));
 }
 
 #[test]
-fn a_node_that_was_slow_can_die_later() {
-    let mut timer = slow_since_zero();
-    timer.note_keep_alive(MS(30_000), false);
-    // A probe from before the keep-alive ends.
-    timer.note_open_port(MS(30_001));
-    assert_eq!(timer.deadline(false), MS(36_000));
+fn keep_alives_do_not_protect_a_suspended_session() {
+    let mut timer = SessionTimer::new(MS(0));
+    timer.note_unwanted(MS(30_000));
+    timer.note_keep_alive(MS(31_000), false);
+    assert_eq!(timer.verdict(MS(31_000), &session(false, true)), None);
+    assert_eq!(
+        timer.verdict(MS(31_000), &session(true, true)),
+        Some(SessionVerdict::End)
+    );
 }

@@ -1,0 +1,164 @@
+//! Finds limping nodes and cut links in the leader's reports. All nodes get these reports, so they agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bramble_proto::{LinkReport, NodePace, NodeReport};
+use raftstore::meta::NodeId;
+
+use super::link::is_fast;
+use super::{PROBE_DATA, PROBE_TIMEOUT};
+use crate::leader::liveness::SILENT_AFTER;
+
+/// A slow link takes this many times as long as the best one. So a cluster in which all links are slow has none.
+const SLOWER_FACTOR_MIN: u64 = 5;
+
+/// A node that sends keep-alives, but lags or has a slow link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limp {
+    /// The best rate of its links, if all are slow. 0 if large packets do not pass.
+    pub link_bits_per_s: Option<u64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PaceVerdict {
+    pub limping: BTreeMap<NodeId, Limp>,
+    /// Two nodes that do not reach each other, although a third one reaches both. The lower id comes first.
+    cut_pairs: BTreeSet<(NodeId, NodeId)>,
+}
+
+fn carries_data(link: &LinkReport) -> bool {
+    link.probe_us
+        .is_some_and(|probe_us| Duration::from_micros(probe_us) < PROBE_TIMEOUT)
+}
+
+fn bits_per_s(link: &LinkReport) -> u64 {
+    let probe_bits = 2 * 8 * PROBE_DATA.len() as u64;
+    let probe_us = link.probe_us.filter(|_| carries_data(link));
+    probe_us.map_or(0, |probe_us| probe_bits * 1_000_000 / probe_us.max(1))
+}
+
+/// The reports of the nodes that the leader hears.
+struct HeardNodes<'a>(BTreeMap<NodeId, &'a NodePace>);
+
+impl HeardNodes<'_> {
+    fn link(&self, from: NodeId, to: NodeId) -> Option<&LinkReport> {
+        self.0.get(&from)?.links.iter().find(|link| link.peer == to)
+    }
+
+    /// The best rate of the node's links, if both ends call each of them slow.
+    fn slow_bits_per_s(&self, node: NodeId) -> Option<u64> {
+        let all = self.0.values().flat_map(|pace| &pace.links);
+        let best_us = all
+            .filter(|link| self.0.contains_key(&link.peer))
+            .filter_map(|link| link.probe_us)
+            .min()?;
+        let is_slow = |link: &&LinkReport| {
+            link.is_certain
+                && !is_fast(link)
+                && link.probe_us >= Some(best_us.saturating_mul(SLOWER_FACTOR_MIN))
+        };
+        let others = self.0.keys().filter(|other| **other != node);
+        let ends = others.flat_map(|other| [self.link(node, *other), self.link(*other, node)]);
+        let rates: Option<Vec<u64>> = ends.map(|link| link.filter(is_slow).map(bits_per_s)).collect();
+        rates?.into_iter().max()
+    }
+
+    fn is_cut(&self, from: NodeId, link: &LinkReport) -> bool {
+        let reaches = |third, to| {
+            self.link(third, to)
+                .is_some_and(|link| link.is_certain && carries_data(link))
+        };
+        link.is_certain
+            && !carries_data(link)
+            && !self.link(link.peer, from).is_some_and(carries_data)
+            && self
+                .0
+                .keys()
+                .any(|third| reaches(*third, from) && reaches(*third, link.peer))
+    }
+}
+
+impl PaceVerdict {
+    pub(crate) fn of(reports: &[NodeReport]) -> Self {
+        let is_heard = |report: &&NodeReport| {
+            report
+                .silent_ms
+                .is_some_and(|ms| Duration::from_millis(ms) < SILENT_AFTER)
+        };
+        let paces = reports
+            .iter()
+            .filter(is_heard)
+            .filter_map(|report| Some((report.node_id, report.pace.as_ref()?)));
+        let (heard, mut verdict) = (HeardNodes(paces.collect()), Self::default());
+        for (&node, pace) in &heard.0 {
+            let link_bits_per_s = heard.slow_bits_per_s(node);
+            if pace.lags || link_bits_per_s.is_some() {
+                verdict.limping.insert(node, Limp { link_bits_per_s });
+            }
+            let cut = pace.links.iter().filter(|link| heard.is_cut(node, link));
+            verdict
+                .cut_pairs
+                .extend(cut.map(|link| (node.min(link.peer), node.max(link.peer))));
+        }
+        verdict
+    }
+
+    #[must_use]
+    pub fn is_cut(&self, one: NodeId, other: NodeId) -> bool {
+        self.cut_pairs.contains(&(one.min(other), one.max(other)))
+    }
+
+    pub(crate) fn cut_links(&self, node: NodeId) -> usize {
+        self.cut_pairs
+            .iter()
+            .filter(|(one, other)| [*one, *other].contains(&node))
+            .count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes the probe times of the pairs 1-2, 1-3 and 2-3. 0 means no answer.
+    fn judge(probes_ms: [u64; 3], silent: NodeId) -> PaceVerdict {
+        let report = |node: NodeId| {
+            let link = |peer: NodeId| LinkReport {
+                peer,
+                probe_us: Some(probes_ms[(node + peer - 3) as usize] * 1000).filter(|probe_us| *probe_us > 0),
+                is_certain: true,
+            };
+            NodeReport {
+                node_id: node,
+                silent_ms: Some(if node == silent { 20_000 } else { 0 }),
+                pace: Some(NodePace {
+                    links: (1..=3).filter(|peer| *peer != node).map(link).collect(),
+                    ..NodePace::default()
+                }),
+                ..NodeReport::default()
+            }
+        };
+        PaceVerdict::of(&[1, 2, 3].map(report))
+    }
+
+    #[test]
+    fn a_node_limps_if_only_its_links_are_slow() {
+        let limping = |probes_ms| {
+            let limping = judge(probes_ms, 0).limping.into_iter();
+            Vec::from_iter(limping.map(|(node, limp)| (node, limp.link_bits_per_s.unwrap() / 1_000_000)))
+        };
+        assert_eq!(limping([2, 110, 120]), [(3, 9)]);
+        assert_eq!(limping([1500, 1500, 2]), [(1, 0)]);
+        for calm in [[1, 12, 12], [110, 110, 220], [2, 2, 110], [2, 0, 0]] {
+            assert_eq!(judge(calm, 0), PaceVerdict::default(), "{calm:?}");
+        }
+    }
+
+    #[test]
+    fn a_dead_node_is_no_cut_pair() {
+        assert_eq!(judge([0, 2, 2], 2).cut_pairs, BTreeSet::from([(1, 2)]));
+        assert_eq!(judge([0, 2, 0], 2), PaceVerdict::default());
+        assert_eq!(judge([0, 110, 0], 2), PaceVerdict::default());
+    }
+}
