@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bramble_tests::status::Status;
 use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -66,6 +67,15 @@ pub fn must_work_within<T: Send>(
             .unwrap()
             .unwrap_or_else(|error| panic!("{what} fails: {error}"))
     })
+}
+
+pub fn check_journal(node: &Node, status: &Status) {
+    let journal_bytes = status.number("/journal/total_bytes");
+    assert!(
+        journal_bytes <= 4 * JOURNAL_BYTES_MAX,
+        "invariant 10: the journal of {} has {journal_bytes} bytes",
+        node.name()
+    );
 }
 
 fn voters_of(nodes: usize, data_nodes: usize) -> usize {
@@ -243,12 +253,7 @@ impl Cluster {
 
     fn check(&self, node: &Node) -> Result<(), String> {
         let status = admin::status(node).map_err(|error| error.to_string())?;
-        let journal_bytes = status.number("/journal/total_bytes");
-        assert!(
-            journal_bytes <= 4 * JOURNAL_BYTES_MAX,
-            "invariant 10: the journal of {} has {journal_bytes} bytes",
-            node.name()
-        );
+        check_journal(node, &status);
         let (cluster, voters) = (&status.0["cluster"], self.voters());
         let members = cluster["nodes"].as_array().unwrap();
         let is_well = |member: &serde_json::Value| {

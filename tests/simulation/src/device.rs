@@ -54,6 +54,7 @@ pub enum Trap {
 struct DeviceState {
     disk: SimDisk,
     is_throttled: bool,
+    throttled_writes: u64,
     is_stalled: bool,
     is_unplugged: bool,
     /// Calls that have met a stall.
@@ -126,8 +127,11 @@ impl Device {
         }
     }
 
-    pub fn set_throttled(&self, is_throttled: bool) {
-        self.state.lock().is_throttled = is_throttled;
+    /// Returns the number of writes that were throttled since the last call.
+    pub fn set_throttled(&self, is_throttled: bool) -> u64 {
+        let mut state = self.state.lock();
+        state.is_throttled = is_throttled;
+        std::mem::take(&mut state.throttled_writes)
     }
 
     /// Another program takes all free space but `left_bytes`.
@@ -208,8 +212,9 @@ impl Device {
     }
 
     fn write_time(&self, bytes: u64) -> Duration {
-        let is_throttled = self.state.lock().is_throttled;
-        let bytes_per_s = if is_throttled {
+        let mut state = self.state.lock();
+        let bytes_per_s = if state.is_throttled {
+            state.throttled_writes += 1;
             THROTTLED_BYTES_PER_S
         } else {
             self.speed.bytes_per_s

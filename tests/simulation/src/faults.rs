@@ -64,6 +64,10 @@ pub enum FaultKind {
     OneWay,
     /// The node's link loses and delays packets.
     BadLink,
+    /// The node's link carries 10 Mbit/s or less.
+    SlowLink,
+    /// The node's device writes slowly.
+    SlowDevice,
     AllLinks,
     /// Connections between all nodes break again and again.
     Resets,
@@ -72,7 +76,7 @@ pub enum FaultKind {
 use FaultKind::*;
 
 /// A kind that stands here twice is twice as likely.
-const KINDS: [FaultKind; 42] = [
+const KINDS: [FaultKind; 44] = [
     PowerCut(None),
     PowerCut(Some(Trap::PowerCutBeforeSync)),
     PowerCut(Some(Trap::PowerCutAfterSync)),
@@ -113,6 +117,8 @@ const KINDS: [FaultKind; 42] = [
     CutPair,
     OneWay,
     BadLink,
+    SlowLink,
+    SlowDevice,
     AllLinks,
     Resets,
 ];
@@ -196,7 +202,7 @@ impl Fault {
     fn is_about_links(self) -> bool {
         matches!(
             self.kind,
-            CutOff | Firewall | CutPair | OneWay | BadLink | AllLinks | Resets
+            CutOff | Firewall | CutPair | OneWay | BadLink | SlowLink | AllLinks | Resets
         )
     }
 
@@ -216,9 +222,17 @@ impl Fault {
         )
     }
 
-    /// Whether the node's machine and its links keep working, and the node loses nothing by itself.
-    pub fn only_slows(self) -> bool {
-        matches!(self.kind, Pause | StalledDevice | StalledStart | LateSuccessor)
+    /// Whether the node is silent, and loses nothing by itself.
+    pub fn only_silences(self) -> bool {
+        matches!(
+            self.kind,
+            Pause | StalledDevice | StalledStart | LateSuccessor | CutOff | Firewall
+        )
+    }
+
+    /// Whether the node, or a pair of nodes, still works in part.
+    pub fn limps(self) -> bool {
+        matches!(self.kind, SlowLink | SlowDevice | BadLink | CutPair | OneWay)
     }
 
     /// Whether a daemon of `node` may end with an error.
@@ -241,7 +255,7 @@ impl Fault {
     pub fn endangers(self, node: usize) -> bool {
         let is_silent = matches!(
             self.kind,
-            Pause | StalledDevice | CutOff | Firewall | CutPair | OneWay | Removal
+            Pause | StalledDevice | CutOff | Firewall | CutPair | OneWay | SlowLink | SlowDevice | Removal
         );
         (is_silent && self.hits(node)) || self.fills(node) || self.kind == BadLink
     }

@@ -164,6 +164,11 @@ impl<'a> Injector<'a> {
                 self.last(fault.lasts);
                 return node.device.set_stalled(false) > 0;
             }
+            FaultKind::SlowDevice => {
+                node.device.set_throttled(true);
+                self.last(fault.lasts);
+                return node.device.set_throttled(false) > 0;
+            }
             FaultKind::FullDevice | FaultKind::FullDevices => {
                 let filled = || self.cluster.nodes.iter().filter(|node| fault.fills(node.host));
                 let left_bytes = pick(0..2) * JOURNAL_ROOM_BYTES;
@@ -208,6 +213,7 @@ impl<'a> Injector<'a> {
             | FaultKind::CutPair
             | FaultKind::OneWay
             | FaultKind::BadLink
+            | FaultKind::SlowLink
             | FaultKind::AllLinks => {
                 return self.break_links(fault);
             }
@@ -377,6 +383,10 @@ impl<'a> Injector<'a> {
             lost_percent: pick(0..30),
             delay_ms_max: 1 << pick(0..10),
         };
+        let slow = Link::Slow {
+            host: fault.node,
+            bytes_per_s: pick(500_000..1_250_000),
+        };
         let state_of = |from: usize, to: usize| match fault.kind {
             FaultKind::AllLinks => Some(Link::Cut),
             FaultKind::OneWay => ((from, to) == (fault.node, fault.other)).then_some(Link::Cut),
@@ -384,6 +394,7 @@ impl<'a> Injector<'a> {
             _ if ![from, to].contains(&fault.node) => None,
             FaultKind::Firewall if to == fault.node => Some(Link::Rejecting),
             FaultKind::BadLink => Some(bad),
+            FaultKind::SlowLink => Some(slow),
             _ => Some(Link::Cut),
         };
         let count = self.cluster.nodes.len();

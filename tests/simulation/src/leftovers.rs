@@ -14,7 +14,7 @@ use crate::injector::pick;
 use crate::node::Node;
 use crate::{admin, progress, trace};
 
-/// A slow node keeps its session, and so all removed files, for 180 s. A node drops a chunk after some rounds of 30 s.
+/// A silent node keeps its session, and so all removed files, for 180 s. A node drops a chunk after some rounds of 30 s.
 pub const FREEING_TIME_MAX: Duration = Duration::from_secs(360);
 const REMOVAL_TIME_MAX: Duration = Duration::from_secs(600);
 

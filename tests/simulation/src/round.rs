@@ -25,7 +25,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
-use crate::{administrator, lockers, os, publisher, slow_node, trace};
+use crate::{administrator, limping, lockers, os, publisher, silent_node, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -271,13 +271,17 @@ impl<'a> Round<'a> {
             join_within(LOOK_TIME_MAX, "the auditor's listings", vec![thread]);
         });
         self.check_calls(&consequences, report);
-        if self.faults[0].only_slows()
-            && cluster
-                .nodes
-                .iter()
-                .all(|node| node.state().feature_level == FEATURE_LEVEL)
+        let (fault, injector) = (self.faults[0], Injector::new(cluster, &hosts));
+        if cluster
+            .nodes
+            .iter()
+            .all(|node| node.state().feature_level == FEATURE_LEVEL)
         {
-            slow_node::play(&Injector::new(cluster, &hosts), self.faults[0], &dir, report);
+            if fault.only_silences() {
+                silent_node::play(&injector, fault, &dir, report);
+            } else if fault.limps() {
+                limping::play(cluster, fault, &dir, report);
+            }
         }
         archive
     }

@@ -19,6 +19,8 @@ use crate::{admin, os, progress, trace};
 pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
 /// Five minutes on the slowest clock, after an election and the hand-over from a witness.
 const VOTE_STAYS_MAX: Duration = Duration::from_secs(360);
+/// A witness keeps leading until the session of the last leader has ended.
+const SESSION_TIME_MAX: Duration = Duration::from_secs(190);
 /// A witness drops a live chunk after one search for garbage, and a dead one 30 s later.
 const DROP_TIME_MAX: Duration = Duration::from_secs(75);
 
@@ -100,7 +102,7 @@ fn read(reader: &Node, files: &[SyncedFile]) {
 
 fn wait_until_leads(node: &Node) {
     wait_for(
-        RECOVERY_TIME_MAX,
+        RECOVERY_TIME_MAX + SESSION_TIME_MAX,
         &format!("{} does not lead", node.name()),
         || admin::status(node).is_ok_and(|status| status.leader() == Some(node.name())),
     );

@@ -16,6 +16,8 @@ use super::{HostId, Timer, World, with_world};
 const LATENCY_US: Range<u64> = 100..600;
 /// Bytes that arrive at once. With the latency, this gives about the rate of a gigabit link.
 const BURST_BYTES: usize = 48 << 10;
+/// The same for a slow link, so that its connections take turns.
+const SLOW_BURST_BYTES: usize = 8 << 10;
 /// TCP waits this long before it repeats a packet, and twice as long each further time.
 const RETRY_TIME: Duration = Duration::from_millis(200);
 const CONNECT_RETRY_TIME: Duration = Duration::from_secs(1);
@@ -33,6 +35,11 @@ pub enum Link {
         lost_percent: u32,
         delay_ms_max: u64,
     },
+    /// Carries the bytes of all connections from and to `host` one after the other, in each direction.
+    Slow {
+        host: HostId,
+        bytes_per_s: u32,
+    },
     Cut,
     /// A firewall answers each packet with a reset.
     Rejecting,
@@ -42,6 +49,8 @@ pub enum Link {
 pub(super) struct Network {
     /// Each link, and the packets that its state has affected.
     links: BTreeMap<(HostId, HostId), (Link, u64)>,
+    /// When the queue of a slow link is empty, by its host and whether that host sends.
+    idle_at: BTreeMap<(HostId, bool), Duration>,
 }
 
 /// What becomes of a packet.
@@ -63,7 +72,7 @@ impl World {
         *affected += 1;
         match *link {
             Link::Bad { lost_percent, .. } if self.rng.random_ratio(lost_percent, 100) => PacketFate::Lost,
-            Link::Good | Link::Bad { .. } => PacketFate::Arrives,
+            Link::Good | Link::Bad { .. } | Link::Slow { .. } => PacketFate::Arrives,
             Link::Cut => PacketFate::Lost,
             Link::Rejecting => PacketFate::Rejected,
         }
@@ -82,8 +91,16 @@ impl World {
             return;
         };
         socket.is_transmitting = true;
-        let way = (socket.host, socket.peer.0);
+        let (way, unsent_bytes) = ((socket.host, socket.peer.0), socket.unsent.len());
+        socket.burst_bytes = BURST_BYTES;
         let latency_us = match self.network.links.get(&way) {
+            Some(&(Link::Slow { host, bytes_per_s }, _)) => {
+                let bytes = unsent_bytes.clamp(1, SLOW_BURST_BYTES);
+                self.socket(id).expect("it was just read").burst_bytes = bytes;
+                let idle_at = self.network.idle_at.entry((host, host == way.0)).or_default();
+                *idle_at = self.now.max(*idle_at) + Duration::from_secs(bytes as u64) / bytes_per_s;
+                (*idle_at - self.now).as_micros() as u64 + LATENCY_US.start
+            }
             Some((Link::Bad { delay_ms_max, .. }, _)) => self.rng.random_range(0..=delay_ms_max * 1000),
             _ if way.0 == way.1 => 0,
             _ => self.rng.random_range(LATENCY_US),
@@ -147,7 +164,7 @@ impl World {
     fn deliver(&mut self, id: ObjectId, peer: ObjectId) {
         let socket = self.socket(id).expect("it has just sent a packet");
         socket.retries = 0;
-        let mut bytes = vec![0; socket.unsent.len().min(BURST_BYTES)];
+        let mut bytes = vec![0; socket.unsent.len().min(socket.burst_bytes)];
         std::io::Read::read_exact(&mut socket.unsent, &mut bytes).expect("the bytes are there");
         let is_last = socket.unsent.is_empty() && socket.is_shut_down;
         if !socket.unsent.is_empty() {

@@ -39,6 +39,8 @@ pub(super) struct Socket {
     pub(super) is_closed: bool,
     /// A timer will transmit the unsent bytes.
     pub(super) is_transmitting: bool,
+    /// That timer moves at most these bytes.
+    pub(super) burst_bytes: usize,
     /// Failed transmissions in a row.
     pub(super) retries: u32,
     pub(super) silent_since: Option<Duration>,

@@ -1,4 +1,4 @@
-//! A node that is only slow keeps its session until another node wants its files.
+//! A silent node keeps its session until another node wants its files.
 //!
 //! The programs of a round share their files, so they cannot show this. Here one database has its files to itself.
 
@@ -19,17 +19,21 @@ use crate::round::join_within;
 use crate::tenant::{create, enter};
 use crate::{os, trace};
 
-/// By then, the node has been silent for longer than a dead node keeps its session.
+/// By then, the node has been silent for long enough to be suspended.
 const RIVAL_DELAY: Duration = Duration::from_secs(28);
 /// A second for the recall, and a commit.
 const RIVAL_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The work of another node while the node is slow.
+/// The work of another node while the node is silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rival {
     Absent,
-    /// Changes files of which the slow node has leases without uncommitted changes.
+    /// Changes files of which the silent node has leases without uncommitted changes.
     Neighbour,
+    /// Creates files in a directory that the silent node has never used.
+    Stranger,
+    /// Reads a file that the database has open for writing. It has the lease already.
+    Successor,
     WantsLease,
     WantsLock,
 }
@@ -44,28 +48,36 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
     // The feature level may still have to rise, and the commands of the round have to end.
     sleep(Duration::from_secs(10));
     let leads = cluster.leader() == Some(fault.node);
-    let rival = match (pick(0..4), fault.kind) {
+    let rival = match (pick(0..6), fault.kind) {
         // A leader goes on without its own journal, so its programs keep their locks.
         (_, FaultKind::StalledDevice) if leads => Rival::Absent,
         (0, FaultKind::StalledDevice) => Rival::Neighbour,
         (1, _) => Rival::WantsLease,
         // Here the kernel counts no I/O, so each start seems to make progress.
         (2, kind) if kind != FaultKind::StalledStart => Rival::WantsLock,
+        (3, _) => Rival::Stranger,
+        // A start that makes progress is not silent.
+        (4, kind) if kind != FaultKind::StalledStart => Rival::Successor,
         _ => Rival::Absent,
     };
     let [dir, other_dir] = [fault.node, fault.other].map(|node| {
         let top = injector.hosts[node].open(top, OFlags::DIRECTORY).unwrap();
         enter(&*top, "database").unwrap()
     });
-    let [table, lock] = ["table", "lock"].map(|name| create(&*dir, name).unwrap());
+    let elsewhere = enter(&*other_dir, "elsewhere").unwrap();
+    let [table, lock, _idle] = ["table", "lock", "idle"].map(|name| create(&*dir, name).unwrap());
     lock.lock(RangeLock::Write).unwrap();
     let pages = Vec::from_iter((0..20).map(|page| format!("page{page}")));
     pages.iter().for_each(|page| drop(create(&*dir, page).unwrap()));
     dir.sync().unwrap();
     let [other_table, other_lock] =
         ["table", "lock"].map(|name| other_dir.open(name, OFlags::RDWR, 0).unwrap());
+    let read_idle = || other_dir.open("idle", OFlags::RDONLY, 0)?.read_all();
+    read_idle().unwrap();
     // This leaves a lease with the other node, so its next attempt recalls nothing.
     other_lock.lock(RangeLock::Write).unwrap_err();
+    // An absence counts a quarter longer, and the clocks drift. These opens must lie before it.
+    sleep(fault.lasts / 2);
 
     let stop = AtomicBool::new(false);
     let outcome = scope(|scope| {
@@ -80,10 +92,12 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
             Rival::Neighbour => pages
                 .iter()
                 .for_each(|page| drop(create(&*other_dir, page).unwrap())),
+            Rival::Stranger => create(&*elsewhere, "new").unwrap().sync().unwrap(),
+            Rival::Successor => drop(read_idle().unwrap()),
             Rival::WantsLease => drop(other_table.write_at(b"rival", 0).unwrap()),
             Rival::WantsLock => other_lock
                 .lock(RangeLock::Write)
-                .expect("a slow node keeps a wanted lock"),
+                .expect("a silent node keeps a wanted lock"),
         }
         let waited = os::now() - begun;
         // A start that makes progress has 5.5 s.
@@ -100,7 +114,7 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
         assert!(slowing.join().unwrap(), "{fault:?} has met nothing");
         cluster.wait_until_healthy(RECOVERY_TIME_MAX);
         stop.store(true, Ordering::Relaxed);
-        let kind = format!("slow node, rival {rival:?}");
+        let kind = format!("silent node, rival {rival:?}");
         report.note_wait(kind.clone(), waited);
         *report.faults.entry(kind).or_default() += 1;
         join_within(RECOVERY_TIME_MAX, "the database's calls", vec![database]).remove(0)
@@ -109,14 +123,18 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
         .and_then(|()| table.write_at(b"last", 0))
         .and_then(|_| table.sync());
     match rival {
-        Rival::Absent | Rival::Neighbour => {
+        Rival::Absent | Rival::Neighbour | Rival::Stranger => {
             assert!(
                 outcome.is_ok(),
-                "nobody wanted the files, but {fault:?} gave {outcome:?}"
+                "invariant 16: nobody wanted the files, but {fault:?} gave {outcome:?}"
             );
             other_lock.lock(RangeLock::Write).unwrap_err();
         }
         Rival::WantsLock => assert!(outcome.is_err(), "the database writes without its lock"),
+        Rival::Successor => assert!(
+            outcome.is_err(),
+            "the database writes after its successor has read"
+        ),
         // The node may have had no uncommitted change, and has then returned the lease.
         Rival::WantsLease => {}
     }
