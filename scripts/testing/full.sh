@@ -67,7 +67,10 @@ full_cluster() {
             export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
             ;;
         guests) install_guests ;;
-        measurements) cargo build --locked --quiet --workspace --example many_chunks ;;
+        measurements)
+            want_packages glusterfs-server nginx-light redis-server
+            cargo build --locked --quiet --workspace --example many_chunks
+            ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;
         sites)
             install_sites

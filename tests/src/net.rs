@@ -147,6 +147,28 @@ impl Network {
         );
     }
 
+    /// Limits what a node sends and receives, for example to `10mbit`.
+    pub fn slow_down(&self, node: usize, rate: &str) {
+        let netns = self.netns(node).expect("loopback links have no rate");
+        for (netns, device) in [(self.switch(), &*port_name(node)), (&*netns, "eth0")] {
+            let qdisc = ["-n", netns, "qdisc", "replace", "dev", device, "root"];
+            let limit = ["tbf", "rate", rate, "burst", "16kb", "latency", "50ms"];
+            run("tc", qdisc.iter().chain(&limit));
+        }
+    }
+
+    /// Makes a node send packets as a real network card does. Otherwise large ones pass any MTU.
+    pub fn split_packets(&self, node: usize) {
+        let netns = self.netns(node).expect("loopback links have no MTU");
+        run("ip", ["-n", &netns, "link", "set", "eth0", "gso_max_segs", "1"]);
+    }
+
+    /// Makes the switch drop a node's packets above this size, without a notice.
+    pub fn set_port_mtu(&self, node: usize, bytes: u32) {
+        let (port, bytes) = (port_name(node), bytes.to_string());
+        run("ip", ["-n", self.switch(), "link", "set", &port, "mtu", &bytes]);
+    }
+
     /// Cuts all links at once, as a switch does that loses its power.
     ///
     /// # Panics

@@ -54,6 +54,7 @@ mod no_majority;
 mod outages;
 mod owner;
 mod package;
+mod partial_faults;
 mod processes;
 mod programs;
 mod quick_start;

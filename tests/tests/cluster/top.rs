@@ -24,6 +24,10 @@ fn with_devices() -> Options {
 /// Limits a daemon to 10 MiB and `requests` writes a second. A program shares the limits if it writes its id to the
 /// returned file. The janitor removes the control group.
 pub(crate) fn throttle(cluster: &Cluster, node: &Node, requests: u32) -> PathBuf {
+    throttle_to(cluster, node, requests, 10 << 20)
+}
+
+pub(crate) fn throttle_to(cluster: &Cluster, node: &Node, requests: u32, write_bytes: u64) -> PathBuf {
     let janitor = &cluster.janitor().process;
     let device = sh(
         &node.store,
@@ -31,7 +35,7 @@ pub(crate) fn throttle(cluster: &Cluster, node: &Node, requests: u32) -> PathBuf
     );
     let limits = Limits {
         write_requests: requests.into(),
-        write_bytes: 10 << 20,
+        write_bytes,
         read_requests: u32::MAX.into(),
         read_bytes: u64::MAX,
     };
