@@ -193,7 +193,10 @@ fn status_names_a_link_that_passes_no_large_packets() {
         let finding = wait_finding(good, "node_slow");
         cluster.network().set_port_mtu(broken, 1500);
         assert_eq!(finding["subject"], reader.name);
-        figure::value("status for a broken MTU", &finding["text"]);
+        assert_in_time!(
+            finding["text"].as_str().unwrap().contains("no large packets"),
+            "{finding}"
+        );
         writes
     });
     let longest = writes[writes.len() - 1];

@@ -92,7 +92,9 @@ impl PaceVerdict {
             .filter_map(|report| Some((report.node_id, report.pace.as_ref()?)));
         let (heard, mut verdict) = (HeardNodes(paces.collect()), Self::default());
         for (&node, pace) in &heard.0 {
-            let link_bits_per_s = heard.slow_bits_per_s(node);
+            // With a wrong MTU, old connections carry keep-alives, and the handshake of each probe fails.
+            let is_blocked = pace.lags && !pace.links.is_empty() && !pace.links.iter().any(carries_data);
+            let link_bits_per_s = heard.slow_bits_per_s(node).or(is_blocked.then_some(0));
             if pace.lags || link_bits_per_s.is_some() {
                 verdict.limping.insert(node, Limp { link_bits_per_s });
             }
