@@ -89,6 +89,9 @@ struct Options {
     /// Shortens the pauses between rounds to a few seconds. This plays more faults a minute
     #[arg(long)]
     busy: bool,
+    /// Plays no fault again under a busy database. That takes minutes without optimisation
+    #[arg(long)]
+    brief: bool,
     /// Lets a database age on nearly full devices after each round, instead of after one round in twenty
     #[arg(long)]
     aging: bool,
@@ -113,6 +116,7 @@ impl Options {
         options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
         options.extend(self.aging.then(|| "--aging".to_owned()));
         options.extend(self.outages.then(|| "--outages".to_owned()));
+        options.extend(self.brief.then(|| "--brief".to_owned()));
         options.extend(self.busy.then(|| "--busy".to_owned()));
         options.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         options.extend(self.without_data.map(|nodes| format!("--without-data={nodes}")));
@@ -212,7 +216,7 @@ fn simulate(seed: u64, options: &Options) -> Report {
             outage::play(&cluster, &mut rng, &options.fault, &mut report);
             continue;
         }
-        let archive = Round::new(&cluster, &mut rng, &options.fault).play(&mut report);
+        let archive = Round::new(&cluster, &mut rng, &options.fault).play(options.brief, &mut report);
         if rng.random_ratio(1, 20) || options.aging {
             aging::play(&cluster, &mut report);
         }

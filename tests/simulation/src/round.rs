@@ -190,7 +190,7 @@ impl<'a> Round<'a> {
     }
 
     /// Returns the snapshots, if the round has taken some.
-    pub fn play(mut self, report: &mut Report) -> Option<Archive> {
+    pub fn play(mut self, is_brief: bool, report: &mut Report) -> Option<Archive> {
         trace::line(None, format_args!("a round begins"));
         if self.faults[0].kind == FaultKind::FailedUpgrade {
             self.upgrade_others(self.faults[0]);
@@ -279,7 +279,7 @@ impl<'a> Round<'a> {
         {
             if fault.only_silences() {
                 silent_node::play(&injector, fault, &dir, report);
-            } else if fault.limps() {
+            } else if fault.limps() && !is_brief {
                 limping::play(cluster, fault, &dir, report);
             }
         }
