@@ -437,10 +437,48 @@ pub(super) fn write_fstab(
         return Ok(());
     }
     let line = format!("{device}  {at}  {kind}  {FSTAB_OPTIONS}  0  2");
+    replace_fstab_line(fstab, earlier, &line)
+}
+
+/// Makes `line` name the mounted filesystem by its UUID. A label or a device's name can lead to another disk after a boot.
+/// Returns the new line.
+pub(super) fn pin_fstab_line(
+    machine: &dyn Machine,
+    request: &DiskRequest,
+    line: &str,
+) -> Result<String, String> {
+    let mut fields = line.split_whitespace();
+    let (named, options) = (
+        fields.next().unwrap_or_default(),
+        fields.nth(2).unwrap_or_default(),
+    );
+    // A bind mount names a directory.
+    if named.starts_with("UUID=") || options.split(',').any(|option| option.ends_with("bind")) {
+        return Ok(line.into());
+    }
+    let at = request.at.display().to_string();
+    let device = machine.run(
+        "findmnt",
+        &[
+            "--noheadings",
+            "--nofsroot",
+            "--first-only",
+            "--output",
+            "SOURCE",
+            &at,
+        ],
+    )?;
+    let uuid = machine.run("blkid", &["-p", "-s", "UUID", "-o", "value", &device])?;
+    let pinned = line.replacen(named, &format!("UUID={uuid}"), 1);
+    replace_fstab_line(request.fstab, Some(line), &pinned)?;
+    Ok(pinned)
+}
+
+fn replace_fstab_line(fstab: &Path, earlier: Option<&str>, line: &str) -> CommandResult {
     let old = read_fstab(fstab)?;
     let kept = old.lines().filter(|old| Some(*old) != earlier);
     let mut new: Vec<&str> = kept.collect();
-    new.push(&line);
+    new.push(line);
     let written = files::replace_file(&RealDisk, fstab, (new.join("\n") + "\n").as_bytes(), 0o644);
     written.map_err(|error| format!("cannot write {}: {error}", fstab.display()))
 }

@@ -124,3 +124,34 @@ fn a_kill_and_a_power_cut_at_each_step_lose_nothing() {
         machine.run("cmp /srv/file /mnt/cluster/file; test -e /var/lib/bramble.moved/identity");
     }
 }
+
+#[test]
+fn a_boot_during_the_copy_takes_the_old_disk_although_fstab_named_its_label() {
+    let janitor = Janitor::new(Duration::from_secs(400));
+    let hardware = machine_with_units(&janitor, "pi-1");
+    let [old, new] = ["old", "new"].map(|name| plug_blank(&janitor, &hardware, name, 1024));
+    let machine = hardware.boot();
+    machine.run(&format!(
+        "mkfs.ext4 -q -L bramble {old}; mkdir -p /var/lib/bramble; mount {old} /var/lib/bramble
+         echo 'LABEL=bramble /var/lib/bramble ext4 noatime,nofail 0 2' >>/etc/fstab; {START}
+         echo page >/mnt/cluster/file; sync /mnt/cluster/file"
+    ));
+    let said = machine.run(&format!(
+        "strace -e trace=syncfs -e inject=syncfs:signal=KILL {} 2>&1 || true; blkid -p {new}",
+        move_to(&new)
+    ));
+    assert!(
+        said.contains("killed by SIGKILL") && said.contains("LABEL=\"bramble\""),
+        "{said}"
+    );
+    machine.run(&format!(
+        "grep \"^UUID=$(blkid -p -s UUID -o value {old}) /var/lib/bramble ext4 noatime,nofail\" /etc/fstab"
+    ));
+    machine.cut_power();
+    let machine = hardware.boot();
+    machine.wait_state("bramble.service", "active");
+    assert_eq!(machine.run(STORE_DEVICE), old);
+    machine.run(&move_to(&new));
+    assert_eq!(machine.run(STORE_DEVICE), new);
+    assert_eq!(machine.run("cat /mnt/cluster/file"), "page");
+}

@@ -105,6 +105,9 @@ fn move_store(request: &DiskRequest) -> Result<()> {
         human_bytes(device.size),
         human_bytes(needed_bytes)
     );
+    // The new disk gets the label of the old one, long before it has the store.
+    let pinned = earlier.map(|line| disk::pin_fstab_line(&ThisMachine, request, &line));
+    let earlier = pinned.transpose().map_err(Error::msg)?;
     disk::prepare_for_move(&ThisMachine, request, &device, &say).map_err(Error::msg)?;
     fs::create_dir_all(STAGING).context(STAGING)?;
     program("mount", &["-o", "noatime", &name, STAGING])?;
