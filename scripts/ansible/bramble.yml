@@ -2,7 +2,9 @@
 # `bramble bootstrap` does for one machine. You can repeat it at any time. If a blank machine has the name of a
 # dead one, it replaces the dead one.
 #
-#   ansible-playbook -i inventory.yml bramble.yml
+#   ansible-playbook -i inventory.yml --ask-become-pass bramble.yml
+#
+# The option asks for the password that sudo needs on the machines. Leave it out if sudo needs none.
 #
 # You can set these variables for all machines or for single ones. inventory.example.yml has examples.
 # Defaults are in brackets. An empty variable has its default, except for bramble_data.

@@ -7,8 +7,8 @@ bramble:
     pi-3: { ansible_host: 192.168.1.13 }
   vars:
     ansible_user: pi
-    # Replace REPOSITORY with the address of the apt repository: see docs/INSTALL.md.
-    bramble_apt_url: REPOSITORY
+    # The file from `scripts/package arm64`. For an apt repository of your own, set bramble_apt_url instead.
+    bramble_deb: "{{ query('fileglob', playbook_dir ~ '/../../target/packages/bramble_*_arm64.deb') | sort | last }}"
     bramble_vip: 192.168.1.100/24
     # Uncomment the first line to use a separate USB stick for the store. If the stick has data, also uncomment
     # the second line, which allows to erase it.
