@@ -12,9 +12,9 @@ use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list};
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{DirectorySurvey, VolumeCreate};
+use bramble_proto::{DirectorySurvey, VolumeCreate, VolumeSet};
 use bramble_swarm::PathUserKind;
-use bramble_volumes::VolumeList;
+use bramble_volumes::{ADOPTED_LABEL, DockerAccess, VolumeList, VolumeStatus};
 use clap::Args;
 use raftstore::clock::SystemClock;
 use tonic::transport::Channel;
@@ -82,20 +82,41 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
             }),
         )
     })?;
-    // Docker must not find a new volume under a name that a stack uses.
-    let in_docker = machines()
+    // A user who names the driver later must not meet a local volume of that name.
+    let in_docker: BTreeSet<_> = machines()
         .flat_map(|machine| &machine.users)
-        .map(|user| &user.mount.name);
+        .map(|user| &user.mount.name)
+        .collect();
+    if !args.dry_run && answers.missing.is_empty() {
+        let bound = list
+            .volumes
+            .iter()
+            .filter(|volume| plan.existing.contains(&volume.name));
+        for volume in bound.filter(|volume| plan::lacks_label(volume) && !in_docker.contains(&volume.name)) {
+            hide_from_docker(store, &volume.name);
+        }
+    }
     let own = list
         .volumes
         .iter()
         .map(|volume| &volume.name)
         .chain(list.left_over.iter().map(|snapshot| &snapshot.volume));
-    let outcome = carry_out(args, &plan, in_docker.chain(own).cloned().collect());
+    let outcome = carry_out(args, &plan, in_docker.into_iter().chain(own).cloned().collect());
     if list.default_snapshot_schedule.is_none() && !plan.volumes.is_empty() {
         println!("For a version of each hour, run `bramble volume set --all --snapshots hourly:24,daily:7`.");
     }
     outcome
+}
+
+fn hide_from_docker(store: &Path, name: &str) {
+    let request = VolumeSet {
+        name: name.into(),
+        options: HashMap::from([(ADOPTED_LABEL.into(), String::new())]),
+    };
+    match ask_volumes::<VolumeStatus>(store, Action::Set(request)) {
+        Ok(_) => println!("the volume {name} is hidden from Docker now"),
+        Err(why) => eprintln!("WARNING: Docker can still take or remove the volume {name}: {why}"),
+    }
 }
 
 /// Relative to the mount point.
@@ -173,6 +194,7 @@ fn create(store: &Path, name: &str, volume: &PlannedVolume) -> CommandResult {
     let action = Action::Create(VolumeCreate {
         name: name.into(),
         options,
+        labels: HashMap::from([(ADOPTED_LABEL.into(), DockerAccess::Hidden.word().into())]),
         ..VolumeCreate::default()
     });
     admin::ask(store, admin::TREE_TIMEOUT, async |client| {

@@ -22,7 +22,9 @@ use tonic::transport::Channel;
 
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
-use crate::command::admin::{ask, flush, next_progress, parse_answer, send_volume_action, volume_timeout};
+use crate::command::admin::{
+    ask, ask_volumes, flush, next_progress, parse_answer, send_volume_action, volume_timeout,
+};
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -34,8 +36,18 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             name,
             keep,
             purge,
+            with_snapshots,
             force,
-        } => remove(&store, &name, (keep || purge).then_some(keep), force),
+        } => {
+            let remove = if with_snapshots {
+                remove_with_snapshots
+            } else {
+                remove
+            };
+            let kept = remove(&store, &name, (keep || purge).then_some(keep), force)?;
+            kept.iter().for_each(explain_border);
+            Ok(())
+        }
         VolumeCommand::Ls { store, json } => list(&store, json),
         VolumeCommand::Set {
             store,
@@ -130,7 +142,61 @@ fn snapshot_names(first: String, second: Option<String>) -> Result<(String, Stri
     }
 }
 
-fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> CommandResult {
+/// Removes the volume first, so that a refusal costs no snapshot.
+fn remove_with_snapshots(
+    store: &Path,
+    name: &str,
+    keep: Option<bool>,
+    force: bool,
+) -> Result<Option<VolumeStatus>, String> {
+    if name.contains('@') {
+        return Err("--with-snapshots is for volumes: give VOLUME. Nothing was changed".into());
+    }
+    let left_over = || {
+        let mut snapshots = ask_volumes::<VolumeList>(store, Action::List(ListRequest {}))?.left_over;
+        snapshots.retain(|snapshot| snapshot.volume == name);
+        Ok::<_, String>(snapshots)
+    };
+    let kept = if left_over()?.is_empty() {
+        remove(store, name, keep, force)?
+    } else {
+        None
+    };
+    for snapshot in left_over()? {
+        remove(store, &format!("{name}@{}", snapshot.name), None, false)?;
+    }
+    Ok(kept.map(|volume| VolumeStatus {
+        snapshots: Vec::new(),
+        ..volume
+    }))
+}
+
+/// Says why the directory of a removed volume is not plain.
+fn explain_border(volume: &VolumeStatus) {
+    let path = volume.path.as_deref().unwrap_or("DIRECTORY");
+    let fail = format!("Renames and hard links across the border of {path} still fail");
+    if volume
+        .snapshots
+        .iter()
+        .any(|snapshot| snapshot.saved_bytes.is_some())
+    {
+        eprintln!(
+            "{fail} until its snapshots are gone. `bramble volume rm --with-snapshots {}` removes them now.",
+            volume.name
+        );
+    }
+    if volume.size_bytes.or(volume.inodes_max).is_some() {
+        eprintln!("{fail} because of its limits. `bramble volume quota {path} --size none` removes them.");
+    }
+}
+
+/// Returns the volume if its directory stays.
+fn remove(
+    store: &Path,
+    given: &str,
+    keep: Option<bool>,
+    force: bool,
+) -> Result<Option<VolumeStatus>, String> {
     let (name, snapshot) = split(given)?;
     if keep == Some(true) && !snapshot.is_empty() {
         return Err(
@@ -149,20 +215,17 @@ fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Command
     // The answer is empty for a snapshot, and from an older daemon.
     let Ok(volume) = parse_answer::<VolumeStatus>(&answer) else {
         println!("{given}: removed");
-        return Ok(());
+        return Ok(None);
     };
-    let verb = if keep.unwrap_or(volume.keep) {
-        "kept"
-    } else {
-        "deleted"
-    };
+    let is_kept = keep.unwrap_or(volume.keep);
+    let verb = if is_kept { "kept" } else { "deleted" };
     println!(
         "{given}: removed; {verb} {} (files and directories: {}, size: {})",
         volume.path.as_deref().unwrap_or("its directory"),
         volume.inodes,
         human_bytes(volume.used_bytes)
     );
-    Ok(())
+    Ok(Some(volume).filter(|_| is_kept))
 }
 
 fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandResult {

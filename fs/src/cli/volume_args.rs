@@ -31,7 +31,7 @@ pub(super) enum VolumeCommand {
     /// Remove a volume and delete its files, or remove a snapshot.
     ///
     /// The snapshots of a removed volume stay. A volume keeps its files if it was created with --keep, or in an
-    /// existing directory.
+    /// existing directory. That directory is plain again once it has no snapshots and no size limit.
     Rm {
         #[command(flatten)]
         store: StoreArg,
@@ -43,6 +43,9 @@ pub(super) enum VolumeCommand {
         /// Delete the files even if the volume was created with --keep, or in an existing directory.
         #[arg(long)]
         purge: bool,
+        /// Also remove all snapshots of the volume. This works for a removed volume, too.
+        #[arg(long)]
+        with_snapshots: bool,
         /// Remove the volume even while it is in use. Programs that use its files then get errors.
         #[arg(long)]
         force: bool,

@@ -44,15 +44,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for a request about volumes.
 pub(crate) fn volume_timeout(action: &Action) -> Duration {
     match action {
-        // These copy, adopt or count a tree.
+        // These copy, adopt, dissolve or count a tree.
         Action::Create(_)
+        | Action::Remove(_)
         | Action::Restore(_)
         | Action::Quota(_)
         | Action::Survey(_)
         | Action::PathClaims(_)
         | Action::TopDirectories(_) => TREE_TIMEOUT,
-        Action::Remove(_)
-        | Action::List(_)
+        Action::List(_)
         | Action::Set(_)
         | Action::HideSnapshots(_)
         | Action::Snapshot(_)

@@ -22,6 +22,9 @@ pub const SHARED_LOCKS_LEVEL: u32 = 12;
 /// From this feature level on, the leader may propose [`super::Op::SetSuspension`], and all nodes record their opens.
 pub const SUSPENSIONS_LEVEL: u32 = 12;
 
+/// From this feature level on, nodes may propose [`super::VolumeOp::Dissolve`] and [`super::VolumeOp::SetLabel`].
+pub const DISSOLUTIONS_LEVEL: u32 = 12;
+
 /// From this feature level on, a shared flock needs only a shared lease, and a batch contains no blocked lock.
 pub const SHARED_FLOCKS_LEVEL: u32 = 11;
 

@@ -86,6 +86,8 @@ pub enum ProjectKind {
     Removed,
     /// A [`TreeCopy`].
     Copy,
+    /// A project that [`VolumeOp::Dissolve`] is ending. Its inodes count as plain ones.
+    Dissolving,
 }
 
 /// Limits on what a project may use. 0 means no limit.
@@ -125,11 +127,17 @@ pub struct Project {
 }
 
 impl Project {
+    /// Whether the project has a border, but neither a volume nor limits.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.kind == ProjectKind::Directory && !self.limits.any()
+    }
+
     /// Whether programs may not change this inode of the project, at the cluster's feature `level`.
     #[must_use]
     pub fn is_read_only(&self, inode: &Inode, level: u32) -> bool {
         match self.kind {
-            ProjectKind::Directory | ProjectKind::Volume => false,
+            ProjectKind::Directory | ProjectKind::Volume | ProjectKind::Dissolving => false,
             ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Copy => true,
             // A file may have another name outside. It stays in the project, because the snapshots need its old rows.
             ProjectKind::Removed => {
@@ -368,6 +376,16 @@ pub enum VolumeOp {
     },
     /// Ends an adoption whose inodes are all assigned. No error if it has ended. Answers [`super::Reply::Done`].
     EndAdoption { project: ProjectId },
+    /// Ends a project that [is unused](Project::is_unused) and has no snapshots. The first proposal removes its border,
+    /// and [`VolumeOp::Sweep`] then takes its inodes. Answers [`super::Reply::Done`] if the project is gone, and
+    /// [`super::Reply::Partial`] before. This operation and the following one need [`super::DISSOLUTIONS_LEVEL`].
+    Dissolve { project: ProjectId },
+    /// Adds or replaces a label of a volume. Answers [`super::Reply::Volume`].
+    SetLabel {
+        name: String,
+        key: String,
+        value: String,
+    },
 }
 
 /// Why a volume operation was refused. The texts in the variants are stored in answers: see

@@ -28,7 +28,7 @@ fn commands_for(top: &str, site: &str) -> (Vec<Action>, bool) {
         options: [("path".to_owned(), path.clone())].into(),
         ..VolumeCreate::default()
     });
-    let (kind, force) = os::random(|rng| (rng.random_range(0..5), rng.random_bool(0.8)));
+    let (kind, force) = os::random(|rng| (rng.random_range(0..6), rng.random_bool(0.8)));
     let remove = Action::Remove(VolumeRemove {
         name: name.clone(),
         keep: Some(false),
@@ -62,6 +62,14 @@ fn commands_for(top: &str, site: &str) -> (Vec<Action>, bool) {
                 ..VolumeCreate::default()
             };
             (vec![create, Action::Create(clone), remove], false)
+        }
+        4 => {
+            let keep = Action::Remove(VolumeRemove {
+                name,
+                keep: Some(true),
+                ..VolumeRemove::default()
+            });
+            (vec![create.clone(), keep.clone(), create, keep], true)
         }
         _ => {
             let snapshot = VolumeSnapshot {

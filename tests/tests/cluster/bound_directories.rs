@@ -237,3 +237,75 @@ fn plain_directories_get_names_and_snapshots() {
     admin(node, &format!("undelete {}", upload.display()), true);
     assert_eq!(fs::read(upload).unwrap().len(), 1 << 20);
 }
+
+#[test]
+fn docker_has_an_adopted_volume_only_on_request() {
+    let (cluster, host) = swarm_of_one("local_hidden");
+    let node = cluster.node(0);
+    sh(
+        &node.mount,
+        "mkdir html old used; echo page | tee html/page old/page used/page",
+    );
+    // Version 0.3 has adopted directories in this way.
+    for name in ["old", "used"] {
+        admin(node, &format!("volume create {name} --path {name}"), true);
+    }
+    shell(&host, &format!("docker create -v used:/data {IMAGE} true"));
+    admin(node, "volume adopt html old used", true);
+    let listed = || host.docker(&["volume", "ls", "-q", "--filter", "driver=bramble"]);
+    assert_eq!(listed(), "used");
+    host.refused(&["volume", "rm", "html"]);
+    let run = "docker run --rm --network none";
+    shell(
+        &host,
+        &format!("{run} -v html:/data {IMAGE} sh -c 'echo scratch >/data/page'; docker volume rm html"),
+    );
+
+    let read = format!("{run} --mount source=html,target=/data,volume-driver=bramble {IMAGE} cat /data/page");
+    assert_eq!(shell(&host, &read).trim(), "page");
+    assert_eq!(listed(), "html\nused");
+    host.docker(&["volume", "rm", "html"]);
+    assert_eq!(listed(), "used");
+    admin(node, "volume snapshot html still-there", true);
+}
+
+#[test]
+fn a_directory_is_plain_again_after_its_volume() {
+    let cluster = Cluster::own("way_back", Options::default());
+    let (node, other) = (cluster.node(0), cluster.node(1));
+    sh(
+        &node.mount,
+        "mkdir -p blog/html blog/tmp blog/cache; cd blog; touch tmp/upload; cd html; touch $(seq 2000)",
+    );
+    admin(node, "volume adopt blog/html blog/tmp blog/cache", true);
+    admin(node, "volume snapshot blog-tmp first", true);
+    admin(node, "volume set blog-cache --size 5M", true);
+    let link = |to: &str| {
+        fs::hard_link(other.path("blog/html/1"), other.path(to)).map_err(|error| error.raw_os_error())
+    };
+    admin(node, "volume rm blog-html", true);
+    assert_eq!(link("blog/link"), Ok(()));
+
+    expect(
+        node,
+        "volume rm blog-tmp",
+        true,
+        "volume rm --with-snapshots blog-tmp",
+    );
+    expect(
+        node,
+        "volume rm blog-cache",
+        true,
+        "volume quota blog/cache --size none",
+    );
+    assert_eq!(link("blog/tmp/link"), Err(Some(libc::EXDEV)));
+    sh(
+        &other.mount,
+        "rm blog/tmp/upload; test -e .snapshots/blog-tmp/first/upload",
+    );
+    admin(node, "volume rm --with-snapshots blog-tmp", true);
+    admin(node, "volume quota blog/cache --size none", true);
+    assert_eq!([link("blog/tmp/link"), link("blog/cache/link")], [Ok(()); 2]);
+    fs::rename(other.path("blog/html"), other.path("blog/tmp/html")).unwrap();
+    expect(node, "volume adopt blog", true, "/blog is the volume blog now");
+}

@@ -16,7 +16,7 @@ use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
-use bramble_volumes::{Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
+use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{Ino, Observer};
@@ -176,7 +176,7 @@ impl MountedFilesystem {
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
         if let Some(docker) = docker.clone() {
             let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
-            let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(_)));
+            let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(volume)) if DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden));
             task::spawn(local_volumes::watch(docker, is_known, found));
         }
         if let Some(docker) = docker.filter(|_| !containers.is_empty()) {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
-use bramble_volumes::{NewVolume, VolumeStatus, VolumesError};
-use raftstore::meta::{VOLUME_NAME_BYTES_MAX, is_volume_name};
+use bramble_volumes::{DockerAccess, NewVolume, VolumeStatus, VolumesError};
+use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VolumeError, is_volume_name};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
@@ -159,7 +159,11 @@ impl VolumeDriver {
             Call::Create => {
                 let given = request.opts.clone().unwrap_or_default();
                 let new = NewVolume::parse(&given).map_err(Refusal::BadOption)?;
-                self.volumes.create(name, new).await?;
+                match self.access(name).await? {
+                    // Docker sends this request only if the user has named the driver.
+                    Some(_) => self.volumes.set_docker_access(name, DockerAccess::Shown).await?,
+                    None => self.volumes.create(name, new).await?,
+                }
                 Ok(done())
             }
             Call::Remove => self.remove(name).await,
@@ -176,12 +180,16 @@ impl VolumeDriver {
             }
             Call::Get => {
                 let volume = self.volumes.get(name).await?;
+                if volume.is_hidden_from_docker() {
+                    return Err(VolumesError::from(VolumeError::Unknown(volume.name)).into());
+                }
                 Ok(json!({ "Volume": self.describe(&volume, true), "Err": "" }))
             }
             Call::List => {
                 let volumes = self.volumes.list().await?;
                 let volumes: Vec<_> = volumes
                     .iter()
+                    .filter(|volume| !volume.is_hidden_from_docker())
                     .map(|volume| self.describe(volume, false))
                     .collect();
                 Ok(json!({ "Volumes": volumes, "Err": "" }))
@@ -189,8 +197,21 @@ impl VolumeDriver {
         }
     }
 
+    /// `None` unless the name is that of an adopted volume.
+    async fn access(&self, name: &str) -> Result<Option<DockerAccess>, VolumesError> {
+        match self.volumes.get(name).await {
+            Err(error) if error.is_unknown() => Ok(None),
+            found => Ok(DockerAccess::of(&found?.labels)),
+        }
+    }
+
     async fn remove(&self, name: &str) -> Result<Value, Refusal> {
-        match self.volumes.remove(name).await {
+        let removed = match self.access(name).await? {
+            // Stacks may still bind its directory, and need its snapshots.
+            Some(_) => self.volumes.set_docker_access(name, DockerAccess::Hidden).await,
+            None => self.volumes.remove(name).await,
+        };
+        match removed {
             Err(VolumesError::InUse { volume, users }) => Err(Refusal::InUse { volume, users }),
             // An earlier attempt or another node may have removed it.
             Err(error) if !error.is_unknown() => Err(error.into()),
@@ -310,7 +331,7 @@ fn request(call: Call, body: &[u8]) -> Result<DriverRequest, Refusal> {
         .map_err(|error| Refusal::BadRequest(format!("cannot parse the request: {error}")))?;
     if !is_volume_name(&request.name) {
         let name = request.name.chars().take(VOLUME_NAME_BYTES_MAX).collect();
-        let error = raftstore::meta::VolumeError::BadName(name);
+        let error = VolumeError::BadName(name);
         return Err(Refusal::BadRequest(error.to_string()));
     }
     Ok(request)

@@ -1,7 +1,7 @@
 //! What the plugin needs from [`Volumes`]. Tests replace it by volumes in memory.
 
 use async_trait::async_trait;
-use bramble_volumes::{NewVolume, VolumeStatus, Volumes, VolumesError};
+use bramble_volumes::{DockerAccess, NewVolume, VolumeStatus, Volumes, VolumesError};
 
 /// Manages volumes by name. All calls can be repeated. Without a quorum, they wait or return an error.
 #[async_trait]
@@ -17,6 +17,8 @@ pub trait VolumeStore: Send + Sync + 'static {
     /// Removes a volume. Deletes its data unless the volume has the option `keep`. Fails if the volume is in
     /// use.
     async fn remove(&self, name: &str) -> Result<(), VolumesError>;
+
+    async fn set_docker_access(&self, name: &str, access: DockerAccess) -> Result<(), VolumesError>;
 
     /// Records one more use of the volume by `id` on this node.
     async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError>;
@@ -42,6 +44,10 @@ impl VolumeStore for Volumes {
 
     async fn remove(&self, name: &str) -> Result<(), VolumesError> {
         Volumes::remove(self, name, None, false).await
+    }
+
+    async fn set_docker_access(&self, name: &str, access: DockerAccess) -> Result<(), VolumesError> {
+        Volumes::set_docker_access(self, name, access).await.map(drop)
     }
 
     async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {

@@ -42,6 +42,7 @@ impl Volumes {
             _ => None,
         };
         let Some(directory) = directory else { return answer };
+        self.finish_dissolutions().await?;
         self.adopt(directory).await?;
         self.submit(op).await
     }

@@ -1,6 +1,6 @@
 //! Copies a snapshot or a volume in steps, for a clone or a restore.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -168,8 +168,9 @@ impl Volumes {
         }
     }
 
-    /// Looks for abandoned copies and adoptions until it is dropped.
+    /// Looks for abandoned copies, adoptions and projects until it is dropped.
     pub async fn watch_copies(self: Arc<Self>) {
+        let mut unused = BTreeSet::new();
         loop {
             task::next_round(SEARCH_INTERVAL).await;
             if let Err(error) = self.drop_abandoned_copies().await {
@@ -177,6 +178,9 @@ impl Volumes {
             }
             if let Err(error) = self.step_adoptions().await {
                 tracing::debug!(%error, "cannot continue an adoption yet");
+            }
+            if let Err(error) = self.dissolve_unused(&mut unused).await {
+                tracing::debug!(%error, "cannot end an unused project yet");
             }
         }
     }

@@ -5,6 +5,8 @@
 
 mod adoption;
 mod copies;
+mod dissolution;
+mod docker_access;
 mod options;
 mod path_claims;
 mod request;
@@ -16,6 +18,7 @@ mod survey;
 mod tests;
 mod users;
 
+pub use docker_access::{ADOPTED_LABEL, DockerAccess};
 pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
 pub use path_claims::PathClaims;
 pub use request::NewVolume;

@@ -154,7 +154,7 @@ impl Volumes {
         Ok(self.parts.mounted.submit(Op::Volume(op), Bytes::new()).await?)
     }
 
-    async fn submit_for_volume(&self, op: VolumeOp) -> Result<VolumeStatus, VolumesError> {
+    pub(super) async fn submit_for_volume(&self, op: VolumeOp) -> Result<VolumeStatus, VolumesError> {
         match self.submit_adopting(op).await? {
             Reply::Volume(volume) => self.status(&self.parts.cluster.reader(), &volume),
             other => Err(unexpected(&other)),
@@ -507,7 +507,10 @@ impl Volumes {
             .submit_adopting(VolumeOp::SetQuota { directory, limits })
             .await?
         {
-            Reply::Project(project) => Ok(project),
+            Reply::Project(project) => {
+                self.dissolve_if_unused(project.id).await;
+                Ok(project)
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -617,6 +620,7 @@ impl Volumes {
             name: volume.name.clone(),
             path: reader.volume_path(volume)?,
             root: volume.root,
+            project: volume.project,
             size_bytes: some(limits.bytes),
             used_bytes: usage.allocated_bytes.saturating_add(pending.allocated_bytes),
             inodes_max: some(limits.inodes),

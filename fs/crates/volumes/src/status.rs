@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::{human_bytes, human_table};
-use raftstore::meta::Ino;
+use raftstore::meta::{Ino, ProjectId};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,8 @@ pub struct VolumeStatus {
     /// Inode of that directory.
     #[serde(skip)]
     pub root: Ino,
+    #[serde(skip)]
+    pub project: ProjectId,
     /// Size limit, bytes.
     pub size_bytes: Option<u64>,
     /// Used size, bytes.

@@ -151,6 +151,7 @@ impl Volumes {
             return Ok(PathSurvey::Missing);
         }
         self.flush().await?;
+        self.finish_dissolutions().await?;
         let (reader, mut root) = (self.reader().await?, ROOT_INO);
         for name in Path::new(path) {
             let Some(entry) = reader.lookup(root, name.as_encoded_bytes())? else {

@@ -217,7 +217,13 @@ impl LeaseList {
                 self.add_project_root(reader, *directory)?
             }
             VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
+            // A change of a plain directory can bring an inode of the project into an overlay.
+            VolumeOp::Dissolve { project } => {
+                self.add_exclusive(project_lease(*project));
+                self.add_plain_files(reader)?;
+            }
             VolumeOp::Change { .. }
+            | VolumeOp::SetLabel { .. }
             | VolumeOp::Hold { .. }
             | VolumeOp::Release { .. }
             | VolumeOp::ReleaseAll { .. }

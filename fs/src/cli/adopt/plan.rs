@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::printable;
-use bramble_volumes::{DirectoryUse, PathSurvey};
+use bramble_volumes::{DirectoryUse, DockerAccess, PathSurvey, VolumeStatus};
 use raftstore::meta::{Ino, ProjectLimits};
 
 /// Leaves room for a number.
@@ -20,6 +20,8 @@ pub(super) struct PlannedVolume {
 #[derive(Default)]
 pub(super) struct AdoptionPlan {
     pub(super) volumes: Vec<PlannedVolume>,
+    /// The volumes that have some of the paths already.
+    pub(super) existing: BTreeSet<String>,
     /// A line for each path that lies in a volume which is not its own new one.
     pub(super) notes: Vec<String>,
     /// A line for each path that no volume will have.
@@ -56,16 +58,18 @@ impl AdoptionPlan {
                 Some(NoDirectory) => "it is no directory",
                 Some(InsideQuota) => "a directory above it has a quota",
                 Some(ContainsProject) => {
-                    "it contains a volume or a quota. Name the directories beside that one"
+                    "it contains a volume, a quota, or a removed volume that still has snapshots. Name the directories beside that one"
                 }
                 Some(SharesLinks) => "it shares hard links with another directory",
                 _ if path.parent().is_none() => "it is the whole tree. Name the directories in it",
                 _ => "a volume cannot contain another one",
             };
             match outermost_volume(&surveys, path) {
-                Some((_, InVolume(name))) => plan
-                    .notes
-                    .push(format!("{} is already in the volume {name}", shown(path))),
+                Some((_, InVolume(name))) => {
+                    plan.existing.insert(name.clone());
+                    plan.notes
+                        .push(format!("{} is already in the volume {name}", shown(path)));
+                }
                 Some((top, _)) if top == path => {}
                 Some((top, _)) => plan
                     .notes
@@ -96,6 +100,17 @@ fn outermost_volume<'a>(
     known
         .filter(|(_, found)| matches!(found, PathSurvey::Plain { .. } | PathSurvey::InVolume(_)))
         .last()
+}
+
+/// Whether the volume looks as `adopt` of version 0.3 has left it: without a label.
+pub(super) fn lacks_label(volume: &VolumeStatus) -> bool {
+    let stem = volume
+        .path
+        .as_deref()
+        .map(|path| take_name(path, &mut BTreeSet::new()));
+    volume.keep
+        && DockerAccess::of(&volume.labels).is_none()
+        && stem.is_some_and(|stem| volume.name.starts_with(&stem))
 }
 
 fn shown(path: &Path) -> String {

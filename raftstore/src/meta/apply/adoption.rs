@@ -43,7 +43,7 @@ impl Step<'_, '_> {
     /// directory is too deep, or if a node without leases has read a parent that was removed meanwhile.
     pub(super) fn enclosing_project(&mut self, directory: &Inode) -> Result<Option<ProjectId>, Fail> {
         if directory.project != NO_PROJECT || !self.recounts()?.iter().any(Recount::is_adoption) {
-            return Ok(Some(directory.project));
+            return self.border_of(directory.project).map(Some);
         }
         let top = self.first_above(directory.ino, |above| above.project != NO_PROJECT)?;
         Ok(top.map(|top| top.project))
@@ -108,6 +108,9 @@ impl Step<'_, '_> {
 
 pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fail> {
     let inode = step.directory(directory)?;
+    if step.has_dissolutions()? {
+        return Err(Refusal::Busy.into());
+    }
     if inode.project != NO_PROJECT && step.project(inode.project)?.root == directory {
         return Ok(Reply::Project(step.project(inode.project)?));
     }

@@ -14,6 +14,7 @@ impl Step<'_, '_> {
     /// The project of `directory`, if the entry's file belongs to another one.
     fn host_project(&mut self, directory: Ino, entry: Dirent) -> Result<Option<ProjectId>, Fail> {
         let project = self.find(directory)?.map_or(NO_PROJECT, |inode| inode.project);
+        let project = self.border_of(project)?;
         let is_foreign = project != NO_PROJECT
             && entry.kind != FileKind::Directory
             && self.find(entry.ino)?.is_some_and(|file| file.project != project);

@@ -7,6 +7,7 @@ mod batch;
 mod cluster;
 mod copies;
 mod data;
+mod dissolution;
 mod extents;
 mod flush;
 mod foreign_names;

@@ -200,7 +200,10 @@ pub(super) fn create(
         step.check_depth(parent)?;
     }
     let ino = step.number_for_inode(reserved)?;
-    let inode = new_inode(step, ino, &directory, new);
+    let inode = Inode {
+        project: step.border_of(directory.project)?,
+        ..new_inode(step, ino, &directory, new)
+    };
     step.charge_metadata(&inode, signed(new.target.len()))?;
     step.add_inode(inode);
     xattr::inherit_acls(step, &directory, ino, new.umask)?;

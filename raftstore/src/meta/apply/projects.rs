@@ -72,6 +72,11 @@ impl Projects {
                 tracing::warn!(project = id, "a project is gone, but has inodes");
                 continue;
             };
+            if project.kind == ProjectKind::Dissolving {
+                // It counts nothing, and its record stays until no overlay has its number.
+                txn.put(keys::project(id).into(), value::encode(&project)?);
+                continue;
+            }
             let usage = &mut project.usage;
             usage.inodes = add_to_total("inodes of a project", usage.inodes, pending.inodes);
             usage.allocated_bytes = add_to_total("bytes of a project", usage.allocated_bytes, pending.bytes);
@@ -151,7 +156,7 @@ impl Step<'_, '_> {
             let project = self.project(inode.project)?;
             match project.kind {
                 _ if project.root != found.ino => {}
-                ProjectKind::Directory => {}
+                ProjectKind::Directory | ProjectKind::Dissolving => {}
                 ProjectKind::Volume => return Err(Refusal::Busy.into()),
                 ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed | ProjectKind::Copy => {
                     return Err(Refusal::ReadOnly.into());
@@ -188,7 +193,7 @@ impl Step<'_, '_> {
     /// is unknown until the adoption ends.
     pub(super) fn check_link_border(&mut self, file: &Inode, directory: &Inode) -> Result<(), Fail> {
         if file.project != directory.project {
-            for project in [file.project, directory.project] {
+            for project in [self.border_of(file.project)?, self.border_of(directory.project)?] {
                 if project != NO_PROJECT && !self.is_adopting(project)? {
                     return Err(Refusal::CrossesProjects.into());
                 }

@@ -77,6 +77,10 @@ impl Step<'_, '_> {
                 _ => Err(bad_place(INSIDE_PROJECT)),
             };
         }
+        // The proposer then ends the dissolutions, as before an adoption in steps.
+        if self.has_dissolutions()? {
+            return Err(VolumeError::TooLarge.into());
+        }
         let id = self.new_project(kind, limits)?;
         self.set_root(id, inode.ino)?;
         // The directory may already use more than the limit.

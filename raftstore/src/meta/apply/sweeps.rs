@@ -1,4 +1,4 @@
-//! Cleans up after removed snapshots, ended copies and upgrades. Each log entry handles a limited number of rows.
+//! Cleans up after removed snapshots, ended copies, dissolved projects and upgrades. Each log entry handles a limited number of rows.
 
 use std::ops::Bound;
 
@@ -17,6 +17,7 @@ fn prefix_of(id: ProjectId, kind: SweepKind) -> Vec<u8> {
         SweepKind::Copy => keys::of_project(Table::CopyWork, id),
         SweepKind::Reservations => keys::table(Table::Extent),
         SweepKind::NeedlessRows => keys::table(Table::SavedRow),
+        SweepKind::Project => keys::table(Table::Inode),
     }
 }
 
@@ -89,6 +90,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
             SweepKind::Snapshot { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
             SweepKind::Copy => step.txn.delete(key.clone()),
             SweepKind::Reservations => step.count_old_reservation(pair)?,
+            SweepKind::Project => step.release_inode(id, pair)?,
             SweepKind::NeedlessRows => {
                 let row = keys::row_of_saved_row(key);
                 if last_row.replace(row) != Some(row) {
@@ -103,7 +105,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
             points.retain(|point| point.snapshot != id);
             step.put_history(source, &points)?;
         }
-        SweepKind::Copy | SweepKind::Reservations | SweepKind::NeedlessRows => {}
+        SweepKind::Copy | SweepKind::Reservations | SweepKind::NeedlessRows | SweepKind::Project => {}
     }
     step.txn.delete(keys::of_project(Table::Sweep, id).into());
     Ok(Reply::Done)

@@ -27,14 +27,17 @@ impl Step<'_, '_> {
     /// Docker resolves this path as root, after the plugin has checked it. A container that could put a symbolic
     /// link in the directory's place would get any directory of the host.
     pub(super) fn check_above_no_volume(
-        &self,
+        &mut self,
         directory: &Inode,
         name: &[u8],
         moved: Dirent,
     ) -> Result<(), Fail> {
         // A change that a node has acknowledged must not be refused.
         let is_checked = self.context.enforced && self.context.level >= FIXED_VOLUME_PATHS_LEVEL;
-        if !is_checked || moved.kind != FileKind::Directory || directory.project != NO_PROJECT {
+        if !is_checked
+            || moved.kind != FileKind::Directory
+            || self.border_of(directory.project)? != NO_PROJECT
+        {
             return Ok(());
         }
         for volume in volume_tables::volumes(self.txn)? {

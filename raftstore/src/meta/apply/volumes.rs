@@ -12,7 +12,7 @@ use crate::meta::*;
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
 use super::step::{Fail, Step, malformed};
-use super::{adoption, copies, prune, row_charges, snapshots, sweeps, tree};
+use super::{adoption, copies, dissolution, prune, row_charges, snapshots, sweeps, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     let reply = run_volume_op(step, op)?;
@@ -85,6 +85,17 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         VolumeOp::BeginAdoption { directory } => adoption::begin(step, *directory),
         VolumeOp::ContinueAdoption { project, rows_max } => adoption::proceed(step, *project, *rows_max),
         VolumeOp::EndAdoption { project } => adoption::end(step, *project),
+        _ if step.context.level < DISSOLUTIONS_LEVEL => {
+            Err(malformed("the operation needs a higher feature level"))
+        }
+        VolumeOp::Dissolve { project } => dissolution::dissolve(step, *project),
+        VolumeOp::SetLabel { name, key, value } => {
+            let mut volume = step.volume(name)?;
+            volume.labels.insert(key.clone(), value.clone());
+            check_labels(&volume.labels)?;
+            step.put_volume(&volume)?;
+            Ok(Reply::Volume(volume))
+        }
     }
 }
 

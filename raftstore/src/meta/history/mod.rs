@@ -55,6 +55,12 @@ pub(super) fn points(kv: &dyn Read, project: ProjectId) -> Result<Vec<HistoryPoi
     Ok(get(kv, "a history", &keys::of_project(Table::History, project))?.unwrap_or_default())
 }
 
+/// Whether a snapshot shows rows of the project's inodes. These inodes must then stay in the project, because `apply`
+/// finds their snapshots through it.
+pub(super) fn has_snapshots(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
+    Ok(points(kv, project)?.iter().any(|point| !point.is_removed))
+}
+
 /// A snapshot that can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SnapshotTree {
@@ -132,6 +138,8 @@ pub(super) enum SweepKind {
     Reservations,
     /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SWEEP`].
     NeedlessRows,
+    /// Takes all inodes from a dissolving project.
+    Project,
 }
 
 /// These sweeps have the highest numbers, so that a removed snapshot frees its space first.
@@ -194,6 +202,16 @@ impl Reader {
     /// `None` for a snapshot that is a copy.
     pub fn snapshot_saved_bytes(&self, snapshot: &Snapshot) -> Result<Option<u64>, KvError> {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.saved_bytes))
+    }
+
+    /// The project whose rows the snapshot shows. `None` for a snapshot that is a copy.
+    pub fn snapshot_source(&self, snapshot: &Snapshot) -> Result<Option<ProjectId>, KvError> {
+        Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.source))
+    }
+
+    /// Whether a snapshot shows rows of the project's inodes. A snapshot that is a copy does not.
+    pub fn has_snapshots_of(&self, project: ProjectId) -> Result<bool, KvError> {
+        has_snapshots(self.kv(), project)
     }
 
     /// Whether [`VolumeOp::Sweep`] has work to do.

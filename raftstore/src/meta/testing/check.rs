@@ -37,6 +37,10 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
         });
         check.inodes.insert(inode.ino, inode);
     }
+    for project in dissolving(kv)? {
+        let inodes = check.inodes.values_mut().filter(|inode| inode.project == project);
+        inodes.for_each(|inode| inode.project = NO_PROJECT);
+    }
     check.entries()?;
     check.foreign_names()?;
     check.orphans()?;
@@ -90,6 +94,12 @@ pub(super) fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<V
         .collect()
 }
 
+fn dissolving(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
+    let mut projects = volume_tables::projects(kv)?;
+    projects.retain(|project| project.kind == ProjectKind::Dissolving);
+    Ok(projects.iter().map(|project| project.id).collect())
+}
+
 fn part(key: &[u8], at: usize) -> u64 {
     keys::u64_at(key, at).unwrap_or(u64::MAX)
 }
@@ -139,7 +149,10 @@ impl Check<'_> {
                 }
             }
         }
-        let listed = rows::<()>(self.kv, Table::ForeignFiles)?;
+        let mut listed = rows::<()>(self.kv, Table::ForeignFiles)?;
+        for project in dissolving(self.kv)? {
+            listed.retain(|(key, ())| !key.starts_with(&keys::of_project(Table::ForeignFiles, project)));
+        }
         self.rule(listed.iter().map(|(key, ())| key).eq(&expected), || {
             "the list of foreign names differs from the entries".into()
         });
@@ -446,13 +459,16 @@ impl Check<'_> {
                 usage.allocated_bytes = usage.allocated_bytes.saturating_add(bytes as u64);
             }
         }
-        let projects = volume_tables::projects(self.kv)?;
+        let mut projects = volume_tables::projects(self.kv)?;
         if !projects.is_empty() {
             for (project, bytes) in row_charges(self.kv)? {
                 let usage = used.entry(project).or_default();
                 usage.allocated_bytes = usage.allocated_bytes.saturating_add(bytes);
             }
         }
+        let dissolving = dissolving(self.kv)?;
+        projects.retain(|project| !dissolving.contains(&project.id));
+        used.retain(|project, _| !dissolving.contains(project));
         let roots: BTreeMap<ProjectId, Ino> = projects
             .iter()
             .map(|project| (project.id, project.root))

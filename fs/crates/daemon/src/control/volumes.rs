@@ -8,7 +8,10 @@ use bramble_cluster::client::wire::WireError;
 use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
-use bramble_volumes::{ALL_VOLUMES_OPTION, NewVolume, Volumes, VolumesError, parse_change, take_schedule};
+use bramble_volumes::{
+    ADOPTED_LABEL, ALL_VOLUMES_OPTION, DockerAccess, NewVolume, Volumes, VolumesError, parse_change,
+    take_schedule,
+};
 use raftstore::meta::{ProjectLimits, TreeSource};
 use serde::Serialize;
 
@@ -126,6 +129,10 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         volumes.set_default_schedule(&schedule).await.map_err(refused)?;
         return json(&volumes.list().await.map_err(refused)?);
     }
+    if given.remove(ADOPTED_LABEL).is_some() {
+        let hidden = volumes.set_docker_access(&request.name, DockerAccess::Hidden);
+        return json(&hidden.await.map_err(refused)?);
+    }
     let change = parse_change(&given).map_err(WireError::Refused)?;
     let mut volume = volumes.set(&request.name, change).await.map_err(refused)?;
     if let Some(schedule) = schedule {
@@ -146,11 +153,16 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
         force,
     } = request;
     if !snapshot.is_empty() {
+        let source = volumes.snapshot_source(&name, &snapshot).await.map_err(refused)?;
         volumes.remove_snapshot(&name, &snapshot).await.map_err(refused)?;
+        if let Some(project) = source {
+            volumes.dissolve_if_unused(project).await;
+        }
         return Ok(String::new());
     }
     let volume = volumes.get(&name).await.map_err(refused)?;
     volumes.remove(&name, keep, force).await.map_err(refused)?;
+    volumes.dissolve_if_unused(volume.project).await;
     json(&volume)
 }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bramble_backend::BackendError;
 use bramble_posix::FsError;
 use bramble_volumes::status::UserStatus;
-use bramble_volumes::{NewVolume, VolumeStatus, VolumesError};
+use bramble_volumes::{ADOPTED_LABEL, DockerAccess, NewVolume, VolumeStatus, VolumesError};
 use raftstore::meta::{VolumeError, VolumeOptions};
 use tokio::sync::{Mutex, watch};
 
@@ -34,6 +34,7 @@ struct MemoryVolume {
     options: VolumeOptions,
     root: u64,
     holds: BTreeMap<String, u32>,
+    labels: BTreeMap<String, String>,
 }
 
 pub struct MemoryVolumes {
@@ -107,6 +108,7 @@ fn describe(name: &str, volume: &MemoryVolume) -> VolumeStatus {
         health: "ok".into(),
         keep: volume.options.keep,
         created: "2023-11-14T22:13:20Z".into(),
+        labels: volume.labels.clone(),
         users: volume.holds.iter().map(user).collect(),
         ..VolumeStatus::default()
     }
@@ -135,6 +137,7 @@ impl VolumeStore for MemoryVolumes {
             options,
             root: directory.metadata().unwrap().ino(),
             holds: BTreeMap::new(),
+            labels: BTreeMap::new(),
         };
         all.insert(name.into(), volume);
         Ok(())
@@ -165,6 +168,13 @@ impl VolumeStore for MemoryVolumes {
             std::fs::remove_dir_all(self.root.join(describe(name, volume).path.unwrap())).unwrap();
         }
         all.remove(name);
+        Ok(())
+    }
+
+    async fn set_docker_access(&self, name: &str, access: DockerAccess) -> Result<(), VolumesError> {
+        let mut all = self.volumes.lock().await;
+        let volume = all.get_mut(name).ok_or_else(|| unknown(name))?;
+        volume.labels.insert(ADOPTED_LABEL.into(), access.word().into());
         Ok(())
     }
 

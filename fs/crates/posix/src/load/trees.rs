@@ -158,7 +158,7 @@ fn project_tree(inode: &Inode, reader: &Reader) -> Option<Tree> {
         return None;
     }
     match reader.project(inode.project).ok()??.kind {
-        ProjectKind::Directory => None,
+        ProjectKind::Directory | ProjectKind::Dissolving => None,
         ProjectKind::Volume => Some(Tree::Volume(inode.project)),
         ProjectKind::Snapshot | ProjectKind::Snapshots => Some(Tree::Snapshots),
         ProjectKind::Removed | ProjectKind::Copy => Some(Tree::Other),

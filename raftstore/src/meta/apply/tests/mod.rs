@@ -7,6 +7,7 @@ mod batch;
 mod border_links;
 mod damage;
 mod data;
+mod dissolution;
 mod entry_limits;
 mod flush;
 mod fuzz;

@@ -195,6 +195,11 @@ impl Random {
                 }
             }
             self.bench.volume(VolumeOp::Recount { rows_max }).unwrap();
+            if self.bench.reader().feature_level().unwrap() >= DISSOLUTIONS_LEVEL {
+                for Project { id: project, .. } in self.bench.reader().projects().unwrap() {
+                    let _ = self.bench.volume(VolumeOp::Dissolve { project });
+                }
+            }
             if self.bench.reader().has_sweeps().unwrap() {
                 self.bench
                     .volume(VolumeOp::Sweep {
