@@ -226,7 +226,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "A service with files on Bramble lacks replicas"
+          summary: "A service lacks replicas"
           description: "`bramble status` names it."
       - alert: BrambleAddressDown
         expr: max by (job) (bramble_finding{name="address_down"})

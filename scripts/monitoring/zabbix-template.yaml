@@ -220,7 +220,7 @@ zabbix_export:
               parameters: ['bramble_finding{name="service_down"}', function, count]
           triggers:
             - uuid: '92029ce0425b4421a85aa3aa4e038771'
-              name: 'Bramble: A service with files on Bramble lacks replicas'
+              name: 'Bramble: A service lacks replicas'
               expression: 'min(/Bramble by HTTP/bramble.finding.service_down,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.service_down,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH

@@ -11,12 +11,13 @@ use serde_json::{Value, json};
 use super::args::Cli;
 
 /// The commands of other programs. The cluster tests run those that change something.
-const FOREIGN_COMMANDS: [&str; 14] = [
+const FOREIGN_COMMANDS: [&str; 15] = [
     "docker node demote ",
     "docker node promote ",
     "docker node update --availability active ",
     "docker service ps --no-trunc ",
-    "docker service update --force ",
+    "docker service update --detach --force ",
+    "docker swarm init --force-new-cluster --advertise-addr 192.0.2.",
     "docker system df",
     "docker volume rm ",
     "du",
@@ -57,8 +58,8 @@ const TROUBLES: &str = r#"
 /backups/warnings=["x"]
 1d/error="x" 2d/swarm_error="x" 2d/swarm_node_id="b" 3d/outdated_volumes=["a","b"]
 1d/swarm/machines=[{"id":"a"},{"id":"b"},{"id":"c","is_manager":true},{"hostname":"pi-2","is_down":true}]
-1d/swarm/machines=[{"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
-1d/swarm/services=[{"name":"a","wanted":1,"lacking_s":999}]
+1d/swarm/machines=[{"is_manager":true,"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
+1d/swarm/services=[{"name":"a","wanted":1,"lacking_s":999},{"name":"b","wanted":1,"state":"portless"}]
 1v/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}
 1v/host/address={"ip":"::1","is_held":true,"runs_keepalived":true} 2d/swarm_node_id="b"
 "#;

@@ -184,7 +184,7 @@ pub(super) enum Command {
     /// Prepare this node for a shutdown: hand over leadership and the virtual address.
     ///
     /// The data stays on the node, and the files stay available there. The node stays drained after a
-    /// restart, until you run `bramble drain --undo`.
+    /// restart, until you run `bramble drain --undo`. A plain reboot needs no such command: it hands over by itself.
     ///
     /// If the cluster would stop without this node, the command says so. On a terminal, it also asks.
     Drain {
@@ -193,10 +193,13 @@ pub(super) enum Command {
         /// Undo all that the drain did, also in Swarm.
         #[arg(long)]
         undo: bool,
-        /// First move Docker Swarm's tasks to other nodes. With --undo, also end a drain that was set through Docker.
-        /// Works on Swarm managers only.
+        /// Also move Docker Swarm's tasks to other nodes. With --undo, also end a drain that was set through Docker.
+        /// Works on Swarm managers only. The command fails if a service does not return on another node.
         #[arg(long)]
         swarm: bool,
+        /// For bramble-drain.service: only move Swarm's tasks, until the next boot. With --undo, end only such a drain.
+        #[arg(long, hide = true, conflicts_with = "swarm")]
+        shutdown: bool,
     },
     /// Start the newly installed program on all nodes, one after the other.
     ///

@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use bramble_base::human::parse;
 use bramble_status::{MemberStatus, Status};
+use raftstore::clock::{Clock as _, SystemClock};
 
 use self::swarm::SwarmMachine;
 use crate::command::{CommandResult, admin, terminal};
 
 /// If no other node leads after this time, none can.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// keepalived gives the address up after two failed checks.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
     let status = admin::detailed_status(store, admin::fresh_docker()).ok();
@@ -27,14 +30,15 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         return Ok(());
     }
     let machine = swarm.then(|| SwarmMachine::find(status.as_ref())).transpose()?;
-    let warnings = [
-        status.as_ref().and_then(stop_warning),
-        machine.as_ref().and_then(SwarmMachine::stop_warning),
-    ];
-    if warnings.iter().any(Option::is_some) {
+    let mut warnings = Vec::from_iter(status.as_ref().and_then(stop_warning));
+    warnings.extend(
+        machine
+            .iter()
+            .flat_map(|machine| machine.warnings(status.as_ref())),
+    );
+    if !warnings.is_empty() {
         warnings
             .iter()
-            .flatten()
             .for_each(|warning| eprintln!("WARNING: {warning}"));
         // A script may drain all nodes for a shutdown.
         if terminal::ask("Drain this node all the same? (yes/no)")
@@ -43,14 +47,14 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
             return Err("this node was not drained".into());
         }
     }
-    // Tasks move first: while they end, the virtual address and the leader are still where they were.
-    if let Some(machine) = machine {
-        machine.drain()?;
-    }
     admin::set_draining(store, true)?;
     println!(
         "this node is draining: the virtual address and leadership move to other nodes, its data stays here"
     );
+    let moved_tasks = machine.map_or(Ok(()), |machine| {
+        wait_for_address_to_move(store);
+        machine.drain(false)
+    });
     let status = || admin::parsed_status(store);
     let first = status()?;
     let limit = if first.raft.voters > 1 {
@@ -71,7 +75,35 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         format!("files that were just written may be lost if this node is switched off now: {error}")
     })?;
     println!("all changes that programs made here are on the devices of a majority");
+    moved_tasks
+}
+
+/// keepalived and the daemon hand over when they stop. So a shutdown drains only Swarm, and does not delay the alert for
+/// a machine that never returns.
+pub(super) fn for_shutdown(store: &Path, undo: bool) -> CommandResult {
+    let status = admin::parsed_status(store).ok();
+    if undo {
+        return swarm::undo_shutdown_drain(status.as_ref());
+    }
+    let moved = SwarmMachine::find_for_shutdown(status.as_ref()).and_then(|machine| {
+        wait_for_address_to_move(store);
+        machine.drain(true)
+    });
+    if let Err(why) = moved {
+        println!("the shutdown goes on without a complete drain: {why}");
+    }
     Ok(())
+}
+
+/// Visitors must leave this machine before its web server stops.
+fn wait_for_address_to_move(store: &Path) {
+    let has_left = || {
+        let status = admin::parsed_status(store)?;
+        Ok((!status.own_member().is_some_and(MemberStatus::holds_address)).then_some(()))
+    };
+    if poll(ADDRESS_TIMEOUT, has_left) == Ok(None) {
+        eprintln!("WARNING: this machine still has the virtual address. `journalctl -u keepalived` says why");
+    }
 }
 
 /// Warns if the other voters are no majority. Drained nodes do not count, because they are about to be switched off.
@@ -101,12 +133,11 @@ fn poll<T>(
     limit: Duration,
     mut check: impl FnMut() -> Result<Option<T>, String>,
 ) -> Result<Option<T>, String> {
-    let checks = limit.as_secs() / CHECK_INTERVAL.as_secs();
-    for _ in 0..checks {
-        if let Some(found) = check()? {
-            return Ok(Some(found));
+    let deadline = SystemClock.monotonic().saturating_add(limit);
+    loop {
+        match check()? {
+            None if SystemClock.monotonic() < deadline => std::thread::sleep(CHECK_INTERVAL),
+            found => return Ok(found),
         }
-        std::thread::sleep(CHECK_INTERVAL);
     }
-    check()
 }

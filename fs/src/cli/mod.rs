@@ -159,7 +159,15 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Health { store, .. } => node::health(&store),
         Command::Alert { command } => alert::run(command),
         Command::Vip(args) => vip::vip(args),
-        Command::Drain { store, undo, swarm } => drain::drain(&store, undo, swarm),
+        Command::Drain {
+            store,
+            undo,
+            shutdown: true,
+            ..
+        } => drain::for_shutdown(&store, undo),
+        Command::Drain {
+            store, undo, swarm, ..
+        } => drain::drain(&store, undo, swarm),
         Command::Top(args) => top::run(&args),
         Command::Undelete(args) => undelete::run(&args),
         Command::Upgrade { store } => upgrade::upgrade(&store),

@@ -89,7 +89,7 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
         "All join tokens are removed. {shown} has the new authority for {}.\n\
          The old keys work until you finish these steps:\n\n\
          1. Copy the file to each node with SSH.\n\
-         2. Stop all nodes: `systemctl stop docker.socket docker bramble`\n\
+         2. Stop all nodes: `systemctl stop docker.socket docker` on each, and then `systemctl stop bramble`\n\
          3. On each node: `bramble rekey --from {shown}{}`\n\
          4. Start all nodes: `systemctl start --no-block bramble docker`\n\
          5. Delete all copies of the file, and prepare the spare cards again.",

@@ -53,6 +53,7 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
         "./usr/lib/systemd/system/bramble-vip.path",
         "./usr/lib/systemd/system/bramble-disk.service",
         "./usr/lib/systemd/system/bramble-start.service",
+        "./usr/lib/systemd/system/bramble-drain.service",
         "./usr/lib/systemd/system/docker.service.d/bramble.conf",
         "./usr/lib/udev/rules.d/90-bramble.rules",
         "./usr/share/man/man1/bramble.1.gz",

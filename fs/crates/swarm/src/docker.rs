@@ -11,6 +11,15 @@ use super::path_users::PathUser;
 
 /// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
 pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";
+/// Marks a drain that the next boot of the machine ends.
+pub(crate) const SHUTDOWN_LABEL: &str = "bramble.drained-for-shutdown";
+
+/// What a drain records, so that it can be undone.
+#[derive(Debug, Clone, Copy)]
+pub struct DrainOrigin<'a> {
+    pub availability: &'a str,
+    pub is_shutdown: bool,
+}
 
 /// A machine's state in Swarm, as Docker names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,6 +108,11 @@ impl SwarmNode {
     #[must_use]
     pub fn takes_tasks(&self) -> bool {
         self.is_active() && !self.is_down
+    }
+
+    #[must_use]
+    pub fn is_drained_for_shutdown(&self) -> bool {
+        self.availability_before_drain().is_some() && self.labels.contains_key(SHUTDOWN_LABEL)
     }
 
     /// `None` unless `bramble drain --swarm` has drained the node.

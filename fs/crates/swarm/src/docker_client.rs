@@ -22,9 +22,12 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use super::containers::{Container, ContainerDetails};
-use super::docker::{DRAIN_LABEL, Docker, DockerError, JoinTokens, OwnSwarm, SwarmNode, SwarmState};
+use super::docker::{
+    DRAIN_LABEL, Docker, DockerError, DrainOrigin, JoinTokens, OwnSwarm, SHUTDOWN_LABEL, SwarmNode,
+    SwarmState,
+};
 use super::path_users::{DockerMount, PathUser};
-use super::services::SwarmTask;
+use super::{SwarmTask, images};
 
 pub const DEFAULT_SOCKET: &str = "/run/docker.sock";
 /// Docker itself gives up joining a Swarm after 20 s.
@@ -36,6 +39,8 @@ const ANSWER_BYTES_MAX: usize = 8 << 20;
 const HEARTBEAT_NS: u64 = 2_000_000_000;
 /// The newest version of Docker's API that this program asks for: that of Docker 29.
 const API_VERSION_MAX: (u32, u32) = (1, 52);
+const UPDATE_ATTEMPTS_MAX: u32 = 20;
+const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// Where Swarm's managers listen.
 const LISTEN: &str = "0.0.0.0:2377";
 
@@ -114,18 +119,27 @@ impl DockerSocket {
         self.get("/tasks").await
     }
 
-    /// `before` becomes [`SwarmNode::availability_before_drain`]. Only for managers.
+    /// Returns the tags, digests and ids of the images on this machine, for [`crate::has_image`].
+    pub async fn image_names(&self) -> Result<Vec<String>, DockerError> {
+        let images: Vec<Value> = self.get("/images/json").await?;
+        Ok(images.iter().flat_map(images::names).collect())
+    }
+
+    /// Only for managers.
     pub async fn set_availability(
         &self,
         node_id: &str,
         availability: &str,
-        before: Option<&str>,
+        origin: Option<DrainOrigin<'_>>,
     ) -> Result<(), DockerError> {
         self.update_node(node_id, |spec| {
             spec.availability = availability.into();
             let labels = spec.labels.get_or_insert_default();
-            labels.remove(DRAIN_LABEL);
-            labels.extend(before.map(|before| (DRAIN_LABEL.into(), before.into())));
+            labels.retain(|label, _| ![DRAIN_LABEL, SHUTDOWN_LABEL].contains(&label.as_str()));
+            if let Some(origin) = origin {
+                labels.insert(DRAIN_LABEL.into(), origin.availability.into());
+                labels.extend(origin.is_shutdown.then(|| (SHUTDOWN_LABEL.into(), "true".into())));
+            }
         })
         .await
     }
@@ -133,15 +147,24 @@ impl DockerSocket {
     async fn update_node(
         &self,
         node_id: &str,
-        change: impl FnOnce(&mut DockerNodeSpec),
+        change: impl Fn(&mut DockerNodeSpec),
     ) -> Result<(), DockerError> {
-        let path = node_path(node_id)?;
-        let mut node: DockerNode = self.get(&path).await?;
-        change(&mut node.spec);
-        let update = format!("{path}/update?version={}", node.version.index);
-        self.call(Method::POST, &update, Some(json!(node.spec)))
-            .await
-            .map(drop)
+        let (path, mut attempts) = (node_path(node_id)?, 0);
+        loop {
+            let mut node: DockerNode = self.get(&path).await?;
+            change(&mut node.spec);
+            let update = format!("{path}/update?version={}", node.version.index);
+            attempts += 1;
+            match self.call(Method::POST, &update, Some(json!(node.spec))).await {
+                // Swarm has changed the node since the read, or this manager lags behind the leader.
+                Err(DockerError::Refused(why))
+                    if why.contains("out of sequence") && attempts < UPDATE_ATTEMPTS_MAX =>
+                {
+                    tokio::time::sleep(UPDATE_INTERVAL).await;
+                }
+                answer => return answer.map(drop),
+            }
+        }
     }
 
     /// Docker gives the container ten seconds.
@@ -355,16 +378,17 @@ struct ManagerStatus {
 
 impl From<DockerNode> for SwarmNode {
     fn from(node: DockerNode) -> Self {
+        let is_down = node.status.state == "down";
         Self {
             id: node.id,
             hostname: node.description.hostname,
             address: node.status.addr,
-            // A manager that is being demoted still counts as one.
-            is_manager: node.manager_status.is_some() || node.spec.role == "manager",
+            // A manager that is being demoted still counts as one. After `--force-new-cluster`, a dead one keeps only its role.
+            is_manager: node.manager_status.is_some() || node.spec.role == "manager" && !is_down,
             is_reachable: node
                 .manager_status
                 .is_some_and(|status| status.reachability == "reachable"),
-            is_down: node.status.state == "down",
+            is_down,
             availability: node.spec.availability,
             labels: node.spec.labels.unwrap_or_default(),
         }

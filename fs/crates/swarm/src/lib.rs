@@ -11,18 +11,22 @@ mod containers;
 pub mod docker;
 mod docker_client;
 mod enroll;
+mod images;
 pub mod managers;
 mod path_users;
 pub mod rules;
 mod services;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
 pub use bind_mounts::find_bind_mount;
 pub use containers::Container;
-pub use docker::{Docker, DockerError, JoinTokens, SwarmNode, SwarmState};
+pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmState};
 pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
+pub use images::has_image;
 pub use path_users::{DockerMount, PathUser, PathUserKind};
 pub use rules::{NodeSwarmReport, SwarmReport};
-pub use services::{ServiceReplicas, SwarmService, SwarmTask};
+pub use services::{ServiceReplicas, SwarmService};
+pub use tasks::{ReplicaState, SwarmTask};

@@ -160,8 +160,8 @@ fn no_manager(views: &[NodeSwarmReport], id: &str) -> EnrollStep {
     };
     EnrollStep::Wait(format!(
         "the cluster's Swarm ({id}) has no manager that can be asked: {problems}. If most of its managers are gone for good, \
-         run `docker swarm init --force-new-cluster` on one that is left; if all are, remove .bramble/swarm.json from the \
-         filesystem; then repeat this command"
+         run `docker swarm init --force-new-cluster --advertise-addr ADDRESS` on one that is left, with that machine's own \
+         address; if all are, remove .bramble/swarm.json from the filesystem; then repeat this command"
     ))
 }
 

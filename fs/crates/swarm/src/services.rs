@@ -1,4 +1,4 @@
-//! Swarm's services and tasks, as Docker's API describes them.
+//! Swarm's services, as Docker's API describes them.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,13 @@ use serde_json::Value;
 
 use super::docker::SwarmNode;
 use super::path_users::{DockerMount, LOCAL_DRIVER};
+use super::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
+const SECOND_NS: u64 = 1_000_000_000;
+/// Docker's default.
+const HEALTH_INTERVAL_S: u64 = 30;
 /// A service with such a delay between its tasks is a periodic job.
-const PERIODIC_DELAY_NS_MIN: u64 = 60_000_000_000;
+const PERIODIC_DELAY_NS_MIN: u64 = 60 * SECOND_NS;
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(from = "Value")]
@@ -17,7 +21,13 @@ pub struct SwarmService {
     id: String,
     pub name: String,
     pub mounts: Vec<DockerMount>,
+    /// With the digest, if the service pins one.
+    pub image: String,
+    /// Seconds until the first health check of a task. Swarm sends no request to a task before that.
+    pub first_check_s: u64,
+    start_period_s: u64,
     mode: ServiceMode,
+    replicas_per_node_max: Option<usize>,
     constraints: Vec<String>,
     /// A task that ends well has done its job: Swarm does not restart it soon, and no client expects its port.
     may_finish: bool,
@@ -40,8 +50,25 @@ impl From<Value> for SwarmService {
         let stays_ended = matches!(restart["Condition"].as_str(), Some("none" | "on-failure"))
             || restart["Delay"].as_u64() >= Some(PERIODIC_DELAY_NS_MIN);
         let has_network = !list(&task["Networks"]).is_empty() || !list(&spec["Networks"]).is_empty();
+        let health = &task["ContainerSpec"]["Healthcheck"];
+        let seconds = |field: &str| {
+            health[field]
+                .as_u64()
+                .filter(|ns| *ns > 0)
+                .map(|ns| ns / SECOND_NS)
+        };
+        let first_check_s = match seconds("StartPeriod").and(seconds("StartInterval")) {
+            _ if !health.is_object() || health["Test"][0] == "NONE" => 0,
+            early_s => early_s.or(seconds("Interval")).unwrap_or(HEALTH_INTERVAL_S),
+        };
         Self {
             id: string(&service["ID"]),
+            image: string(&task["ContainerSpec"]["Image"]),
+            first_check_s,
+            start_period_s: seconds("StartPeriod").unwrap_or(0),
+            replicas_per_node_max: usize::deserialize(&task["Placement"]["MaxReplicas"])
+                .ok()
+                .filter(|most| *most > 0),
             name: string(&spec["Name"]),
             mounts: list(&task["ContainerSpec"]["Mounts"])
                 .iter()
@@ -62,11 +89,11 @@ impl From<Value> for SwarmService {
     }
 }
 
-fn string(value: &Value) -> String {
+pub(crate) fn string(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn list(value: &Value) -> &[Value] {
+pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -89,94 +116,106 @@ fn parse_mount(mount: &Value) -> DockerMount {
     )
 }
 
-#[derive(Debug, Clone, Deserialize)]
-#[serde(from = "Value")]
-pub struct SwarmTask {
-    id: String,
-    service_id: String,
-    node_id: String,
-    /// A replacement has the same slot. In a global service, this is the node.
-    slot: String,
-    /// Grows with each change.
-    version: u64,
-    state: String,
-    desired_state: String,
-    error: String,
-    has_ports: bool,
-}
-
-impl From<Value> for SwarmTask {
-    fn from(task: Value) -> Self {
-        Self {
-            id: string(&task["ID"]),
-            service_id: string(&task["ServiceID"]),
-            node_id: string(&task["NodeID"]),
-            slot: task.get("Slot").unwrap_or(&task["NodeID"]).to_string(),
-            version: task["Version"]["Index"].as_u64().unwrap_or(0),
-            state: string(&task["Status"]["State"]),
-            desired_state: string(&task["DesiredState"]),
-            error: string(&task["Status"]["Err"]),
-            has_ports: !list(&task["Status"]["PortStatus"]["Ports"]).is_empty(),
-        }
-    }
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceReplicas {
     /// 0 for a job, and for a service that is scaled down or has finished.
     pub wanted: usize,
-    pub running_task_ids: Vec<String>,
-    /// The last error of a task. It can contain paths.
+    /// The machine of each running replica.
+    pub running_on: Vec<String>,
+    /// The running replicas that do not crash again and again.
+    pub steady: usize,
+    /// The worst state among the wanted replicas.
+    pub state: ReplicaState,
+    /// The seconds since that replica has left the state `Running`.
+    pub lacking_s: Option<u64>,
+    /// The last error of that replica. It can contain paths.
     pub error: String,
-    /// Machines that could run a task now.
-    pub machines: usize,
+    /// The ids of the machines that could run a task now.
+    pub machine_ids: Vec<String>,
+    /// Whether each machine runs its own replica, which never moves.
+    pub is_global: bool,
 }
 
 impl SwarmService {
-    /// Docker's own count includes the tasks of dead machines, and takes a finished job for a missing replica.
+    /// Docker's own count includes the tasks of dead machines, and takes a finished job for a missing replica. `now_s`
+    /// is the time of the wall clock.
     #[must_use]
-    pub fn replicas(&self, tasks: &[SwarmTask], nodes: &[SwarmNode]) -> ServiceReplicas {
-        let mut tasks: Vec<_> = tasks.iter().filter(|task| task.service_id == self.id).collect();
-        // The current task of each slot comes last. A `ready` one only waits for its delay.
-        tasks.sort_by_key(|task| {
-            (
-                task.desired_state == "running",
-                task.desired_state != "ready",
-                task.version,
-            )
-        });
-        let slots = BTreeMap::from_iter(tasks.iter().map(|task| (&task.slot, *task)));
+    pub fn replicas(&self, tasks: &[SwarmTask], nodes: &[SwarmNode], now_s: i64) -> ServiceReplicas {
+        let is_global = matches!(self.mode, ServiceMode::Global);
         let is_allowed = |node: &SwarmNode| self.constraints.iter().all(|rule| node.fulfils(rule));
-        let is_usable = |node: &SwarmNode| node.takes_tasks() && is_allowed(node);
-        let node_of = |task: &SwarmTask| nodes.iter().find(|node| node.id == task.node_id);
-        let is_finished = |task: &SwarmTask| self.may_finish && task.state == "complete";
-        let running = tasks.iter().filter(|task| {
-            task.state == "running"
-                && task.desired_state == "running"
-                && node_of(task).is_some_and(|node| !node.is_down)
-        });
-        let (running, portless): (Vec<&SwarmTask>, _) =
-            running.partition(|task| task.has_ports || !self.may_lose_ports);
-        let finished = slots.values().filter(|task| is_finished(task)).count();
+        let usable = nodes.iter().filter(|node| node.takes_tasks() && is_allowed(node));
+        let machine_ids = Vec::from_iter(usable.map(|node| node.id.clone()));
+        let mut tasks: Vec<_> = tasks.iter().filter(|task| task.service_id == self.id).collect();
+        tasks.sort_by_key(|task| (&task.slot, task.is_wanted(), task.created_s, task.version));
+
+        let is_up = |id: &String| nodes.iter().any(|node| node.id == *id && !node.is_down);
+        let (mut replicas, mut running_on, mut finished, mut placed) = (Vec::new(), Vec::new(), 0, 0);
+        for slot in tasks.chunk_by(|one, other| one.slot == other.slot) {
+            let Some((current, earlier)) = slot.split_last() else {
+                continue;
+            };
+            placed += usize::from(machine_ids.contains(&current.node_id));
+            // A `ready` task only waits for its delay.
+            let last_run = earlier
+                .last()
+                .filter(|_| current.desired_state == "ready")
+                .unwrap_or(current);
+            if self.may_finish && last_run.state == "complete" {
+                finished += 1;
+                continue;
+            }
+            let is_on_way_out =
+                is_global && !machine_ids.contains(&current.node_id) || current.desired_state == "remove";
+            if is_on_way_out && !current.is_wanted() {
+                continue;
+            }
+            let (mut state, for_s) =
+                ReplicaHistory { current, earlier }.judge(self.may_finish, self.start_period_s, now_s);
+            if current.state == "running" && current.is_wanted() {
+                if !is_up(&current.node_id) {
+                    state = ReplicaState::Starting;
+                } else if self.may_lose_ports && !current.has_ports {
+                    state = ReplicaState::Portless;
+                } else {
+                    running_on.push(current.node_id.clone());
+                }
+            }
+            let failed = slot.iter().rfind(|task| !task.error.is_empty());
+            replicas.push((state, for_s, failed.map_or("", |task| task.error.as_str())));
+        }
         let wanted = match self.mode {
-            ServiceMode::Replicated(replicas) => replicas,
+            ServiceMode::Replicated(replicas) => {
+                let places = self
+                    .replicas_per_node_max
+                    .map(|most| most.saturating_mul(machine_ids.len()));
+                replicas.min(places.unwrap_or(replicas).max(1))
+            }
             // A global service cannot be scaled down, so people stop it with a constraint that no machine fulfils.
-            ServiceMode::Global => slots
-                .values()
-                .filter(|task| node_of(task).is_some_and(is_usable))
-                .count()
-                .max(nodes.iter().any(is_allowed).into()),
+            ServiceMode::Global => placed.max(nodes.iter().any(is_allowed).into()),
             ServiceMode::Job => 0,
+        }
+        .saturating_sub(finished);
+        // Replicas beyond the wanted number may wait. A replica without a task is new, or has no machine.
+        replicas.sort_unstable();
+        let without_task = if machine_ids.is_empty() {
+            ReplicaState::Unplaced
+        } else {
+            ReplicaState::Starting
         };
-        let error = match tasks.iter().rfind(|task| !task.error.is_empty()) {
-            _ if !portless.is_empty() => "a task runs without its published port",
-            failed => failed.map_or("", |task| &task.error),
-        };
+        replicas.resize(wanted.min(replicas.len() + 1), (without_task, 0, ""));
+        let (state, for_s, error) = replicas.iter().max().copied().unwrap_or_default();
         ServiceReplicas {
-            wanted: wanted.saturating_sub(finished),
-            running_task_ids: running.iter().map(|task| task.id.clone()).collect(),
+            wanted,
+            running_on,
+            steady: replicas
+                .iter()
+                .filter(|replica| replica.0 == ReplicaState::Running)
+                .count(),
+            state,
+            lacking_s: (state != ReplicaState::Running).then_some(for_s),
             error: error.to_owned(),
-            machines: nodes.iter().filter(|node| is_usable(node)).count(),
+            machine_ids,
+            is_global,
         }
     }
 }

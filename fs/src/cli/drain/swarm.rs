@@ -3,25 +3,34 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_base::human::human_list;
 use bramble_status::Status;
-use bramble_status::host::DockerReport;
-use bramble_swarm::{Container, DEFAULT_SOCKET, Docker as _, DockerSocket, SwarmNode};
+use bramble_status::host::{DockerReport, ServiceReport, SwarmView};
+use bramble_swarm::docker::OwnSwarm;
+use bramble_swarm::{
+    DEFAULT_SOCKET, Docker as _, DockerSocket, DrainOrigin, ReplicaState, SwarmNode, SwarmState, SwarmTask,
+};
+use raftstore::clock::{Clock as _, SystemClock};
 
 use super::poll;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin, text};
 
-/// How long to wait until Swarm has stopped the tasks here.
+/// How long to wait until Swarm has stopped the tasks here, and has started them elsewhere.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// After a boot, Docker starts later than the daemon.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
+/// A manager without a majority answers only after 20 s.
+const SHUTDOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct SwarmMachine {
     runtime: Runtime,
     docker: DockerSocket,
     own: SwarmNode,
-    is_last_active: bool,
+    /// From before any change.
+    swarm: SwarmView,
+    answer_timeout: Duration,
 }
 
 fn own_docker(status: Option<&Status>) -> Option<&DockerReport> {
@@ -93,33 +102,119 @@ fn try_undo(status: &Status) -> CommandResult {
     Ok(())
 }
 
+/// Waits as long as Swarm needs: after a shutdown of all machines, the others may come hours later.
+pub(super) fn undo_shutdown_drain(status: Option<&Status>) -> CommandResult {
+    let (runtime, docker) = (Runtime::new()?, DockerSocket::new(&socket(status), true));
+    let is_no_manager = |own: OwnSwarm| match own.state {
+        SwarmState::Inactive => true,
+        SwarmState::Active => own.error.is_empty() && own.swarm_id.is_none(),
+        _ => false,
+    };
+    poll(Duration::MAX, || {
+        // A request would start a stopped Docker.
+        if docker.is_running() && runtime.block_on(docker.own()).is_ok_and(is_no_manager) {
+            return Ok(Some(()));
+        }
+        let undone = SwarmMachine::find_for_shutdown(status).and_then(|machine| {
+            if machine.own.is_drained_for_shutdown() {
+                machine.restore_availability()?;
+            }
+            Ok(())
+        });
+        Ok(undone.ok())
+    })
+    .map(drop)
+}
+
+fn read_swarm(
+    runtime: &Runtime,
+    docker: &DockerSocket,
+    limit: Duration,
+) -> Result<(SwarmView, Vec<SwarmTask>), String> {
+    let read = async { tokio::try_join!(docker.nodes(), docker.services(), docker.tasks()) };
+    let answer = runtime.block_on(async { tokio::time::timeout(limit, read).await });
+    let (machines, services, tasks) = answer
+        .map_err(|_| "Swarm's managers do not answer")?
+        .map_err(text)?;
+    Ok((
+        SwarmView::new(machines, &services, &tasks, SystemClock.wall().sec),
+        tasks,
+    ))
+}
+
 impl SwarmMachine {
     pub(super) fn find(status: Option<&Status>) -> Result<Self, String> {
-        let (runtime, docker) = (Runtime::new()?, DockerSocket::new(&socket(status), true));
+        Self::find_within(DockerSocket::new(&socket(status), true), START_TIMEOUT)
+    }
+
+    pub(super) fn find_for_shutdown(status: Option<&Status>) -> Result<Self, String> {
+        let docker = DockerSocket::new(&socket(status), true);
+        docker.check_running().map_err(text)?;
+        Self::find_within(docker, SHUTDOWN_ANSWER_TIMEOUT)
+    }
+
+    fn find_within(docker: DockerSocket, answer_timeout: Duration) -> Result<Self, String> {
+        let runtime = Runtime::new()?;
         let id = runtime.block_on(docker.own()).map_err(text)?.node_id;
         if id.is_empty() {
             return Err("this machine is not in a Swarm: run the command without --swarm".into());
         }
-        let machines = runtime.block_on(docker.nodes()).map_err(|error| format!(
+        let (swarm, _) = read_swarm(&runtime, &docker, answer_timeout).map_err(|error| format!(
             "{error}\nOnly a Swarm manager can do this. Run there: `docker node update --availability drain {id}`, \
              or the same with `active`"))?;
-        let (own, others): (Vec<_>, Vec<_>) = machines.into_iter().partition(|machine| machine.id == id);
+        let own = swarm.machines.iter().find(|machine| machine.id == id);
         Ok(Self {
+            own: own.ok_or("Swarm does not list this machine")?.clone(),
             runtime,
             docker,
-            own: own.into_iter().next().ok_or("Swarm does not list this machine")?,
-            is_last_active: !others.iter().any(SwarmNode::takes_tasks),
+            swarm,
+            answer_timeout,
         })
     }
 
-    pub(super) fn stop_warning(&self) -> Option<String> {
-        let warning = "this is the last active machine of the Swarm, so all services will stop. `bramble status` names the others.";
-        (self.is_last_active && self.own.is_active()).then(|| warning.into())
+    /// The services that run well, and must move a replica away from this machine.
+    fn moving_services(&self) -> impl Iterator<Item = &ServiceReport> {
+        self.swarm.services.iter().filter(|service| {
+            !service.is_global
+                && service.state() == ReplicaState::Running
+                && service.running_on.contains(&self.own.id)
+        })
     }
 
-    pub(super) fn set_availability(&self, availability: &str, before: Option<&str>) -> CommandResult {
+    pub(super) fn warnings(&self, status: Option<&Status>) -> Vec<String> {
+        let mut others = self
+            .swarm
+            .machines
+            .iter()
+            .filter(|machine| machine.id != self.own.id);
+        if self.own.is_active() && !others.any(SwarmNode::takes_tasks) {
+            let warning = "this is the last active machine of the Swarm, so all services will stop. `bramble status` names the others.";
+            return vec![warning.into()];
+        }
+        let warning = |service: &ServiceReport| {
+            let places = service
+                .machine_ids
+                .iter()
+                .filter(|id| **id != self.own.id)
+                .count();
+            if places == 0 {
+                return Some(format!(
+                    "no other machine may run the service {}, so it will stop.",
+                    service.name
+                ));
+            }
+            let cluster = &status?.cluster;
+            let advice = cluster.image_advice(service)?;
+            (cluster.nodes_without_image(service).len() == places).then(|| {
+                format!("a service stays down until another machine has downloaded its image. {advice}")
+            })
+        };
+        self.moving_services().filter_map(warning).collect()
+    }
+
+    pub(super) fn set_availability(&self, availability: &str, origin: Option<DrainOrigin>) -> CommandResult {
         self.runtime
-            .block_on(self.docker.set_availability(&self.own.id, availability, before))
+            .block_on(self.docker.set_availability(&self.own.id, availability, origin))
             .map_err(text)?;
         println!("Swarm: this node's availability is {availability}");
         Ok(())
@@ -137,29 +232,68 @@ impl SwarmMachine {
         Ok(())
     }
 
-    /// Returns once no task runs here.
-    pub(super) fn drain(&self) -> CommandResult {
+    /// Returns once the tasks have stopped here, and run elsewhere.
+    pub(super) fn drain(&self, is_shutdown: bool) -> CommandResult {
         let before = match self.own.availability.as_str() {
             "drain" => self.own.availability_before_drain(),
             now => Some(now),
         };
-        self.set_availability("drain", before)?;
-        let ended = poll(TASKS_TIMEOUT, || {
-            let containers = self
-                .runtime
-                .block_on(self.docker.list_containers())
-                .map_err(text)?;
-            let mut tasks = containers.iter().filter(|container| container.is_task());
-            Ok((!tasks.any(Container::is_active)).then_some(()))
+        // The next boot must not end a drain of the administrator.
+        if !is_shutdown || self.own.availability != "drain" {
+            let origin = before.map(|availability| DrainOrigin {
+                availability,
+                is_shutdown,
+            });
+            self.set_availability("drain", origin)?;
+        }
+        let mut awaited = Vec::new();
+        let moved = poll(TASKS_TIMEOUT, || {
+            let (swarm, tasks) = read_swarm(&self.runtime, &self.docker, self.answer_timeout)?;
+            // If all machines shut down, a database on any of them needs the others until it has stopped.
+            let is_drained = |id: &String| {
+                let mut machines = swarm.machines.iter();
+                machines
+                    .any(|machine| machine.id == *id && machine.availability == "drain" && !machine.is_down)
+            };
+            let is_stopping = tasks
+                .iter()
+                .any(|task| task.is_active() && is_drained(&task.node_id));
+            let mut services = swarm.services;
+            services.retain(|service| {
+                service.machines > 0 && self.moving_services().any(|moving| moving.name == service.name)
+            });
+            awaited = Vec::from_iter(is_stopping.then(|| "tasks still run on a drained machine".to_owned()));
+            let starting = services
+                .iter()
+                .filter(|service| service.state() == ReplicaState::Starting);
+            awaited.extend(starting.map(|service| format!("{} is starting", service.name)));
+            Ok(awaited.is_empty().then_some(services))
         });
-        match ended {
-            Ok(Some(())) => println!("Swarm: no tasks run here any more"),
+        match moved {
+            Ok(Some(services)) => {
+                println!("Swarm: no tasks run here any more");
+                return check_returned(&services);
+            }
             Ok(None) => println!(
-                "Swarm: tasks still run here after {} s; `docker ps` lists them",
-                TASKS_TIMEOUT.as_secs()
+                "Swarm: after {} s, {}",
+                TASKS_TIMEOUT.as_secs(),
+                human_list(awaited)
             ),
-            Err(error) => println!("Swarm: cannot list the tasks here: {error}"),
+            Err(error) => println!("Swarm: cannot list the tasks: {error}"),
         }
         Ok(())
     }
+}
+
+fn check_returned(services: &[ServiceReport]) -> CommandResult {
+    let lost = services
+        .iter()
+        .filter(|service| service.state() != ReplicaState::Running);
+    let lines = String::from_iter(lost.map(|service| format!("\n{}: {}", service.name, service.error)));
+    if lines.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "these services have not returned on another machine. `bramble drain --undo` lets them run here again:{lines}"
+    ))
 }

@@ -1,5 +1,7 @@
 //! Tests the findings about the mount, Docker, Swarm, the virtual address and blackouts.
 
+use bramble_swarm::ReplicaState;
+
 use crate::Status;
 use crate::events::EventKind;
 use crate::host::{AddressReport, DockerReport, HostReport, SwarmView};
@@ -57,7 +59,7 @@ fn a_cluster_hears_only_of_the_parts_that_it_has() {
     assert!(
         status
             .summary()
-            .contains("1 of 1 services with files on Bramble run.\npi-1 has the virtual address")
+            .contains("1 of 1 services run.\npi-1 has the virtual address")
     );
     // A witness without Docker.
     *host(&mut status, 2) = HostReport::default();
@@ -90,6 +92,12 @@ fn each_dead_docker_is_named_once() {
         "Docker, Swarm's managers, the virtual address",
     );
     assert_eq!(status.cluster.nodes_may_fail(), 1);
+    status.cluster.nodes[0].listen = "192.0.2.1:7400".into();
+    assert!(
+        status
+            .headline()
+            .contains("--force-new-cluster --advertise-addr 192.0.2.1` on pi-1")
+    );
 }
 
 #[test]
@@ -124,19 +132,58 @@ fn the_last_drained_machine_is_urgent() {
 }
 
 #[test]
-fn a_service_is_named_after_two_minutes_in_any_view() {
+fn a_service_is_named_unless_it_is_starting() {
     let mut status = sites();
     let service = &mut swarm(&mut status).services[0];
-    (service.running, service.steady, service.lacking_s, service.error) = (0, 0, Some(119), "secret".into());
+    (service.running, service.steady, service.lacking_s, service.error) = (0, 0, Some(500), "secret".into());
+    service.state = Some(ReplicaState::Starting);
     check(&status, "", "");
-    assert!(status.summary().contains("Replicas are missing for db."));
-    docker(&mut status, 1).swarm.as_mut().unwrap().services[0].lacking_s = Some(120);
-    check(&status, "ACT service_down(db)", "");
+    assert!(status.summary().contains("0 of 1 services run. db is starting."));
+    // `None` is the report of an older node.
+    for state in [Some(ReplicaState::Crashing), Some(ReplicaState::Unplaced), None] {
+        swarm(&mut status).services[0].state = state;
+        check(&status, "ACT service_down(db)", "");
+        assert!(!status.summary().contains("--force"));
+    }
     let service = &mut swarm(&mut status).services[0];
-    (service.steady, service.wanted, service.machines) = (1, 2, 1);
+    (service.running, service.steady, service.wanted, service.machines) = (1, 1, 2, 1);
     check(&status, "LOOK service_down(db)", "the service db");
-    swarm(&mut status).services[0].lacking_s = None;
+    swarm(&mut status).services[0].lacking_s = Some(119);
     check(&status, "", "the service db");
+}
+
+#[test]
+fn a_service_needs_its_image_on_a_second_machine() {
+    let mut status = sites();
+    let service = &mut swarm(&mut status).services[0];
+    service.image = "db:1@sha256:new".into();
+    service.machine_ids = ["id1", "id2", "id3"].map(String::from).into();
+    service.running_on = vec!["id1".into()];
+    check(&status, "", "");
+    (0..3).for_each(|index| docker(&mut status, index).images = Some(vec!["db:1".into()]));
+    check(&status, "", "the service db");
+    assert!(
+        status
+            .summary()
+            .contains("missing on pi-2 and pi-3. Run `docker pull db:1@sha256:new` there.")
+    );
+    docker(&mut status, 2).images = Some(vec!["sha256:new".into()]);
+    check(&status, "", "");
+}
+
+#[test]
+fn only_the_long_text_names_a_slow_health_check() {
+    let mut status = sites();
+    assert!(!status.to_text().contains("health check"));
+    swarm(&mut status).services[0].first_check_s = 20;
+    assert_eq!(
+        status
+            .to_text()
+            .matches("first health check of db (20 s)")
+            .count(),
+        1
+    );
+    assert_eq!(status.summary(), sites().summary());
 }
 
 #[test]

@@ -1,15 +1,14 @@
 //! Findings about Docker, Swarm and its services.
 
-use bramble_base::human::human_time;
-use bramble_swarm::SwarmNode;
+use std::net::SocketAddr;
+
+use bramble_swarm::{ReplicaState, SwarmNode};
 
 use super::cluster::NODES_MIN;
 use super::finding::{Finding, FindingKind};
 use crate::document::{ClusterStatus, MemberStatus};
 use crate::host::{ServiceReport, SwarmView};
 
-/// A Pi needs some time to fetch an image, or to start a database.
-const LACKING_S_MIN: u64 = 120;
 const DOCKER_LOG: &str = "journalctl -u docker";
 
 /// Causes come before their effects.
@@ -28,12 +27,7 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
                     .filter_map(|machine| of_machine(cluster, swarm, machine)),
             );
             findings.extend(few_managers(swarm));
-            findings.extend(
-                swarm
-                    .services
-                    .iter()
-                    .filter_map(|service| lacking(cluster, service)),
-            );
+            findings.extend(swarm.services.iter().filter_map(lacking));
         }
         None => findings.extend(no_leader(cluster)),
     }
@@ -75,17 +69,21 @@ fn of_docker(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
 fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
     let text = "No manager of Swarm works, so Swarm starts no container";
     let managers_may_work = cluster.nodes.iter().any(MemberStatus::is_host_unknown);
-    let finding = Finding::new(
-        FindingKind::SwarmDown,
-        "",
-        format!("{text}: {}", cluster.swarm_error()?),
-    );
+    let (node, error) = cluster.swarm_error()?;
+    let finding = Finding::new(FindingKind::SwarmDown, "", format!("{text}: {error}"));
+    // Without this option, Docker stops the manager, and then refuses to choose between two addresses.
+    let address = node
+        .listen
+        .parse()
+        .map_or("ADDRESS".into(), |own: SocketAddr| own.ip().to_string());
     Some(
         finding
             .in_public(text)
             .urgent_if(!managers_may_work)
             .advise(format!(
-                "Docker must run on most managers. `{DOCKER_LOG}` says more"
+                "Docker must run on most managers. `{DOCKER_LOG}` says more. If they are gone for good, run `docker swarm init \
+                 --force-new-cluster --advertise-addr {address}` on {}",
+                node.name
             ))
             .run(DOCKER_LOG),
     )
@@ -103,7 +101,7 @@ fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -
         return None;
     }
     let (command, place) = match machine.availability_before_drain() {
-        Some("active") => ("bramble drain --undo".to_owned(), name.as_str()),
+        Some("active") if machine.is_manager => ("bramble drain --undo".to_owned(), name.as_str()),
         _ => (
             format!("docker node update --availability active {}", machine.id),
             "a manager",
@@ -172,7 +170,7 @@ fn few_managers(swarm: &SwarmView) -> Option<Finding> {
     })
 }
 
-fn lacking(cluster: &ClusterStatus, service: &ServiceReport) -> Option<Finding> {
+fn lacking(service: &ServiceReport) -> Option<Finding> {
     let ServiceReport {
         name,
         steady,
@@ -180,26 +178,33 @@ fn lacking(cluster: &ClusterStatus, service: &ServiceReport) -> Option<Finding> 
         error,
         ..
     } = service;
-    // A daemon that has just restarted knows only the end of that time.
-    let views = cluster
-        .nodes
-        .iter()
-        .filter_map(|node| node.docker()?.swarm.as_ref());
-    let same = views
-        .flat_map(|view| &view.services)
-        .filter(|other| other.name == *name);
-    let lacking_s = same
-        .filter_map(|other| other.lacking_s)
-        .fold(service.lacking_s?, u64::max);
-    (lacking_s >= LACKING_S_MIN).then(|| {
-        let text = format!("The service {name} has lacked replicas for {}: {steady} of {wanted} run", human_time(lacking_s));
-        let cause = if error.is_empty() { String::new() } else { format!(". The last error: {error}") };
-        let command = format!("docker service ps --no-trunc {name}");
+    let show_tasks = format!("docker service ps --no-trunc {name}");
+    // Swarm repeats a failed start by itself. A forced update would only interrupt the next one.
+    let (trouble, command, effect) = match service.state() {
+        ReplicaState::Running | ReplicaState::Starting => return None,
+        ReplicaState::Portless => (
+            "runs without its published port",
+            format!("docker service update --detach --force {name}"),
+            "starts it again",
+        ),
+        ReplicaState::Unplaced => ("waits for a machine that can take it", show_tasks, "says why"),
+        ReplicaState::Crashing => ("fails again and again", show_tasks, "says why"),
+        ReplicaState::Stuck => ("does not start", show_tasks, "says why"),
+    };
+    let text = format!("The service {name} {trouble}: {steady} of {wanted} replicas work");
+    let cause = if error.is_empty() {
+        String::new()
+    } else {
+        format!(". The last error: {error}")
+    };
+    Some(
         Finding::new(FindingKind::ServiceDown, name, format!("{text}{cause}"))
-            .in_public(text).urgent_if(*steady == 0).extent(wanted.saturating_sub(*steady) as u64, 0)
-            .advise(format!("On a manager, `{command}` says why, and `docker service update --force {name}` starts it again"))
-            .run(command)
-    })
+            .in_public(text)
+            .urgent_if(*steady == 0)
+            .extent(wanted.saturating_sub(*steady) as u64, 0)
+            .advise(format!("On a manager, `{command}` {effect}"))
+            .run(command),
+    )
 }
 
 fn outdated_volumes(node: &MemberStatus) -> Option<Finding> {

@@ -3,7 +3,7 @@
 mod network;
 mod outlook;
 mod report;
-mod service_timers;
+mod services;
 mod watch;
 
 pub use self::network::runs_keepalived;

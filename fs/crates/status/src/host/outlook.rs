@@ -1,6 +1,5 @@
 //! Combines the reports of all machines.
 
-use bramble_base::human::human_list;
 use bramble_swarm::SwarmNode;
 
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
@@ -147,45 +146,35 @@ impl ClusterStatus {
         if running().filter(|machine| machine.takes_tasks()).count() <= failures {
             parts.push("Swarm's services".into());
         } else {
-            let pinned = swarm
+            let exposed = swarm
                 .services
                 .iter()
-                .filter(|service| service.machines <= failures);
-            parts.extend(pinned.map(|service| format!("the service {}", service.name)));
+                .filter(|service| self.is_unprotected(service, failures));
+            parts.extend(exposed.map(|service| format!("the service {}", service.name)));
         }
         parts
     }
 
-    pub(crate) fn swarm_error(&self) -> Option<&String> {
+    pub(crate) fn swarm_error(&self) -> Option<(&MemberStatus, &String)> {
         self.nodes
             .iter()
-            .find_map(|node| node.docker()?.swarm_error.as_ref())
+            .find_map(|node| Some((node, node.docker()?.swarm_error.as_ref()?)))
     }
 
-    /// A line for Swarm and one for the virtual address, if the cluster has them.
+    /// Lines for Swarm and for the virtual address, if the cluster has them.
     pub(crate) fn host_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if let Some(swarm) = self.swarm() {
             let (reachable, managers) = swarm.managers();
-            let (waiting, running): (Vec<_>, Vec<_>) = swarm
+            let services = swarm.services_sentences();
+            lines.push(format!(
+                "Swarm: {reachable} of {managers} managers answer.{services}"
+            ));
+            let exposed = swarm
                 .services
                 .iter()
-                .partition(|service| service.running < service.wanted);
-            let mut line = format!("Swarm: {reachable} of {managers} managers answer.");
-            if !swarm.services.is_empty() {
-                line += &format!(
-                    " {} of {} services with files on Bramble run.",
-                    running.len(),
-                    swarm.services.len()
-                );
-            }
-            if !waiting.is_empty() {
-                line += &format!(
-                    " Replicas are missing for {}.",
-                    human_list(waiting.iter().map(|service| &service.name))
-                );
-            }
-            lines.push(line);
+                .filter(|service| self.is_unprotected(service, self.nodes_may_fail()));
+            lines.extend(exposed.filter_map(|service| self.image_advice(service)));
         }
         let holders = self.nodes.iter().filter(|node| node.holds_address());
         lines.extend(holders.filter_map(|node| {

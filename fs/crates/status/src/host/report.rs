@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use bramble_swarm::SwarmNode;
+use bramble_swarm::{ReplicaState, SwarmNode};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -31,13 +31,15 @@ pub struct DockerReport {
     pub swarm: Option<SwarmView>,
     /// Local volumes that bind another directory than the one in the filesystem that their service names.
     pub outdated_volumes: Vec<String>,
+    /// The tags, digests and ids of the images on a machine of a Swarm. `null` if they are unknown or too many.
+    pub images: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SwarmView {
     pub machines: Vec<SwarmNode>,
-    /// The services that have files in the filesystem, and should run.
+    /// The services that should run.
     pub services: Vec<ServiceReport>,
 }
 
@@ -47,7 +49,7 @@ pub struct ServiceReport {
     pub name: String,
     pub wanted: usize,
     pub running: usize,
-    /// The running tasks that have not just started.
+    /// The running tasks that do not crash again and again.
     pub steady: usize,
     /// For how long fewer tasks were steady than wanted.
     pub lacking_s: Option<u64>,
@@ -55,6 +57,16 @@ pub struct ServiceReport {
     pub machines: usize,
     /// The last error of a task. It can contain paths.
     pub error: String,
+    /// That of the worst replica. `null` from an older node, which also leaves the following fields empty.
+    pub state: Option<ReplicaState>,
+    pub image: String,
+    /// Swarm's ids of the machines that could run it now.
+    pub machine_ids: Vec<String>,
+    /// The machine of each running replica.
+    pub running_on: Vec<String>,
+    pub is_global: bool,
+    /// Seconds until the first health check of a task.
+    pub first_check_s: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

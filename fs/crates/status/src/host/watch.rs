@@ -10,18 +10,17 @@ use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmState};
 use raftstore::clock::Clock;
-use raftstore::meta::MetaStore;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::network::{has_address, runs_keepalived};
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
-use super::service_timers::ServiceTimers;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// A manager without a leader takes 5 s to describe itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-const VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+const IMAGE_NAMES_MAX: usize = 1024;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -35,7 +34,6 @@ pub struct HostWatch {
     docker: Option<Arc<DockerSocket>>,
     layout: Layout,
     mount: PathBuf,
-    meta: Arc<MetaStore>,
     clock: Arc<dyn Clock>,
     wanted: Notify,
     last: watch::Sender<Option<HostReading>>,
@@ -47,14 +45,12 @@ impl HostWatch {
         docker: Option<Arc<DockerSocket>>,
         layout: Layout,
         mount: PathBuf,
-        meta: Arc<MetaStore>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
             docker,
             layout,
             mount,
-            meta,
             clock,
             wanted: Notify::new(),
             last: watch::Sender::default(),
@@ -93,10 +89,9 @@ impl HostWatch {
     }
 
     pub async fn run(self: Arc<Self>) {
-        let mut timers = ServiceTimers::default();
         loop {
             let began_at = self.clock.monotonic();
-            let docker = self.read_docker(&mut timers).await;
+            let docker = self.read_docker().await;
             let ip = self.on_store(configured_ip).await;
             self.last.send_replace(Some(HostReading { began_at, docker, ip }));
             tokio::select! {
@@ -116,7 +111,7 @@ impl HostWatch {
             .unwrap_or_default()
     }
 
-    async fn read_docker(&self, timers: &mut ServiceTimers) -> Option<DockerReport> {
+    async fn read_docker(&self) -> Option<DockerReport> {
         let docker = self.docker.as_ref()?;
         let mut report = DockerReport {
             socket: docker.path().to_owned(),
@@ -148,27 +143,26 @@ impl HostWatch {
             _ if !own.error.is_empty() => Some(own.error),
             SwarmState::Active if own.swarm_id.is_none() => None,
             SwarmState::Active => {
-                let read = in_time(docker, self.read_swarm(docker, &mut report, timers));
+                let read = in_time(docker, self.read_swarm(docker, &mut report));
                 read.await.err().map(|error| error.to_string())
             }
             state => Some(format!("its state is {}", state.word())),
         };
         report.swarm_node_id = Some(own.node_id);
+        let images = timeout(LIST_TIMEOUT, docker.image_names()).await;
+        report.images = images
+            .ok()
+            .and_then(Result::ok)
+            .filter(|names| names.len() <= IMAGE_NAMES_MAX);
         Some(report)
     }
 
-    async fn read_swarm(
-        &self,
-        docker: &DockerSocket,
-        report: &mut DockerReport,
-        timers: &mut ServiceTimers,
-    ) -> Result<(), DockerError> {
-        let (machines, mut services, tasks) =
+    async fn read_swarm(&self, docker: &DockerSocket, report: &mut DockerReport) -> Result<(), DockerError> {
+        let (machines, services, tasks) =
             tokio::try_join!(docker.nodes(), docker.services(), docker.tasks())?;
         // Docker can wait long for a volume plugin. That says nothing about Swarm.
-        let volumes = timeout(VOLUMES_TIMEOUT, docker.local_volumes()).await;
+        let volumes = timeout(LIST_TIMEOUT, docker.local_volumes()).await;
         let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
-        services.retain(|service| service.mounts.iter().any(|mount| self.has_files(mount, &volumes)));
         let is_outdated = |volume: &&DockerMount| {
             let mut wanted = services.iter().flat_map(|service| &service.mounts);
             wanted.any(|wanted| {
@@ -180,22 +174,8 @@ impl HostWatch {
             .filter(is_outdated)
             .map(|volume| volume.name.clone())
             .collect();
-        let replicas = services
-            .iter()
-            .map(|service| (service.name.clone(), service.replicas(&tasks, &machines)));
-        let services = timers.observe(replicas, self.clock.monotonic().as_secs());
-        report.swarm = Some(SwarmView { machines, services });
+        report.swarm = Some(SwarmView::new(machines, &services, &tasks, self.clock.wall().sec));
         Ok(())
-    }
-
-    fn has_files(&self, mount: &DockerMount, local_volumes: &[DockerMount]) -> bool {
-        // For an external volume, a stack has only the name.
-        let local = local_volumes.iter().find(|volume| volume.name == mount.name);
-        local
-            .into_iter()
-            .chain([mount])
-            .any(|used| used.uses_filesystem(&self.mount))
-            || (mount.driver.is_empty() && matches!(self.meta.reader().volume(&mount.name), Ok(Some(_))))
     }
 }
 

@@ -7,6 +7,7 @@ use bramble_base::human::{human_bytes, human_millis, human_time};
 use crate::commit::version_text;
 use crate::document::{DeviceStatus, MachineFacts, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::findings::FindingKind;
+use crate::host::SwarmView;
 use crate::outlook::FaultTolerance;
 
 /// Files and directories with damaged data that the text lists.
@@ -41,7 +42,8 @@ impl Status {
             cluster.inodes,
             human_bytes(cluster.data_bytes)
         );
-        for line in cluster.host_lines() {
+        let hint = cluster.swarm().and_then(SwarmView::slow_check_hint);
+        for line in cluster.host_lines().into_iter().chain(hint) {
             let _ = writeln!(text, "sites     {line}");
         }
         let mounted = if self.node.mounted {

@@ -28,18 +28,14 @@ const OF_CLUSTER: &[Metric<Status>] = &[
         "Parts of the sites for which fewer nodes may fail.",
         |status| Some(status.cluster.unprotected_parts().len() as u64),
     ),
-    (
-        "services_lacking_replicas",
-        "Of Swarm's services with files on Bramble.",
-        |status| {
-            let services = status.cluster.swarm()?.services.iter();
-            Some(
-                services
-                    .filter(|service| service.running < service.wanted)
-                    .count() as u64,
-            )
-        },
-    ),
+    ("services_lacking_replicas", "Of Swarm's services.", |status| {
+        let services = status.cluster.swarm()?.services.iter();
+        Some(
+            services
+                .filter(|service| service.running < service.wanted)
+                .count() as u64,
+        )
+    }),
     ("inodes", "Files and directories.", |status| {
         Some(status.cluster.inodes)
     }),

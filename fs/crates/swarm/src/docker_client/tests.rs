@@ -71,11 +71,13 @@ async fn what_docker_says_is_understood() {
 
     let nodes = r#"[{"ID":"n1","Version":{"Index":9},"Spec":{"Role":"manager"},"Description":{"Hostname":"pi-1"},
             "Status":{"State":"ready","Addr":"192.0.2.1"},"ManagerStatus":{"Reachability":"reachable"}},
-            {"ID":"n2","Spec":{"Role":"worker"},"Status":{"State":"down"}}]"#;
+            {"ID":"n2","Spec":{"Role":"worker"},"Status":{"State":"down"}},
+            {"ID":"n3","Spec":{"Role":"manager"},"Status":{"State":"down"}}]"#;
     let (nodes, _) = tokio::join!(docker.nodes(), serve(&listener, "200 OK", nodes));
     let nodes = nodes.unwrap();
     assert!(nodes[0].is_manager && nodes[0].is_reachable && !nodes[0].is_down);
     assert!(!nodes[1].is_manager && nodes[1].is_down);
+    assert!(!nodes[2].is_manager, "it is no member of Swarm's Raft");
 
     let why = r#"{"message":"The swarm does not have a leader."}"#;
     let (failed, _) = tokio::join!(docker.nodes(), serve(&listener, "503 Unavailable", why));
@@ -99,4 +101,20 @@ async fn what_docker_says_is_understood() {
     );
     // An invalid id never gets into a path.
     assert!(docker.remove("../swarm").await.is_err() && docker.set_manager("", false).await.is_err());
+}
+
+#[tokio::test]
+async fn an_update_that_is_out_of_sequence_is_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+    let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
+    let (done, asked) = tokio::join!(docker.set_availability("n1", "drain", None), async {
+        serve(&listener, "200 OK", r#"{"Version":{"Index":1}}"#).await;
+        let why = r#"{"message":"rpc error: code = Unknown desc = update out of sequence"}"#;
+        serve(&listener, "500 Error", why).await;
+        serve(&listener, "200 OK", r#"{"Version":{"Index":2}}"#).await;
+        serve(&listener, "200 OK", "").await
+    });
+    done.unwrap();
+    assert!(asked.contains("/nodes/n1/update?version=2 "), "{asked}");
 }

@@ -1,9 +1,16 @@
+use bramble_base::human::calendar::format_time;
 use serde_json::json;
 
 use super::*;
 
-/// Each task is "NODE STATE DESIRED_STATE", the oldest first. The node `c` is down.
+/// Each task is "NODE STATE DESIRED_STATE", the oldest first, each 45 s after the one before. The node `c` is down.
 fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
+    replicas_after(10, spec, tasks)
+}
+
+/// `age_s` is that of the last task. A fourth word is the task's slot, and a fifth its image.
+fn replicas_after(age_s: usize, spec: &Value, tasks: &[&str]) -> ServiceReplicas {
+    let now_s = (45 * tasks.len().saturating_sub(1) + age_s) as i64;
     let nodes = ["a", "b", "c"].map(|name| SwarmNode {
         id: name.into(),
         hostname: name.into(),
@@ -18,12 +25,20 @@ fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
             json!({ "NodeID": words[0], "Status": { "State": words[1] }, "DesiredState": words[2] });
         task["Version"]["Index"] = index.into();
         if spec["Mode"]["Global"].is_null() {
-            task["Slot"] = 1.into();
+            task["Slot"] = words.get(3).map_or("1", |slot| slot).into();
+        }
+        task["Spec"] = words.get(4).copied().into();
+        task["CreatedAt"] = format_time(45 * index as i64, "%Y-%m-%dT%H:%M:%SZ").into();
+        if words[1] == "lost" {
+            task["Status"] = json!({ "State": "failed", "ContainerStatus": { "ExitCode": 255 } });
+        }
+        if matches!(words[1], "pending" | "failed") {
+            task["Status"]["Err"] = words[1].into();
         }
         SwarmTask::from(task)
     };
     let tasks: Vec<_> = tasks.iter().enumerate().map(task).collect();
-    SwarmService::from(json!({ "Spec": spec })).replicas(&tasks, &nodes)
+    SwarmService::from(json!({ "Spec": spec })).replicas(&tasks, &nodes, now_s)
 }
 
 fn replicated(replicas: u32, restart: &str) -> Value {
@@ -68,7 +83,7 @@ fn only_tasks_that_should_run_are_missed() {
     ] {
         let found = replicas(spec, tasks);
         assert_eq!(
-            (found.running_task_ids.len(), found.wanted),
+            (found.running_on.len(), found.wanted),
             expected,
             "{spec} {tasks:?}"
         );
@@ -84,6 +99,83 @@ fn constraints_limit_the_machines() {
         ("node.platform.os == linux", 2),
     ] {
         let spec = json!({ "TaskTemplate": { "Placement": { "Constraints": [constraint] } } });
-        assert_eq!(replicas(&spec, &[]).machines, machines, "{constraint}");
+        assert_eq!(replicas(&spec, &[]).machine_ids.len(), machines, "{constraint}");
+    }
+}
+
+#[test]
+fn the_records_of_the_tasks_give_the_state() {
+    use ReplicaState::{Crashing, Running, Starting, Stuck, Unplaced};
+    let mut server = replicated(1, "any");
+    server["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({ "StartPeriod": 600 * SECOND_NS });
+    let (failed, blackout, running) = ("a failed shutdown", "a lost shutdown", "a running running");
+    for (tasks, age_s, state) in [
+        (&["a starting running"][..], 1200, Starting),
+        (&["a preparing running"], 1600, Stuck),
+        (&["- pending running"], 1, Unplaced),
+        (&[failed], 1, Stuck),
+        (&[failed, failed, running], 1, Running),
+        (&[failed, failed, failed, running], 44, Crashing),
+        (&[failed, failed, failed, running], 90, Running),
+        (&[blackout, blackout, blackout, running], 1, Running),
+        (
+            &[
+                "a rejected shutdown",
+                failed,
+                "a complete shutdown",
+                "a ready ready",
+            ],
+            1,
+            Crashing,
+        ),
+        (&[failed, failed, "a shutdown shutdown", running], 1, Running),
+        (
+            &[failed, failed, failed, "a starting running 1 repaired"],
+            1,
+            Starting,
+        ),
+    ] {
+        let found = replicas_after(age_s, &server, tasks);
+        assert_eq!(
+            (found.state, found.steady),
+            (state, usize::from(state == Running)),
+            "{tasks:?}"
+        );
+        assert_eq!(found.lacking_s.is_none(), state == Running);
+    }
+}
+
+#[test]
+fn a_replica_that_no_machine_may_take_is_not_missed() {
+    let mut spec = replicated(3, "any");
+    let tasks = [
+        "a running running 1",
+        "b running running 2",
+        "- pending running 3",
+    ];
+    assert_eq!(replicas(&spec, &tasks).state, ReplicaState::Unplaced);
+    spec["TaskTemplate"]["Placement"]["MaxReplicas"] = 1.into();
+    let found = replicas(&spec, &tasks);
+    assert_eq!(
+        (found.wanted, found.steady, found.state),
+        (2, 2, ReplicaState::Running)
+    );
+}
+
+#[test]
+fn the_first_check_comes_after_the_interval() {
+    let [one, twenty] = [SECOND_NS, 20 * SECOND_NS];
+    for (health, first_check_s) in [
+        (json!(null), 0),
+        (json!({ "Test": ["NONE"] }), 0),
+        (json!({ "Test": ["CMD", "true"] }), 30),
+        (json!({ "Interval": twenty, "StartInterval": one }), 20),
+        (
+            json!({ "Interval": twenty, "StartInterval": one, "StartPeriod": twenty }),
+            1,
+        ),
+    ] {
+        let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Healthcheck": health } } } });
+        assert_eq!(SwarmService::from(spec).first_check_s, first_check_s, "{health}");
     }
 }
