@@ -55,7 +55,7 @@ services:
       placement: { constraints: ["node.role == manager"] }
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 256M }
         reservations: { memory: 64M }

@@ -27,6 +27,12 @@ services:
       REPLICA: "{{.Task.Slot}}"
     command:
       - apache2-foreground
+      # Each request takes a process with PHP. Apache's default of 150 processes would fill the node's memory.
+      - -c
+      - MaxRequestWorkers 6
+      # An idle connection would keep one of these processes.
+      - -c
+      - KeepAlive Off
       - -c
       - GlobalLog /logs/access-$${REPLICA}.log combined
       - -c
@@ -36,9 +42,10 @@ services:
     volumes: ["html:/var/www/html", "sessions:/sessions", "logs:/logs"]
     networks: [proxy]
     healthcheck:
-      test: ["CMD", "php", "-r", "exit(@fsockopen('127.0.0.1', 80) ? 0 : 1);"]
-      interval: 20s
-      timeout: 10s
+      # Each second until the program answers, and then every 20 seconds: see README.md.
+      test: "[ ! -e /dev/shm/up ] || sleep 20; bash -c '</dev/tcp/127.0.0.1/80' && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 3
       start_period: 1m
     deploy:
@@ -52,7 +59,7 @@ services:
         - traefik.http.services.site.loadbalancer.sticky.cookie.name=replica
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 192M }
         reservations: { memory: 48M }

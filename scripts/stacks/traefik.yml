@@ -27,7 +27,7 @@ version: "3.8"
 
 services:
   traefik:
-    image: traefik:v3.6
+    image: traefik:v3
     command:
       - --providers.swarm=true
       - --providers.swarm.exposedByDefault=false
@@ -50,9 +50,10 @@ services:
     networks: [proxy]
     ports: ["80:80", "443:443"]
     healthcheck:
-      test: ["CMD", "traefik", "healthcheck", "--ping"]
-      interval: 10s
-      timeout: 5s
+      # Each second until the program answers, and then every 20 seconds: see README.md.
+      test: "[ ! -e /dev/shm/up ] || sleep 20; traefik healthcheck --ping && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 3
       start_period: 1m
     stop_grace_period: 30s
@@ -62,7 +63,7 @@ services:
       placement: { constraints: ["node.role == manager"] }
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 192M }
         reservations: { memory: 48M }

@@ -30,9 +30,10 @@ services:
     volumes: ["db:/var/lib/mysql"]
     networks: [inside]
     healthcheck:
-      test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"]
-      interval: 20s
-      timeout: 10s
+      # Each second until the program answers, and then every 20 seconds: see README.md.
+      test: "[ ! -e /dev/shm/up ] || sleep 20; healthcheck.sh --connect --innodb_initialized && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 6
       # The first start creates the database. This takes long on a slow device.
       start_period: 10m
@@ -43,13 +44,25 @@ services:
       replicas: 1
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 320M }
         reservations: { memory: 160M }
 
   wordpress:
-    image: wordpress:6-apache
+    image: wordpress:apache
+    command:
+      - apache2-foreground
+      # Each request takes a process with PHP. Apache's default of 150 processes would fill the node's memory.
+      - -c
+      - MaxRequestWorkers 8
+      # Neither an idle visitor nor a database on a dead node may keep one of these processes for long.
+      - -c
+      - KeepAlive Off
+      - -c
+      - php_admin_value default_socket_timeout 3
+      - -c
+      - php_admin_value mysqlnd.net_read_timeout 60
     environment:
       WORDPRESS_DB_HOST: db
       WORDPRESS_DB_NAME: wordpress
@@ -61,9 +74,9 @@ services:
     ports: ["8080:80"]
     healthcheck:
       # Checks only Apache. If the database fails, restarting WordPress does not help.
-      test: ["CMD", "php", "-r", "exit(@fsockopen('127.0.0.1', 80) ? 0 : 1);"]
-      interval: 20s
-      timeout: 10s
+      test: "[ ! -e /dev/shm/up ] || sleep 20; bash -c '</dev/tcp/127.0.0.1/80' && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 3
       start_period: 5m
     deploy:
@@ -73,7 +86,7 @@ services:
       placement: { max_replicas_per_node: 1 }
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 256M }
         reservations: { memory: 96M }

@@ -42,9 +42,10 @@ services:
     volumes: ["db:/var/lib/mysql"]
     networks: [inside]
     healthcheck:
-      test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"]
-      interval: 20s
-      timeout: 10s
+      # Each second until the program answers, and then every 20 seconds: see README.md.
+      test: "[ ! -e /dev/shm/up ] || sleep 20; healthcheck.sh --connect --innodb_initialized && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 6
       start_period: 10m
     # The database needs time to write its pages when it stops.
@@ -54,7 +55,7 @@ services:
       replicas: 1
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 5s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 384M }
         reservations: { memory: 192M }
@@ -79,7 +80,7 @@ services:
       replicas: 1
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 15s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 256M }
         reservations: { memory: 96M }
@@ -96,9 +97,9 @@ services:
     networks: [inside]
     ports: ["8081:8080"]
     healthcheck:
-      test: ["CMD", "curl", "--fail", "--silent", "http://127.0.0.1:8080/ping"]
-      interval: 20s
-      timeout: 10s
+      test: "[ ! -e /dev/shm/up ] || sleep 20; curl --fail --silent http://127.0.0.1:8080/ping && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
       retries: 3
       # The web interface waits until the server has filled the database.
       start_period: 20m
@@ -107,7 +108,7 @@ services:
       placement: { max_replicas_per_node: 1 }
       update_config: { order: stop-first, failure_action: rollback }
       rollback_config: { order: stop-first }
-      restart_policy: { condition: any, delay: 15s }
+      restart_policy: { condition: any, delay: 1s }
       resources:
         limits: { memory: 192M }
         reservations: { memory: 64M }
