@@ -124,6 +124,8 @@ struct ConfigurationInput<'a> {
     config: &'a Config,
     /// This node's own address.
     own: IpAddr,
+    /// Whether the interface has no address of that family but this one and the virtual one.
+    is_own_alone: bool,
     identity: &'a Identity,
     /// The cluster's nodes, in the order of their ids.
     members: Vec<(NodeId, IpAddr)>,
@@ -168,11 +170,16 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
     let mut settings = choose_settings(args, &layout)?;
     settings.password = settings.password_file.as_deref().map(password).transpose()?;
     let store = std::path::absolute(&*args.store).map_err(path_error("resolve", &*args.store))?;
+    let found = interface_of(own);
+    let interface = match &settings.interface {
+        Some(interface) => interface.clone(),
+        None => found.clone()?.0,
+    };
+    let is_other = |ip: &IpAddr| ip.is_ipv4() == own.is_ipv4() && ![own, settings.address.ip].contains(ip);
     let input = ConfigurationInput {
-        interface: match &settings.interface {
-            Some(interface) => interface.clone(),
-            None => interface_of(own)?,
-        },
+        is_own_alone: found
+            .is_ok_and(|(name, addresses)| name == interface && !addresses.iter().any(is_other)),
+        interface,
         program: keepalived_path(&std::env::current_exe().map_err(text)?)?,
         store: keepalived_path(&store)?,
         members: members(&layout, own, identity.node_id)?,
@@ -290,6 +297,12 @@ fn configuration(input: &ConfigurationInput) -> Result<String, String> {
         .router_id
         .unwrap_or_else(|| router_id(&input.identity.cluster_id));
 
+    // With this line, keepalived 2.2.7 needs a reload if it starts before the machine has its address.
+    let source = if input.is_own_alone {
+        String::new()
+    } else {
+        format!("    unicast_src_ip {own}\n")
+    };
     let mut out = String::new();
     // Writing to a String cannot fail.
     let _ = write!(
@@ -302,7 +315,7 @@ fn configuration(input: &ConfigurationInput) -> Result<String, String> {
          vrrp_instance bramble {{\n    \
          # The address stays on a healthy node, because each move interrupts connections.\n    \
          state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {router_id}\n    \
-         priority {priority}\n    advert_int 1\n    unicast_src_ip {own}\n    unicast_peer {{\n",
+         priority {priority}\n    advert_int 1\n{source}    unicast_peer {{\n",
         name = input.config.name,
         program = input.program,
         store = input.store,
@@ -369,8 +382,8 @@ fn password(path: &Path) -> Result<String, String> {
     }
 }
 
-/// The name of the network interface with the address `ip`.
-fn interface_of(ip: IpAddr) -> Result<String, String> {
+/// The name of the network interface with the address `ip`, and all its addresses.
+fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>), String> {
     #[derive(Deserialize)]
     struct Interface {
         ifname: String,
@@ -388,13 +401,11 @@ fn interface_of(ip: IpAddr) -> Result<String, String> {
     let all: Vec<Interface> =
         serde_json::from_slice(&output.stdout).map_err(|error| unknown(format!("ip: {error}")))?;
     all.into_iter()
-        .find(|interface| {
-            interface
-                .addr_info
-                .iter()
-                .any(|assigned| assigned.local == Some(ip))
+        .map(|interface| {
+            let addresses = interface.addr_info.iter().filter_map(|assigned| assigned.local);
+            (interface.ifname, Vec::from_iter(addresses))
         })
-        .map(|interface| interface.ifname)
+        .find(|(_, addresses)| addresses.contains(&ip))
         .ok_or_else(|| unknown("no interface has it".into()))
 }
 
@@ -494,6 +505,7 @@ mod tests {
             store: "/var/lib/bramble/store".into(),
             config: &config(listen),
             own: listen.parse::<std::net::SocketAddr>().unwrap().ip(),
+            is_own_alone: false,
             identity: &identity,
             members: members
                 .iter()

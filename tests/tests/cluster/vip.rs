@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::keepalived::Hosts;
 use bramble_tests::{
-    Cluster, Options, assert_in_time, assert_success, figure, outcome, wait_for, wait_for_ok,
+    Cluster, Options, assert_in_time, assert_success, figure, outcome, run, wait_for, wait_for_ok,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -147,6 +147,44 @@ fn the_address_is_on_exactly_one_healthy_host() {
         cluster.start(host);
     }
     moved(&hosts, "all hosts boot at once", since, &[], BOOT_MAX);
+    cluster.wait_healthy();
+
+    // A blackout, after which the router gives the hosts their addresses late.
+    for (host, node) in cluster.nodes().iter().enumerate() {
+        hosts.kill(host);
+        node.kill9();
+        run(
+            "ip",
+            [
+                "-n",
+                node.netns.as_ref().unwrap(),
+                "-4",
+                "address",
+                "flush",
+                "eth0",
+            ],
+        );
+        hosts.start(host);
+    }
+    std::thread::sleep(Duration::from_secs(3));
+    let since = Instant::now();
+    for (host, node) in cluster.nodes().iter().enumerate() {
+        let address = format!("{}/24", node.listen.split(':').next().unwrap());
+        run(
+            "ip",
+            [
+                "-n",
+                node.netns.as_ref().unwrap(),
+                "address",
+                "add",
+                &address,
+                "dev",
+                "eth0",
+            ],
+        );
+        cluster.start(host);
+    }
+    moved(&hosts, "the router is late", since, &[], BOOT_MAX);
     cluster.wait_healthy();
 }
 
