@@ -161,7 +161,7 @@ impl ClusterStatus {
             .find_map(|node| Some((node, node.docker()?.swarm_error.as_ref()?)))
     }
 
-    /// Lines for Swarm and for the virtual address, if the cluster has them.
+    /// A line for Swarm and one for the virtual address, if the cluster has them.
     pub(crate) fn host_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if let Some(swarm) = self.swarm() {
@@ -170,11 +170,6 @@ impl ClusterStatus {
             lines.push(format!(
                 "Swarm: {reachable} of {managers} managers answer.{services}"
             ));
-            let exposed = swarm
-                .services
-                .iter()
-                .filter(|service| self.is_unprotected(service, self.nodes_may_fail()));
-            lines.extend(exposed.filter_map(|service| self.image_advice(service)));
         }
         let holders = self.nodes.iter().filter(|node| node.holds_address());
         lines.extend(holders.filter_map(|node| {

@@ -116,6 +116,14 @@ impl ClusterStatus {
         service.machines <= failures + self.nodes_without_image(service).len()
     }
 
+    /// The advice for each service that a missing image leaves unprotected. The page omits it: it can name a private registry.
+    pub(crate) fn image_lines(&self) -> impl Iterator<Item = String> {
+        let services = self.swarm().into_iter().flat_map(|swarm| &swarm.services);
+        services
+            .filter(|service| self.is_unprotected(service, self.nodes_may_fail()))
+            .filter_map(|service| self.image_advice(service))
+    }
+
     /// Says where the service's image is missing, and how to fetch it.
     #[must_use]
     pub fn image_advice(&self, service: &ServiceReport) -> Option<String> {

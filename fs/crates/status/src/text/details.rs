@@ -43,7 +43,12 @@ impl Status {
             human_bytes(cluster.data_bytes)
         );
         let hint = cluster.swarm().and_then(SwarmView::slow_check_hint);
-        for line in cluster.host_lines().into_iter().chain(hint) {
+        for line in cluster
+            .host_lines()
+            .into_iter()
+            .chain(cluster.image_lines())
+            .chain(hint)
+        {
             let _ = writeln!(text, "sites     {line}");
         }
         let mounted = if self.node.mounted {

@@ -44,7 +44,8 @@ impl Status {
         let mut rows = vec![["NODE", "STATE", "DEVICE", "SYNC", ""].map(String::from)];
         rows.extend(self.cluster.nodes.iter().map(summary_row));
         text.push_str(&human_table(&rows, "   "));
-        let hosts = self.cluster.host_lines();
+        let mut hosts = self.cluster.host_lines();
+        hosts.extend(self.cluster.image_lines());
         if !hosts.is_empty() {
             let _ = writeln!(text, "\n{}", hosts.join("\n"));
         }
