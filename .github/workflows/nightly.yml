@@ -29,6 +29,7 @@ jobs:
           - full aged
           - full monitoring
           - full sites
+          - full outages
           - full traefik
           - full backups
           - full spare-card

@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites traefik backups spare-card upgrade arm64 guests install"
+FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages traefik backups spare-card upgrade arm64 guests install"
 # The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
 MEMORY_TESTS=' (growth::|limits::a_node_with_many_files)'
 
@@ -76,6 +76,10 @@ full_cluster() {
             install_sites
             [ -n "${BRAMBLE_PREVIOUS_PACKAGE:-}" ] || ! grep -q the_update_steps "$logs/selected" || package_previous_release
             ;;
+        outages)
+            install_sites
+            install_systems
+            ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)
             [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
@@ -97,6 +101,24 @@ install_sites() {
     rm -rf "$BRAMBLE_TEST_WORDPRESS"
     mkdir "$BRAMBLE_TEST_WORDPRESS"
     (cd "$BRAMBLE_TEST_WORDPRESS" && apt-get -qq download wordpress wordpress-theme-twentytwentythree)
+}
+
+# Installs Debian 12 and 13 into directories, for machines with their own Docker, keepalived and systemd.
+install_systems() {
+    want_packages apache2-bin debian-archive-keyring libapache2-mod-php mmdebstrap socat
+    export BRAMBLE_TEST_SYSTEMS="$CARGO_TARGET_DIR/systems"
+    mkdir -p "$BRAMBLE_TEST_SYSTEMS"
+    mirror=$(debian_mirror)
+    for suite in bookworm trixie; do
+        root=$BRAMBLE_TEST_SYSTEMS/$suite
+        [ ! -d "$root" ] || continue
+        say "installing Debian $suite into $root"
+        packages=ca-certificates,curl,docker.io,e2fsprogs,fuse3,iproute2,iptables,keepalived,perl,procps,systemd-sysv,udev
+        [ "$suite" = bookworm ] || packages=$packages,docker-cli
+        rm -rf "$root.new"
+        mmdebstrap --quiet --mode=root --variant=apt --format=directory --include="$packages" "$suite" "$root.new" ${mirror:+"$mirror"}
+        mv "$root.new" "$root"
+    done
 }
 
 # install_from_conda PACKAGE DIRECTORY

@@ -15,6 +15,9 @@ pub const MARIADB: &str = "mariadb";
 /// [`MARIADB`], and PHP with its client for MariaDB.
 pub const PHP: &str = "php";
 
+/// [`BUSYBOX`], Bash, socat, and Apache with PHP and its client for MariaDB.
+pub const APACHE: &str = "apache";
+
 /// Writes the contents of the image `name` to `tree`.
 ///
 /// # Panics
@@ -27,6 +30,10 @@ pub fn fill(name: &str, tree: &Path) {
         PHP => {
             mariadb(tree);
             php(tree);
+        }
+        APACHE => {
+            php(tree);
+            apache(tree);
         }
         _ => panic!("there is no image named {name}"),
     }
@@ -68,4 +75,17 @@ fn php(tree: &Path) {
          for module in mysqlnd mysqli ctype; do echo extension=$modules/$module.so; done >etc/php.ini
          files=\"/usr/bin/php $(cut -d = -f 2 etc/php.ini)\"
          cp -r --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) /usr/share/zoneinfo .");
+}
+
+fn apache(tree: &Path) {
+    sh(tree, "modules=/usr/lib/apache2/modules
+         cache=$(php -r 'echo PHP_EXTENSION_DIR;')/opcache.so
+         echo zend_extension=$cache >>etc/php.ini
+         files=\"/usr/sbin/apache2 /usr/bin/bash /usr/bin/socat $cache $modules/mod_mpm_prefork.so $modules/mod_authz_core.so
+             $modules/mod_dir.so $(echo $modules/libphp*.so)\"
+         cp --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) .
+         mv .$modules/libphp*.so .$modules/libphp.so
+         chmod 1777 tmp
+         printf 'root:x:0:0::/:/bin/sh\\nwww-data:x:33:33::/:/bin/sh\\n' >etc/passwd
+         echo 'hosts: files dns' >etc/nsswitch.conf");
 }

@@ -56,6 +56,14 @@ impl<'a> Machine<'a> {
         at
     }
 
+    /// Gives the machine the programs below `root` in place of those of the real machine.
+    ///
+    /// # Panics
+    /// If that does not work.
+    pub fn use_system(&self, root: &Path) {
+        std::os::unix::fs::symlink(root, self.dir.join("system")).unwrap();
+    }
+
     /// Puts a directory of the real machine's disk at `/var/lib/bramble`.
     ///
     /// # Panics
@@ -142,7 +150,8 @@ impl<'a> Machine<'a> {
         wait_for("systemd to answer", PATIENCE, || {
             booted.try_run("systemctl list-jobs").then_some(())
         });
-        assert_eq!(booted.run("systemd-detect-virt --container || true"), "none");
+        // From version 257 on, systemd takes each namespace of processes for a container, but mounts the disks.
+        booted.run("! systemd-detect-virt --container || test $(systemctl --version | awk 'NR == 1 { print $2 }') -ge 257");
         booted
     }
 
@@ -278,15 +287,24 @@ impl BootedMachine<'_> {
     /// # Panics
     /// If that does not work.
     pub fn connect(&self, switch: &str, host: usize) {
+        self.plug_cable(switch, host);
+        self.give_address(host);
+    }
+
+    /// The first part of [`BootedMachine::connect`].
+    pub fn plug_cable(&self, switch: &str, host: usize) {
         let init = self.init;
         // udev would derive the same hardware address on all machines, because they share a machine id.
         let add = format!(
             "-n {switch} link add port{init} up master bridge type veth peer name eth0 address 02:00:00:00:00:{host:02x} netns {init}"
         );
         run("ip", add.split(' '));
-        self.run(&format!(
-            "ip address add 10.77.0.{host}/24 dev eth0; ip link set eth0 up"
-        ));
+        self.run("ip link set eth0 up");
+    }
+
+    /// The second part of [`BootedMachine::connect`].
+    pub fn give_address(&self, host: usize) {
+        self.run(&format!("ip address add 10.77.0.{host}/24 dev eth0"));
     }
 
     /// The end of the logs of the machine and its services.

@@ -6,9 +6,10 @@
 # - `disk`, a filesystem that keeps changes of the root directory from one boot to the next;
 # - `seed`, with files that are copied to the root directory before the first boot;
 # - `loops`, a list of the loop devices that the machine sees;
+# - `system`, a link to the root directory of another Debian, if the machine does not run that of the real machine;
 # - `device`, which becomes /var/lib/bramble if it exists.
 #
-# systemd must not detect a container, because it would then ignore the disks in fstab. So it does everything
+# The systemd of Debian 12 must not detect a container, because it would then ignore the disks in fstab. So it does everything
 # that it does on a real machine, and must not be able to reach anything outside the namespaces.
 set -eu
 dir=$1
@@ -26,6 +27,7 @@ for controller in /sys/fs/cgroup /sys/fs/cgroup/*; do
     done
     echo $$ >"$controller/$group/cgroup.procs"
 done
+system=$(readlink "$dir/system" || true)
 root=$dir/root
 units=$root/usr/lib/systemd/system
 
@@ -41,7 +43,9 @@ make_root() {
         systemd-fsck@.service systemd-fsckd.service systemd-fsckd.socket \
         systemd-journald.service systemd-journald.socket systemd-journald-dev-log.socket systemd-journal-flush.service \
         systemd-udevd.service systemd-udevd-control.socket systemd-udevd-kernel.socket; do
-        cp "/usr/lib/systemd/system/$unit" "$units"
+        # Debian 13 has no systemd-fsckd.
+        case $unit in systemd-fsckd.*) [ -e "$system/usr/lib/systemd/system/$unit" ] || continue ;; esac
+        cp "$system/usr/lib/systemd/system/$unit" "$units"
     done
     for unit in systemd-journald systemd-journal-flush systemd-udevd systemd-udev-trigger; do
         ln -s "../$unit.service" "$units/sysinit.target.wants"
@@ -87,7 +91,7 @@ UNIT
     echo '# The machine has no disk but its root.' >"$root/etc/fstab"
     basename "$dir" >"$root/etc/hostname"
     mkdir "$root/etc/systemd/system-generators"
-    for generator in /usr/lib/systemd/system-generators/*; do
+    for generator in "$system"/usr/lib/systemd/system-generators/*; do
         case $generator in
             */systemd-fstab-generator) ;;
             *) ln -s /dev/null "$root/etc/systemd/system-generators/$(basename "$generator")" ;;
@@ -102,7 +106,7 @@ grep ' cgroup2\{0,1\} ' /proc/mounts >"$dir/controllers"
 new=
 [ -d "$dir/disk/files" ] || new=yes
 mkdir -p "$root" "$dir/disk/files" "$dir/disk/work"
-mount -t overlay -o "lowerdir=/,upperdir=$dir/disk/files,workdir=$dir/disk/work" overlay "$root"
+mount -t overlay -o "lowerdir=$system/,upperdir=$dir/disk/files,workdir=$dir/disk/work" overlay "$root"
 [ -z "$new" ] || make_root
 mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"
@@ -149,5 +153,9 @@ cd "$root"
 pivot_root . run/old
 umount -l /run/old
 rmdir /run/old
+# The systemd of Debian 13 refuses the older hierarchies without these words. It takes its arguments for the kernel's.
+set --
+[ -z "$system" ] || [ -e /sys/fs/cgroup/cgroup.procs ] ||
+    set -- systemd.unified_cgroup_hierarchy=0 SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1
 exec env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --system \
-    --unit=multi-user.target --show-status=no
+    --unit=multi-user.target --show-status=no "$@"

@@ -1,7 +1,13 @@
 //! WordPress and MariaDB go through all that happens to three Pis. `status` must say OK only while the site answers.
 
+mod blackouts;
+mod example;
 mod home;
 mod manual;
+mod outages;
+mod page;
+mod recovery;
+mod services;
 
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
@@ -16,20 +22,27 @@ use crate::store_move::{STORE_DEVICE, move_to};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(1);
-/// `status` reports a service after two minutes, and a node asks its Docker every 20 seconds.
+/// A service that is starting is no finding.
 const SETTLE_TIME: Duration = Duration::from_secs(160);
-/// WordPress does not sync an upload, so only the row of a confirmed post must survive a power cut.
-const LIST_POSTS: &str = r#"<?php require "wp-load.php";
-foreach ($wpdb->get_col("select post_title from wp_posts") as $title) echo $title, "\n";"#;
 
 struct Blog<'a> {
     home: &'a Home,
+    services: usize,
     /// The numbers of the posts that WordPress has confirmed.
     confirmed: Mutex<Vec<u32>>,
 }
 
 fn status(node: &BootedMachine<'_>) -> String {
     node.run("bramble status 2>&1 || true")
+}
+
+/// These findings last for a day after the third power cut.
+fn only_counts_outages(node: &BootedMachine<'_>) -> bool {
+    let status: Value = serde_json::from_str(&node.run("bramble status --json || true")).unwrap_or_default();
+    let is_count = |finding: &Value| finding["name"] == "blackouts" || finding["name"] == "node_unstable";
+    status["findings"]
+        .as_array()
+        .is_some_and(|findings| findings.iter().all(is_count))
 }
 
 fn wait_finding(node: &BootedMachine<'_>, name: &str) -> String {
@@ -43,12 +56,28 @@ fn wait_finding(node: &BootedMachine<'_>, name: &str) -> String {
     finding["command"].as_str().unwrap().to_owned()
 }
 
+fn on_all_at_once<'a>(nodes: &mut Vec<BootedMachine<'a>>, end: fn(BootedMachine<'a>)) {
+    std::thread::scope(|scope| {
+        nodes
+            .drain(..)
+            .for_each(|node| drop(scope.spawn(move || end(node))))
+    });
+}
+
 fn follow(node: &BootedMachine<'_>, name: &str) {
     let command = wait_finding(node, name);
     eprintln!("# {command}\n{}", node.run(&format!("{command} 2>&1")));
 }
 
-impl Blog<'_> {
+impl<'a> Blog<'a> {
+    fn new(home: &'a Home) -> Self {
+        Self {
+            home,
+            services: 2,
+            confirmed: Mutex::default(),
+        }
+    }
+
     fn answers(&self) -> bool {
         self.home.get("").contains("<title>Moved site")
     }
@@ -67,13 +96,7 @@ impl Blog<'_> {
             for number in
                 (1..).take_while(|_| end.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Timeout))
             {
-                if self
-                    .home
-                    .get(&format!("publish.php?n={number}"))
-                    .ends_with("published")
-                {
-                    self.confirmed.lock().unwrap().push(number);
-                }
+                self.publish(number);
             }
         });
         author
@@ -90,34 +113,54 @@ impl Blog<'_> {
                 wrong += round.elapsed();
                 assert!(wrong < SETTLE_TIME, "{step}: the site is dead, but {said:?}");
             }
-            let is_ok = |text: &String| {
-                ["OK: ", "Any one node may fail", "2 of 2 services"]
-                    .iter()
-                    .all(|words| text.contains(words))
+            let is_ok = |(text, node): (&String, &BootedMachine<'_>)| {
+                text.contains("Any one node may fail")
+                    && text.contains(&format!("{0} of {0} services", self.services))
+                    && (text.starts_with("OK: ") || only_counts_outages(node))
             };
-            if answers && said.iter().all(is_ok) && self.posts().len() > before + 1 {
+            if answers && said.iter().zip(nodes).all(is_ok) && self.posts().len() > before + 1 {
                 Ok(())
             } else {
                 Err((answers, said))
             }
         });
+        let posts = self.check_posts(step);
+        eprintln!(
+            "STEP {step}: settled after {:.0?}; OK without a site for {} s; {} posts",
+            begun.elapsed(),
+            wrong.as_secs(),
+            posts
+        );
+    }
+
+    /// Fails if a confirmed post is missing. Returns their number.
+    fn check_posts(&self, step: &str) -> usize {
         let (posts, listed) = (self.posts(), self.home.get("posts.php"));
         let lost: Vec<_> = posts
             .iter()
             .filter(|number| !listed.contains(&format!("post-{number}\n")))
             .collect();
         assert!(lost.is_empty(), "{step}: lost {lost:?}");
-        eprintln!(
-            "STEP {step}: settled after {:.0?}; OK without a site for {} s; {} posts",
-            begun.elapsed(),
-            wrong.as_secs(),
-            posts.len()
-        );
+        posts.len()
+    }
+
+    fn publish(&self, number: u32) -> bool {
+        let is_confirmed = self
+            .home
+            .get(&format!("publish.php?n={number}"))
+            .ends_with("published");
+        self.confirmed
+            .lock()
+            .unwrap()
+            .extend(is_confirmed.then_some(number));
+        is_confirmed
     }
 
     fn deploy(&self, node: &BootedMachine<'_>) {
-        node.run(&format!("cd /mnt/cluster; mkdir html db; tar xf /srv/site.tar.gz; printf %s '{LIST_POSTS}' >html/posts.php; sync .
-             docker stack deploy --resolve-image never --compose-file /srv/blog.yml blog"));
+        node.run(
+            "cd /mnt/cluster; mkdir html db; tar xf /srv/site.tar.gz; sync .
+             docker stack deploy --resolve-image never --compose-file /srv/blog.yml blog",
+        );
         self.set_up(node, "blog");
     }
 
@@ -213,10 +256,7 @@ fn status_says_ok_only_while_the_site_answers() {
             ),
         ));
     }
-    let blog = &Blog {
-        home: &home,
-        confirmed: Mutex::default(),
-    };
+    let blog = &Blog::new(&home);
     blog.deploy(&nodes[0]);
     std::thread::scope(|scope| {
         let _author = blog.keep_publishing(scope);
@@ -229,11 +269,7 @@ fn status_says_ok_only_while_the_site_answers() {
             )
         );
 
-        std::thread::scope(|cuts| {
-            nodes
-                .drain(..)
-                .for_each(|node| drop(cuts.spawn(|| node.cut_power())))
-        });
+        on_all_at_once(&mut nodes, BootedMachine::cut_power);
         assert!(!blog.answers());
         nodes.extend(pis[..3].iter().map(|pi| home.boot(pi)));
         blog.settle("a blackout", &nodes);

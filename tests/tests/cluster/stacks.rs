@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm};
 use bramble_tests::images::MARIADB;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Seed, brief_or_full, figure, outcome, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Seed, brief_or_full, outcome, wait_for, wait_for_ok};
 use rand::Rng as _;
 use serde_json::Value;
 
@@ -260,7 +260,6 @@ fn services_come_up_on_another_node_with_their_data() {
 
     // The database has recovered with its data, and the application continues.
     shop.wait_orders(before + 5);
-    figure::time("until orders are taken again", killed.elapsed());
     let database = wait_for("the database to run elsewhere", PATIENCE, || {
         runs_on(&hosts[others[0]], "shop_db", Some(&gone))
     });

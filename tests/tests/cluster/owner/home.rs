@@ -1,7 +1,7 @@
 //! Machines with the package, systemd, Docker and keepalived, and a laptop on the same switch.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bramble_tests::janitor::Janitor;
@@ -22,17 +22,41 @@ ExecStartPre=/bin/sh -ec 'mountpoint -q /proc/sys/net || \
 
 pub struct Home {
     janitor: Janitor,
-    switch: String,
+    pub switch: String,
+    /// The root directory of the machines' Debian, if it is not that of the real machine.
+    system: Option<PathBuf>,
 }
 
 pub struct Pi<'a> {
     pub machine: Machine<'a>,
     pub stick: String,
     pub ssd: String,
-    host: usize,
+    pub host: usize,
+}
+
+/// WordPress does not sync an upload, so only the row of a confirmed post must survive a power cut.
+const LIST_POSTS: &str = r#"<?php require "wp-load.php";
+foreach ($wpdb->get_col("select post_title from wp_posts") as $title) echo $title, "\n";"#;
+
+pub fn stack_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("stack")
 }
 
 impl Home {
+    /// The machines run this release of Debian.
+    pub fn with_debian(suite: &str) -> Self {
+        let systems =
+            std::env::var_os("BRAMBLE_TEST_SYSTEMS").expect("`scripts/test full outages` sets this");
+        Self {
+            system: Some(Path::new(&systems).join(suite)),
+            ..Self::new()
+        }
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.janitor.dir()
+    }
+
     pub fn new() -> Self {
         let janitor = Janitor::new(Duration::from_secs(3600));
         let Network::Namespaces { switch } = Network::namespaces(&janitor, 0) else {
@@ -52,33 +76,59 @@ impl Home {
         );
         let dir = janitor.dir();
         sh(dir, "mkdir srv image site");
-        fs::rename(package::build(&dir.join("package")), dir.join("srv/bramble.deb")).unwrap();
+        let package = std::env::var_os("BRAMBLE_TEST_PACKAGE");
+        let package = package.map_or_else(|| package::build(&dir.join("package")), PathBuf::from);
+        fs::copy(package, dir.join("srv/bramble.deb")).unwrap();
         for stack in ["blog.yml", "tutorial.yml"] {
-            fs::copy(
-                Path::new(env!("CARGO_MANIFEST_DIR")).join("stack").join(stack),
-                dir.join("srv").join(stack),
-            )
-            .unwrap();
+            fs::copy(stack_dir().join(stack), dir.join("srv").join(stack)).unwrap();
         }
         images::fill(images::PHP, &dir.join("image"));
         wordpress::unpack(&dir.join("site"), &wordpress::packages());
+        fs::write(dir.join("site/html/posts.php"), LIST_POSTS).unwrap();
         sh(
             dir,
             "tar -C image -cf srv/image.tar .; tar -C site -czf srv/site.tar.gz html db",
         );
-        Self { janitor, switch }
+        Self {
+            janitor,
+            switch,
+            system: None,
+        }
+    }
+
+    pub fn three_pis(&self) -> [Pi<'_>; 3] {
+        [("first", 1), ("second", 2), ("third", 3)].map(|(label, host)| self.blank(label, host))
+    }
+
+    /// Installs `/srv/PACKAGE.deb` on blank machines, and forms a cluster with a Swarm and the virtual address.
+    pub fn form_cluster<'a>(&self, pis: &'a [Pi<'a>], package: &str) -> Vec<BootedMachine<'a>> {
+        let mut nodes: Vec<BootedMachine<'a>> = Vec::new();
+        for pi in pis {
+            let place = match nodes.first() {
+                None => "--listen 10.77.0.1".to_owned(),
+                Some(first) => format!("--peer 10.77.0.1 --token {}", first.run("bramble token")),
+            };
+            let node = self.first_boot(pi);
+            node.run(&format!(
+                "dpkg --install /srv/{package}.deb; bramble bootstrap {place} --vip {VIP}/24 --disk {0} --yes-erase {0}",
+                pi.stick
+            ));
+            nodes.push(node);
+        }
+        nodes
     }
 
     /// A machine with Docker and two blank disks. `label` tells machines with the same host name apart.
     pub fn blank(&self, label: &str, host: usize) -> Pi<'_> {
         let machine = Machine::new(&self.janitor, label);
+        self.system.iter().for_each(|root| machine.use_system(root));
         let group = self.janitor.process.unique_name(label);
         let docker = serde_json::json!({
             "storage-driver": "overlay2",
             "exec-opts": ["native.cgroupdriver=cgroupfs"],
             "cgroup-parent": format!("/{group}/docker"),
         });
-        let [stick, ssd, card] = [("stick", 2048), ("ssd", 4096), ("card", 2048)]
+        let [stick, ssd, card] = [("stick", 7600), ("ssd", 9000), ("card", 3072)]
             .map(|(disk, mib)| plug_blank(&self.janitor, &machine, &format!("{label}-{disk}"), mib));
         // Docker's layers cannot lie on the machine's root directory, which is an overlay itself.
         run("mkfs.ext4", ["-q", &card]);
@@ -102,7 +152,8 @@ impl Home {
             "containerd.service",
         ] {
             let path = format!("usr/lib/systemd/system/{unit}");
-            fs::copy(format!("/{path}"), machine.initial_file(&path)).unwrap();
+            let system = self.system.as_deref().unwrap_or(Path::new("/"));
+            fs::copy(system.join(&path), machine.initial_file(&path)).unwrap();
         }
         sh(
             self.janitor.dir(),

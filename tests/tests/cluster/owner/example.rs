@@ -1,0 +1,139 @@
+//! Runs `scripts/stacks/wordpress.yml` from the package, on machines without a registry and without IPVS.
+
+use std::time::Duration;
+
+use bramble_tests::machine::BootedMachine;
+use bramble_tests::{images, sh, wait_for};
+
+use super::home::{Home, Pi, VIP, stack_dir};
+use super::{Blog, PATIENCE, PAUSE};
+
+pub const EXAMPLE_STACK: &str = "/usr/share/doc/bramble/stacks/wordpress.yml";
+pub const DATABASE: &str = "wordpress_db";
+pub const WEB: &str = "wordpress_wordpress";
+
+/// Gives the stack's images the programs of this machine.
+const IMPORT: &str = r#"set -- $(sed -n 's/^    image: //p' $stack)
+docker import --change 'ENTRYPOINT ["entrypoint.sh"]' /srv/database.tar $1
+docker import --change 'ENTRYPOINT ["entrypoint.sh"]' --change 'CMD ["apache2-foreground"]' /srv/wordpress.tar $2
+docker tag $2 mesh; sync -f /var/lib/docker"#;
+
+/// Swarm's routing mesh needs IPVS. In its place, a task on each machine connects to the name of the web server. Swarm
+/// gives a task that name at the moment at which the mesh would take it.
+const DEPLOY: &str = r"echo secret | docker secret create wordpress_db_password -
+sed 's/^    deploy:$/&\n      endpoint_mode: dnsrr/; /^    ports:/d' $stack >/tmp/stack.yml
+docker stack deploy --resolve-image never --compose-file /tmp/stack.yml wordpress
+docker service create --detach --no-resolve-image --name mesh --mode global --network wordpress_inside --endpoint-mode dnsrr \
+    --publish mode=host,target=80,published=80 --entrypoint socat mesh TCP-LISTEN:80,fork,reuseaddr,backlog=128 TCP:wordpress:80";
+
+/// Must run before the machines are made.
+pub fn pack_images(home: &Home) {
+    for (name, programs) in [("database", images::MARIADB), ("wordpress", images::APACHE)] {
+        let tree = home.dir().join(name);
+        images::fill(programs, &tree);
+        let scripts = stack_dir().join(format!("{name}-image"));
+        sh(
+            &tree,
+            &format!(
+                "cp {}/* bin; cp ../srv/site.tar.gz .; tar -cf ../srv/{name}.tar .",
+                scripts.display()
+            ),
+        );
+    }
+}
+
+pub fn start<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> (Blog<'a>, Vec<BootedMachine<'a>>) {
+    let nodes = home.form_cluster(pis, "bramble");
+    for node in &nodes {
+        node.run(&format!("stack={EXAMPLE_STACK}; {IMPORT}"));
+    }
+    nodes[0].run(&format!("stack={EXAMPLE_STACK}; {DEPLOY}"));
+    let blog = Blog {
+        services: 3,
+        ..Blog::new(home)
+    };
+    blog.set_up(&nodes[0], "wordpress");
+    eprintln!(
+        "{}",
+        nodes[0].run("cat /etc/debian_version; docker --version; keepalived --version 2>&1 | head -n 1")
+    );
+    (blog, nodes)
+}
+
+/// The index of the first machine on which `script` succeeds.
+pub fn find(nodes: &[BootedMachine<'_>], script: &str) -> usize {
+    wait_for(script, PATIENCE, || {
+        std::thread::sleep(PAUSE / 4);
+        nodes.iter().position(|node| node.try_run(script))
+    })
+}
+
+/// Moves the only task of a service.
+pub fn place(nodes: &[BootedMachine<'_>], service: &str, index: usize) {
+    let runs = format!("docker ps -q --filter name={service}. --filter health=healthy | grep .");
+    if find(nodes, &runs) != index {
+        let set_others = |availability: &str| {
+            for host in (1..=nodes.len()).filter(|host| *host != index + 1) {
+                nodes[index].run(&format!(
+                    "docker node update --availability {availability} pi-{host}"
+                ));
+            }
+        };
+        set_others("pause");
+        nodes[index].run(&format!(
+            "docker service update --detach --no-resolve-image --force {service}"
+        ));
+        find(&nodes[index..=index], &runs);
+        set_others("active");
+    }
+}
+
+pub fn place_address(nodes: &[BootedMachine<'_>], index: usize) {
+    let others = || {
+        nodes
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| *at != index)
+            .map(|(_, node)| node)
+    };
+    others().for_each(|node| drop(node.run("systemctl stop keepalived")));
+    find(&nodes[index..=index], &format!("ip address | grep {VIP}/"));
+    others().for_each(|node| drop(node.run("systemctl start keepalived")));
+    // keepalived takes an address only after two checks.
+    std::thread::sleep(Duration::from_secs(6));
+}
+
+#[test]
+#[ignore = "boots three machines with Docker and WordPress"]
+fn a_crawler_cannot_fill_the_memory_of_a_node() {
+    const CLIENTS: usize = 60;
+    let home = Home::with_debian("trixie");
+    pack_images(&home);
+    let pis = home.three_pis();
+    let (blog, nodes) = start(&home, &pis);
+    let container = format!("$(docker ps -q --filter name={WEB}.)");
+    let node = &nodes[find(&nodes, &format!("test -n \"{container}\""))];
+    let before = node.run(&format!("echo {container}"));
+    let pages: usize = std::thread::scope(|scope| {
+        let client = || (0..5).filter(|_| blog.answers()).count();
+        let clients = Vec::from_iter((0..CLIENTS).map(|_| scope.spawn(client)));
+        clients.into_iter().map(|client| client.join().unwrap()).sum()
+    });
+    let sizes =
+        node.run("for pid in $(pgrep -x apache2); do grep ^Pss: /proc/$pid/smaps_rollup || true; done");
+    let sizes_kib = Vec::from_iter(
+        sizes
+            .lines()
+            .map(|line| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()),
+    );
+    let used_mib = sizes_kib.iter().sum::<u64>() >> 10;
+    eprintln!(
+        "{pages} pages for {CLIENTS} clients; {} processes of Apache have {used_mib} MiB",
+        sizes_kib.len()
+    );
+    assert_eq!(
+        (pages, node.run(&format!("echo {container}"))),
+        (5 * CLIENTS, before)
+    );
+    assert!(sizes_kib.len() <= 10 && used_mib < 192);
+}
