@@ -308,7 +308,8 @@ fn configuration(input: &ConfigurationInput) -> Result<String, String> {
     let _ = write!(
         out,
         "{MARK} for node {name}. It is written again when a node joins or leaves: changes are then lost.\n\
-         global_defs {{\n    router_id {name}\n    enable_script_security\n    script_user root\n}}\n\n\
+         global_defs {{\n    router_id {name}\n    enable_script_security\n    script_user root\n    \
+         # Otherwise keepalived ends if the interface appears late, as a USB adapter can.\n    dynamic_interfaces\n}}\n\n\
          # Fails unless this node is healthy and not draining. Until the first check, it counts as failed.\n\
          vrrp_script bramble {{\n    script \"{program} health --vip --store {store}{docker}\"\n    \
          interval {CHECK_INTERVAL_S}\n    timeout {CHECK_TIMEOUT_S}\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\

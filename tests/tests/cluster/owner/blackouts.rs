@@ -31,6 +31,8 @@ fn boot_all<'a>(home: &Home, pis: &'a [Pi<'a>], seed: &mut Seed) -> Vec<BootedMa
 fn boot_before_router<'a>(home: &Home, pis: &'a [Pi<'a>]) -> Vec<BootedMachine<'a>> {
     let nodes = Vec::from_iter(pis.iter().map(|pi| {
         let node = pi.machine.boot();
+        // The network adapter appears late, too.
+        node.wait_state("keepalived.service", "active");
         node.plug_cable(&home.switch, pi.host);
         node
     }));
