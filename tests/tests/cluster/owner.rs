@@ -292,6 +292,8 @@ fn status_says_ok_only_while_the_site_answers() {
         }
 
         let containers = || Vec::from_iter(nodes.iter().map(|node| node.run("docker ps -q")));
+        // Swarm creates the task for a returning machine a moment after it has listed that machine.
+        example::find(&nodes[2..], "docker ps | grep blog_web");
         let before = containers();
         for (node, pi) in nodes.iter().zip(&pis) {
             // With a slow stick, the last step outlasts a silent session.
