@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use std::time::Duration;
 
+use super::command::run_line;
 use super::host::{Host, Hosts};
 use super::meter::Meter;
 use crate::clock::{Clock as _, SystemClock};
@@ -71,23 +72,28 @@ impl Journal {
     }
 }
 
-/// SQLite's shell with an open database, running on a host.
-struct Shell {
+/// A database's command line client, running on a host.
+pub struct Shell {
     process: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
 impl Shell {
-    fn start(host: &Host, file: &Path, limit: Duration) -> Result<Self> {
+    pub fn sqlite(host: &Host, file: &Path, limit: Duration) -> Result<Self> {
+        Self::start(host, ["sqlite3", "-batch", &file.to_string_lossy()], limit)
+    }
+
+    pub fn start<'a>(host: &Host, words: impl IntoIterator<Item = &'a str>, limit: Duration) -> Result<Self> {
+        let words = Vec::from_iter(words);
         let failed = |what: &str| Error::Command {
-            command: "sqlite3".to_owned(),
-            what: format!("{what}: apt-get install sqlite3"),
+            command: words.join(" "),
+            what: what.to_owned(),
         };
         let mut process = host
             .command("timeout")
-            .args(["-s", "KILL", &limit.as_secs().to_string(), "sqlite3", "-batch"])
-            .arg(file)
+            .args(["-s", "KILL", &limit.as_secs().to_string()])
+            .args(&words)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -95,29 +101,39 @@ impl Shell {
         let (Some(input), Some(output)) = (process.stdin.take(), process.stdout.take()) else {
             return Err(failed("no pipes"));
         };
-        Ok(Self {
+        let mut shell = Self {
             process,
             input,
             output: BufReader::new(output),
-        })
+        };
+        shell.ask("").map_err(|e| failed(&e.to_string()))?;
+        Ok(shell)
+    }
+
+    /// The id of the client's process, which is the only child of `timeout`.
+    pub fn pid(&self) -> Result<String> {
+        Ok(run_line(&format!("pgrep -P {}", self.process.id()))?
+            .trim()
+            .to_owned())
     }
 
     /// Runs statements, and waits until they have finished.
-    fn ask(&mut self, sql: &str) -> std::io::Result<()> {
+    pub fn ask(&mut self, sql: &str) -> std::io::Result<()> {
         writeln!(self.input, "{sql}\nSELECT 'done';")?;
         self.input.flush()?;
         let mut line = String::new();
         while line.trim() != "done" {
             line.clear();
             if self.output.read_line(&mut line)? == 0 {
-                let what = "sqlite3 exited, or was killed because it took too long; its messages are above";
+                let what =
+                    "the client exited, or was killed because it took too long; its messages are above";
                 return Err(std::io::Error::new(std::io::ErrorKind::BrokenPipe, what));
             }
         }
         Ok(())
     }
 
-    fn end(mut self) {
+    pub fn end(mut self) {
         drop(self.input);
         let _ = self.process.wait();
     }
@@ -139,7 +155,7 @@ pub fn sqlite(bench: &Bench, mode: Journal) -> Result<Outcome> {
         doing: format!("SQLite on {}", file.display()),
         source,
     };
-    let mut shell = Shell::start(host, &file, limit)?;
+    let mut shell = Shell::sqlite(host, &file, limit)?;
     let prepare = format!(
         ".bail on\nPRAGMA journal_mode={};\nPRAGMA synchronous=full;\nCREATE TABLE t(id INTEGER PRIMARY KEY, text TEXT);",
         mode.pragma()

@@ -1,5 +1,6 @@
 //! The aged benchmark: overwrites files in the lab for a long time, as a database does.
 
+mod history;
 mod load;
 mod options;
 mod pages;
@@ -8,9 +9,11 @@ mod rig;
 mod snapshots;
 mod timeline;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::figures::{self, Figures, mib};
+use history::HistoryDatabase;
 pub use options::AgedOptions;
 use pages::PageFile;
 use rig::{PROGRESS, Rig};
@@ -21,42 +24,79 @@ use super::system::System;
 use crate::clock::{Clock as _, SystemClock};
 use crate::{Error, Result};
 
-/// Measures one filesystem after the other. If one fails, the table still has its figures up to the failure.
+const DAY_SECONDS: f64 = 86_400.0;
+
+/// If a filesystem fails, the table still has its figures up to the failure.
 pub fn run(options: &AgedOptions) -> Result<()> {
     if options.mariadb {
         super::check_tools(&super::mariadb::PROGRAMS)?;
+    }
+    if let Some(database) = options.history {
+        super::check_tools(database.programs())?;
+        if database == HistoryDatabase::Mysql && !options.mysql.is_file() {
+            return Err(Error::Usage(format!(
+                "{} is missing: give the path of MySQL's server with --mysql",
+                options.mysql.display()
+            )));
+        }
     }
     if let Some(dir) = &options.logs {
         crate::files::open(dir)?;
     }
     eprintln!("seed {}", options.seed);
-    let (mut columns, mut failures) = (Vec::new(), Vec::new());
     // All filesystems get files of the same size.
-    let mut fill_bytes = None;
-    for system in &options.systems {
+    let fill_bytes = OnceLock::new();
+    let column = |system: &System| {
         let mut figures = Figures::new(system.name());
         let done = Rig::start(*system, options).and_then(|rig| {
-            let available = rig.available_bytes()?;
-            let bytes = *fill_bytes.get_or_insert(options.fill.bytes(options.device_bytes, available));
-            if bytes > options.device_bytes {
-                return Err(Error::Usage("--fill is larger than --device-size".to_owned()));
-            }
-            figures.add("empty: df offers, MiB", mib(available));
-            figures.add("empty: device used, MiB", mib(rig.used_bytes()?));
-            figures.add("files, MiB", mib(bytes));
-            let measure = if options.mariadb { snapshots::measure } else { age };
-            measure(&rig, bytes, &mut figures)
+            measure(&rig, &fill_bytes, &mut figures)
                 .inspect_err(|error| eprintln!("{}: {error} {}", system.name(), rig.hosts.logs()))
                 .and(rig.save_logs())
         });
-        failures.extend(done.err().map(|error| format!("{}: {error}", system.name())));
-        columns.push(figures);
-    }
+        Ok((
+            figures,
+            done.err().map(|error| format!("{}: {error}", system.name())),
+        ))
+    };
+    let columns = match options.history {
+        // This load has a fixed rate, and its figures are bytes. So the filesystems can share the machine.
+        Some(_) => in_parallel(&options.systems, column)?,
+        None => options.systems.iter().map(column).collect::<Result<_>>()?,
+    };
+    let (columns, failures): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
     print!("\n{}", figures::side_by_side(&columns).text());
+    let failures = Vec::from_iter(failures.into_iter().flatten());
     if failures.is_empty() {
         return Ok(());
     }
     Err(Error::Usage(failures.join("\n")))
+}
+
+fn measure(rig: &Rig, fill_bytes: &OnceLock<u64>, figures: &mut Figures) -> Result<()> {
+    let options = rig.options;
+    if let Some(database) = options.history {
+        history::measure(rig, database, figures)?;
+        return measure_idle(rig, figures);
+    }
+    let available = rig.available_bytes()?;
+    let bytes = *fill_bytes.get_or_init(|| options.fill.bytes(options.device_bytes, available));
+    if bytes > options.device_bytes {
+        return Err(Error::Usage("--fill is larger than --device-size".to_owned()));
+    }
+    figures.add("empty: df offers, MiB", mib(available));
+    figures.add("empty: device used, MiB", mib(rig.used_bytes()?));
+    figures.add("files, MiB", mib(bytes));
+    let load = if options.mariadb { snapshots::measure } else { age };
+    load(rig, bytes, figures)
+}
+
+fn measure_idle(rig: &Rig, figures: &mut Figures) -> Result<()> {
+    if let Some(seconds) = rig.options.idle {
+        let bytes = rest(rig, seconds)?;
+        figures.add("written while idle, KiB", bytes as f64 / 1024.0);
+        figures.add("an idle day, MiB", mib(bytes) * DAY_SECONDS / seconds as f64);
+    }
+    Ok(())
 }
 
 fn age(rig: &Rig, fill_bytes: u64, figures: &mut Figures) -> Result<()> {
@@ -98,8 +138,8 @@ fn age(rig: &Rig, fill_bytes: u64, figures: &mut Figures) -> Result<()> {
         "space / files, after the rest",
         rested.used_bytes as f64 / bytes as f64,
     );
-    if let Some(seconds) = options.idle.filter(|_| has_daemons) {
-        figures.add("written while idle, KiB", rest(rig, seconds)? as f64 / 1024.0);
+    if has_daemons {
+        measure_idle(rig, figures)?;
     }
     if options.reads && has_load {
         reads::measure(rig, &files, "aged", figures)?;

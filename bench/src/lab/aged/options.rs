@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::value_parser;
 
+use super::history::HistoryDatabase;
 use crate::job::units;
 use crate::lab::device::DeviceKind;
 use crate::lab::system::System;
@@ -74,6 +75,17 @@ pub struct AgedOptions {
         "page_bytes", "pages_per_sync", "rate", "passes", "rest", "idle", "reads",
     ])]
     pub(super) mariadb: bool,
+    /// Adds values to a table of this database instead, and counts the bytes that the devices write for it.
+    #[arg(long, value_enum, value_name = "DATABASE", requires = "seconds", conflicts_with_all = [
+        "fill", "writers", "page_bytes", "pages_per_sync", "skewed", "rate", "passes", "reads", "mariadb",
+    ])]
+    pub(super) history: Option<HistoryDatabase>,
+    /// Transactions of --history in each second.
+    #[arg(long, default_value_t = 1, requires = "history", value_parser = value_parser!(u32).range(1..=1000))]
+    pub(super) transactions_per_s: u32,
+    /// Path of MySQL's server, for --history mysql.
+    #[arg(long, value_name = "PROGRAM", default_value = "/usr/sbin/mysqld")]
+    pub(super) mysql: PathBuf,
     /// Seed of the random choices.
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
