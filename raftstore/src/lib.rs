@@ -7,6 +7,7 @@
 
 pub mod blocking;
 pub mod clock;
+pub mod compression;
 pub mod disk;
 pub mod journal;
 pub mod kv;

@@ -231,6 +231,7 @@ impl Bootstrap<'_> {
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
+            compression: None,
             limits: bramble_data_dir::config::ResourceLimits::default(),
         };
         config.validate().map_err(text)

@@ -175,6 +175,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits::default(),
         };
         if n == 1 {

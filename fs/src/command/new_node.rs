@@ -69,6 +69,7 @@ pub(crate) fn config_of(make: &MakeArgs) -> Result<Config, String> {
         engine: make.engine,
         on_quorum_loss: make.on_quorum_loss,
         mount_options: Vec::new(),
+        compression: None,
         limits: ResourceLimits::default(),
     };
     config.validate().map_err(text)?;

@@ -476,6 +476,7 @@ mod tests {
             engine: raftstore::kv::EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits::default(),
         }
     }

@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use super::bounds::Bounds;
 use super::format::{
-    BLOCK_BYTES, ChecksumSeed, FRAME_HEADER_BYTES, FrameHeader, FrameKind, Record, RecordKind, decode_record,
-    encode_record,
+    BLOCK_BYTES, ChecksumSeed, DECODED_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, FrameKind, Record,
+    RecordKind, decode_record, encode_record,
 };
+use crate::compression::Encoder;
 use crate::raft::{LogId, Vote};
 
 /// First record of each segment: the state after all segments before it. With it, those segments can be
@@ -58,6 +59,13 @@ pub(super) struct FrameMeta {
     pub(super) committed: Option<LogId>,
 }
 
+/// A record in a frame.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PushedRecord {
+    pub(super) offset: usize,
+    pub(super) stored_payload_bytes: u32,
+}
+
 pub(super) struct FrameBuilder {
     bytes: Vec<u8>,
     records: u32,
@@ -78,12 +86,35 @@ impl FrameBuilder {
         self.bytes.reserve(bytes + 2 * BLOCK_BYTES as usize);
     }
 
-    /// Adds a record, and returns its offset in the frame.
-    pub(super) fn push(&mut self, kind: RecordKind, index: u64, body: &[u8], payload: &[u8]) -> usize {
+    /// Adds a record. With an encoder, its payload is compressed if it shrinks.
+    pub(super) fn push(
+        &mut self,
+        kind: RecordKind,
+        index: u64,
+        body: &[u8],
+        payload: &[u8],
+        encoder: Option<&mut Encoder>,
+    ) -> PushedRecord {
+        let shrunk = encoder
+            .filter(|_| (1..=DECODED_BYTES_MAX).contains(&payload.len()))
+            .and_then(|encoder| encoder.shrink(payload));
+        let (stored, decoded_bytes) =
+            shrunk.map_or((payload, None), |shrunk| (shrunk, Some(payload.len() as u32)));
         let offset = self.bytes.len();
-        encode_record(&mut self.bytes, self.seed, kind, index, body, payload);
+        encode_record(
+            &mut self.bytes,
+            self.seed,
+            kind,
+            index,
+            body,
+            stored,
+            decoded_bytes,
+        );
         self.records += 1;
-        offset
+        PushedRecord {
+            offset,
+            stored_payload_bytes: stored.len() as u32,
+        }
     }
 
     /// Adds the body of a frame without records.

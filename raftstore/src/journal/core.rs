@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -89,6 +90,7 @@ pub(super) struct SharedJournal {
     pub(super) health: watch::Sender<Option<JournalError>>,
     pub(super) files: SegmentFiles,
     pub(super) options: JournalOptions,
+    pub(super) compresses: AtomicBool,
 }
 
 impl SharedJournal {
@@ -101,6 +103,7 @@ impl SharedJournal {
             health: watch::Sender::new(None),
             files,
             options,
+            compresses: AtomicBool::new(false),
         }
     }
 

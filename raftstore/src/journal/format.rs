@@ -3,6 +3,7 @@
 //! All numbers are little-endian. This module does no I/O. Its decoders accept any bytes.
 
 use super::StoreIdentity;
+use crate::compression::CODEC_ZSTD;
 
 /// Frames start at multiples of this, so that a synced block is never written again.
 pub(super) const BLOCK_BYTES: u64 = 4096;
@@ -15,6 +16,8 @@ pub(super) const FRAMES_OFFSET: u64 = BLOCK_BYTES;
 pub(super) const FRAME_HEADER_BYTES: usize = 64;
 pub(super) const RECORD_HEADER_BYTES: usize = 32;
 pub(super) const CLUSTER_ID_BYTES_MAX: usize = 64;
+/// Only payloads up to this size are compressed. So no record makes its reader allocate more.
+pub(super) const DECODED_BYTES_MAX: usize = 8 << 20;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"BRMBLJNL";
 const FRAME_MAGIC: [u8; 4] = *b"BRJF";
@@ -244,12 +247,15 @@ impl RecordKind {
 pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     pub(super) body_bytes: u32,
+    /// Size of the payload in the record.
     pub(super) payload_bytes: u32,
+    /// Size of a compressed payload after decoding.
+    pub(super) decoded_bytes: Option<u32>,
     /// Log index of an entry, otherwise 0.
     pub(super) index: u64,
 }
 
-/// Appends a record, padded to a multiple of 8, to `out`.
+/// Appends a record, padded to a multiple of 8, to `out`. With `decoded_bytes`, the payload is compressed.
 pub(super) fn encode_record(
     out: &mut Vec<u8>,
     seed: ChecksumSeed,
@@ -257,8 +263,13 @@ pub(super) fn encode_record(
     index: u64,
     body: &[u8],
     payload: &[u8],
+    decoded_bytes: Option<u32>,
 ) {
     let mut bytes = [0; RECORD_HEADER_BYTES];
+    if let Some(decoded_bytes) = decoded_bytes {
+        bytes[5] = CODEC_ZSTD;
+        bytes[20..24].copy_from_slice(&decoded_bytes.to_le_bytes());
+    }
     bytes[4] = kind.code();
     bytes[8..12].copy_from_slice(&(body.len() as u32).to_le_bytes());
     bytes[12..16].copy_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -294,6 +305,11 @@ pub(super) fn decode_record(bytes: &[u8], seed: ChecksumSeed) -> Option<Record<'
         kind: RecordKind::from_code(head[4])?,
         body_bytes: u32_at(head, 8)?,
         payload_bytes: u32_at(head, 12)?,
+        decoded_bytes: match (head[5], u32_at(head, 20)?) {
+            (0, _) => None,
+            (CODEC_ZSTD, bytes) if bytes as usize <= DECODED_BYTES_MAX => Some(bytes),
+            _ => return None,
+        },
         index: u64_at(head, 24)?,
     };
     let body_end = RECORD_HEADER_BYTES.checked_add(header.body_bytes as usize)?;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use super::segment::{Segment, SegmentFiles};
 use super::stats::JournalStats;
 use super::{JournalError, JournalOptions, StoreIdentity, preparer, writer};
 use crate::clock::Clock;
+use crate::compression::Encoder;
 use crate::disk::Disk;
 use crate::latency::Latencies;
 use crate::raft::{Entry, LogId, Vote};
@@ -51,7 +53,7 @@ impl Journal {
         options: JournalOptions,
     ) -> Result<(Arc<Self>, Recovery), JournalError> {
         options.check(&identity)?;
-        let meter = Arc::new(Meter::new(clock));
+        let meter = Arc::new(Meter::new(Arc::clone(&clock)));
         let files = SegmentFiles {
             disk,
             dir,
@@ -71,7 +73,7 @@ impl Journal {
                 .spawn(run)
                 .map_err(|error| JournalError::io("start a thread", &error))
         };
-        let writer = writer::Writer::new(Arc::clone(&shared), recovered.tail);
+        let writer = writer::Writer::new(Arc::clone(&shared), recovered.tail, Encoder::new(clock));
         journal.keep(spawn("journal-write", Box::new(move || writer.run()))?);
         journal.keep(spawn(
             "journal-prepare",
@@ -128,6 +130,7 @@ impl Journal {
                 location: RecordLocation::Pending(ticket),
                 body_bytes: length(body.len())?,
                 payload_bytes: length(payload.len())?,
+                stored_payload_bytes: 0,
             };
             core.log.push(index, info)?;
             core.cache.push(entry, info.bytes());
@@ -294,6 +297,11 @@ impl Journal {
         (core.bounds().purged, core.log.last())
     }
 
+    /// Compresses the payloads of later entries. Releases without compression must never open the journal afterwards.
+    pub fn start_compression(&self) {
+        self.shared.compresses.store(true, Ordering::Relaxed);
+    }
+
     /// Lets the journal drop payload below `index`. The floor only rises, and a restart resets it.
     pub fn set_payload_floor(&self, index: u64) {
         self.shared.lock().log.set_floor(index);
@@ -348,6 +356,7 @@ impl Journal {
             live_segments: core.live.len(),
             free_segments: core.free.len() + core.prepared.len(),
             live_bytes,
+            decoded_bytes: core.log.decoded_bytes(),
             total_bytes: live_bytes + bytes(&mut core.free.iter().chain(&core.prepared)),
             oldest_retained_index: core.log.oldest_index(),
             oldest_segment_last_index: oldest_is_live

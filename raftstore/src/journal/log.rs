@@ -6,6 +6,7 @@ use openraft::alias::CommittedLeaderIdOf;
 
 use super::JournalError;
 use super::bounds::Bounds;
+use super::format::RecordHeader;
 use crate::TypeConfig;
 use crate::raft::LogId;
 
@@ -24,10 +25,24 @@ pub(super) struct EntryInfo {
     pub(super) term: u64,
     pub(super) location: RecordLocation,
     pub(super) body_bytes: u32,
+    /// Size of the payload after decoding.
     pub(super) payload_bytes: u32,
+    pub(super) stored_payload_bytes: u32,
 }
 
 impl EntryInfo {
+    /// The entry in the record with this header.
+    pub(super) fn of_record(term: u64, location: RecordLocation, header: &RecordHeader) -> Self {
+        Self {
+            term,
+            location,
+            body_bytes: header.body_bytes,
+            payload_bytes: header.decoded_bytes.unwrap_or(header.payload_bytes),
+            stored_payload_bytes: header.payload_bytes,
+        }
+    }
+
+    /// Size in memory and on the network.
     pub(super) fn bytes(&self) -> usize {
         self.body_bytes as usize + self.payload_bytes as usize
     }
@@ -51,10 +66,11 @@ pub(super) struct Log {
     used: BTreeMap<u64, GenerationUse>,
 }
 
-/// Number and highest index of the entries in a generation.
+/// Number, decoded size and highest index of the entries in a generation.
 #[derive(Debug, Clone, Copy, Default)]
 struct GenerationUse {
     count: u64,
+    decoded_bytes: u64,
     last_index: u64,
 }
 
@@ -95,9 +111,7 @@ impl Log {
 
     pub(super) fn push(&mut self, index: u64, info: EntryInfo) -> Result<(), JournalError> {
         self.bounds.push(index)?;
-        if let RecordLocation::At { generation, .. } = info.location {
-            self.use_generation(generation, index);
-        }
+        self.count_use(index, &info);
         self.entries.push_back(info);
         Ok(())
     }
@@ -169,7 +183,13 @@ impl Log {
 
     /// Records the location of the entry that was appended under `ticket`. Does nothing if the entry was
     /// removed since.
-    pub(super) fn set_location(&mut self, index: u64, ticket: u64, generation: u64, offset: u32) {
+    pub(super) fn set_location(
+        &mut self,
+        index: u64,
+        ticket: u64,
+        location: RecordLocation,
+        stored_payload_bytes: u32,
+    ) {
         let live = index.checked_sub(self.bounds.next - self.entries.len() as u64);
         let info = match live {
             Some(at) => usize::try_from(at).ok().and_then(|at| self.entries.get_mut(at)),
@@ -181,8 +201,10 @@ impl Log {
         if let Some(info) = info
             && info.location == RecordLocation::Pending(ticket)
         {
-            info.location = RecordLocation::At { generation, offset };
-            self.use_generation(generation, index);
+            info.location = location;
+            info.stored_payload_bytes = stored_payload_bytes;
+            let info = *info;
+            self.count_use(index, &info);
         }
     }
 
@@ -227,10 +249,18 @@ impl Log {
         self.used.values().next().map(|used| used.last_index)
     }
 
-    fn use_generation(&mut self, generation: u64, index: u64) {
-        let used = self.used.entry(generation).or_default();
-        used.count += 1;
-        used.last_index = used.last_index.max(index);
+    /// Decoded size of the entries on the device, and of the payloads that are kept.
+    pub(super) fn decoded_bytes(&self) -> u64 {
+        self.used.values().map(|used| used.decoded_bytes).sum()
+    }
+
+    fn count_use(&mut self, index: u64, info: &EntryInfo) {
+        if let RecordLocation::At { generation, .. } = info.location {
+            let used = self.used.entry(generation).or_default();
+            used.count += 1;
+            used.decoded_bytes += info.bytes() as u64;
+            used.last_index = used.last_index.max(index);
+        }
     }
 
     fn unuse(&mut self, info: &EntryInfo) {
@@ -238,6 +268,7 @@ impl Log {
             && let Some(used) = self.used.get_mut(&generation)
         {
             used.count -= 1;
+            used.decoded_bytes -= info.bytes() as u64;
             if used.count == 0 {
                 self.used.remove(&generation);
             }

@@ -405,7 +405,7 @@ fn start(
         error: error.to_string(),
     })?;
     let mut frame = FrameBuilder::new(segment.seed);
-    frame.push(RecordKind::State, 0, &head, &[]);
+    frame.push(RecordKind::State, 0, &head, &[], None);
     let meta = FrameMeta {
         kind: FrameKind::Records,
         generation,

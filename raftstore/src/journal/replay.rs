@@ -211,15 +211,11 @@ impl ReplayState {
                 let record_offset = u32::try_from(offset).map_err(|_| {
                     segment.damaged(offset, "the record is beyond the largest size of a segment")
                 })?;
-                let info = EntryInfo {
-                    term: entry.log_id.leader_id.term,
-                    location: RecordLocation::At {
-                        generation: segment.generation,
-                        offset: record_offset,
-                    },
-                    body_bytes: record.header.body_bytes,
-                    payload_bytes: record.header.payload_bytes,
+                let location = RecordLocation::At {
+                    generation: segment.generation,
+                    offset: record_offset,
                 };
+                let info = EntryInfo::of_record(entry.log_id.leader_id.term, location, &record.header);
                 self.log
                     .push(record.header.index, info)
                     .map_err(|error| segment.damaged(offset, error.to_string()))?;

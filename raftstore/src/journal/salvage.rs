@@ -100,15 +100,11 @@ impl Salvage {
             {
                 continue;
             }
-            let info = EntryInfo {
-                term: entry.log_id.leader_id.term,
-                location: RecordLocation::At {
-                    generation: segment.generation,
-                    offset,
-                },
-                body_bytes: record.header.body_bytes,
-                payload_bytes: record.header.payload_bytes,
+            let location = RecordLocation::At {
+                generation: segment.generation,
+                offset,
             };
+            let info = EntryInfo::of_record(entry.log_id.leader_id.term, location, &record.header);
             let segment = Arc::clone(segment);
             let kept = SalvagedEntry {
                 sequence,

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::format::{
-    BLOCK_BYTES, ChecksumSeed, FORMAT_VERSION, FRAMES_OFFSET, RECORD_HEADER_BYTES, Record, SegmentHeader,
-    decode_record, record_bytes,
+    BLOCK_BYTES, ChecksumSeed, FORMAT_VERSION, FRAMES_OFFSET, Record, SegmentHeader, decode_record,
+    record_bytes,
 };
 use super::log::EntryInfo;
 use super::meter::Meter;
 use super::{JournalError, StoreIdentity};
+use crate::compression;
 use crate::disk::{Disk, DiskFile, Open, is_unreadable};
 
 /// A new file is filled with zeros in pieces of this size, so that a concurrent append waits for one piece at
@@ -68,7 +69,7 @@ impl Segment {
         decode: impl FnOnce(Record<'_>, bytes::Bytes) -> Result<T, JournalError>,
     ) -> Result<T, JournalError> {
         let offset = u64::from(offset);
-        let mut bytes = vec![0; record_bytes(info.body_bytes as usize, info.payload_bytes as usize)];
+        let mut bytes = vec![0; record_bytes(info.body_bytes as usize, info.stored_payload_bytes as usize)];
         self.file
             .read_exact_at(&mut bytes, offset)
             .map_err(|error| match error.kind() {
@@ -79,13 +80,16 @@ impl Segment {
         let record = decode_record(&bytes, self.seed)
             .filter(|record| {
                 record.header.index == index
-                    && record.header.body_bytes == info.body_bytes
-                    && record.header.payload_bytes == info.payload_bytes
+                    && EntryInfo::of_record(info.term, info.location, &record.header) == *info
             })
             .ok_or_else(|| self.damaged(offset, format!("the record of entry {index} is not intact")))?;
-        let payload_at = RECORD_HEADER_BYTES + info.body_bytes as usize;
-        let payload = bytes.slice(payload_at..payload_at + info.payload_bytes as usize);
-        decode(record, payload)
+        let Some(decoded_bytes) = record.header.decoded_bytes else {
+            return decode(record, bytes.slice_ref(record.payload));
+        };
+        let mut payload = vec![0; decoded_bytes as usize];
+        compression::expand(record.payload, &mut payload)
+            .map_err(|error| self.damaged(offset, format!("the payload of entry {index}: {error}")))?;
+        decode(record, payload.into())
     }
 }
 

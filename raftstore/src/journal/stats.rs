@@ -23,6 +23,8 @@ pub struct JournalStats {
     pub free_segments: usize,
     /// Total size of the needed segments.
     pub live_bytes: u64,
+    /// Size of the entries and payloads in them, after decoding.
+    pub decoded_bytes: u64,
     /// Total size of all segments.
     pub total_bytes: u64,
     /// The oldest index whose entry or payload is kept. The oldest needed segment starts there or earlier. It
@@ -51,4 +53,12 @@ pub struct JournalStats {
     pub damaged_reads: u64,
     /// Whether the device has room for another segment.
     pub space: SpaceCondition,
+}
+
+impl JournalStats {
+    /// The size that the journal's limit counts.
+    #[must_use]
+    pub fn weighted_bytes(&self) -> u64 {
+        crate::compression::weighted_bytes(self.live_bytes, self.decoded_bytes)
+    }
 }

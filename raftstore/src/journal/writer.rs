@@ -2,14 +2,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
-use super::batch::{FrameBuilder, FrameMeta, HeadState, STATE_RECORD_BYTES_MAX, SealBody};
+use super::batch::{FrameBuilder, FrameMeta, HeadState, PushedRecord, STATE_RECORD_BYTES_MAX, SealBody};
 use super::core::{Completion, Core, LogChange, Queued, QueuedRecord, SharedJournal};
-use super::format::{FRAME_HEADER_BYTES, FRAMES_OFFSET, FrameKind, RecordKind, record_bytes};
+use super::format::{BLOCK_BYTES, FRAME_HEADER_BYTES, FRAMES_OFFSET, FrameKind, RecordKind, record_bytes};
+use super::log::RecordLocation;
 use super::segment::Segment;
 use super::{JournalError, SpaceCondition};
+use crate::compression::Encoder;
 use crate::raft::LogId;
 
 /// The end of the log on the device, and the state up to there.
@@ -31,6 +34,7 @@ pub(super) struct Tail {
 pub(super) struct Writer {
     shared: Arc<SharedJournal>,
     tail: Tail,
+    encoder: Encoder,
 }
 
 /// Records for the next frame, and the completions that it lets the writer call.
@@ -39,6 +43,8 @@ struct Drained {
     done: Vec<Completion>,
     /// Size of the records as counted in `Core::pending_bytes`.
     pending_bytes: usize,
+    /// Their size in the frame, without compression.
+    records_bytes: usize,
     /// The next segment, if the current one is full.
     next: Option<Arc<Segment>>,
     /// The state after this frame.
@@ -47,12 +53,24 @@ struct Drained {
     committed: Option<LogId>,
 }
 
+/// An entry in the frame that the writer has just synced.
+struct WrittenEntry {
+    index: u64,
+    ticket: u64,
+    location: RecordLocation,
+    stored_payload_bytes: u32,
+}
+
 /// Names the operation that the device failed to do.
 type FailedOperation = String;
 
 impl Writer {
-    pub(super) fn new(shared: Arc<SharedJournal>, tail: Tail) -> Self {
-        Self { shared, tail }
+    pub(super) fn new(shared: Arc<SharedJournal>, tail: Tail, encoder: Encoder) -> Self {
+        Self {
+            shared,
+            tail,
+            encoder,
+        }
     }
 
     pub(super) fn run(mut self) {
@@ -158,6 +176,7 @@ impl Writer {
             records,
             done,
             pending_bytes,
+            records_bytes: bytes,
             next,
             state,
             oldest_generation,
@@ -175,17 +194,26 @@ impl Writer {
             self.tail.offset
         };
         let mut frame = FrameBuilder::new(segment.seed);
-        frame.reserve(drained.pending_bytes);
+        frame.reserve(drained.records_bytes);
         if drained.next.is_some() {
             let head = postcard::to_stdvec(&self.tail.state).map_err(|error| format!("encode: {error}"))?;
-            frame.push(RecordKind::State, 0, &head, &[]);
+            frame.push(RecordKind::State, 0, &head, &[], None);
         }
+        let pushed = self.push_records(&mut frame, &drained);
         let mut written = Vec::new();
-        for record in &drained.records {
-            let at = frame.push(record.kind(), record.index, &record.body, &record.payload);
+        for (record, pushed) in drained.records.iter().zip(pushed) {
             if let LogChange::Entry(ticket) = record.change {
-                let at = u32::try_from(offset + at as u64).map_err(|_| "address a record".to_owned())?;
-                written.push((record.index, ticket, at));
+                let offset = u32::try_from(offset + pushed.offset as u64)
+                    .map_err(|_| "address a record".to_owned())?;
+                written.push(WrittenEntry {
+                    index: record.index,
+                    ticket,
+                    location: RecordLocation::At {
+                        generation: segment.generation,
+                        offset,
+                    },
+                    stored_payload_bytes: pushed.stored_payload_bytes,
+                });
             }
         }
         let meta = FrameMeta {
@@ -222,6 +250,30 @@ impl Writer {
         Ok(())
     }
 
+    fn push_records(&mut self, frame: &mut FrameBuilder, drained: &Drained) -> Vec<PushedRecord> {
+        let mut push_all = |mut encoder: Option<&mut Encoder>| {
+            let push = |record: &QueuedRecord| {
+                frame.push(
+                    record.kind(),
+                    record.index,
+                    &record.body,
+                    &record.payload,
+                    encoder.as_deref_mut(),
+                )
+            };
+            Vec::from_iter(drained.records.iter().map(push))
+        };
+        // A frame takes a whole block, however small it is.
+        let can_shrink = (FRAME_HEADER_BYTES + drained.records_bytes) as u64 > BLOCK_BYTES;
+        if can_shrink
+            && self.shared.compresses.load(Ordering::Relaxed)
+            && let Some(pushed) = self.encoder.in_spare_time(|encoder| push_all(Some(encoder)))
+        {
+            return pushed;
+        }
+        push_all(None)
+    }
+
     /// Ends the current segment.
     fn seal(&self, next_generation: u64) -> Result<(), FailedOperation> {
         let meta = FrameMeta {
@@ -238,16 +290,20 @@ impl Writer {
     }
 
     /// Updates the state in memory after a frame is durable.
-    fn publish(&self, written: &[(u64, u64, u32)], pending_bytes: usize) {
+    fn publish(&self, written: &[WrittenEntry], pending_bytes: usize) {
         let segment = &self.tail.segment;
         let mut core = self.shared.lock();
         core.frames = self.tail.sequence - 1;
         core.live
             .entry(segment.generation)
             .or_insert_with(|| Arc::clone(segment));
-        for (index, ticket, offset) in written {
-            core.log
-                .set_location(*index, *ticket, segment.generation, *offset);
+        for entry in written {
+            core.log.set_location(
+                entry.index,
+                entry.ticket,
+                entry.location,
+                entry.stored_payload_bytes,
+            );
         }
         // A failure empties the queue, and resets its bytes.
         if core.failure.is_none() {

@@ -25,6 +25,9 @@ pub const SUSPENSIONS_LEVEL: u32 = 12;
 /// From this feature level on, nodes may propose [`super::VolumeOp::Dissolve`] and [`super::VolumeOp::SetLabel`].
 pub const DISSOLUTIONS_LEVEL: u32 = 12;
 
+/// From this feature level on, a node may compress the data in its store. Below it, the node can go back to a release.
+pub const COMPRESSION_LEVEL: u32 = 12;
+
 /// From this feature level on, a shared flock needs only a shared lease, and a batch contains no blocked lock.
 pub const SHARED_FLOCKS_LEVEL: u32 = 11;
 

@@ -29,15 +29,25 @@ impl Budget {
         self.take((bytes as f64 * (1.0 - urgency)) as u64).await;
     }
 
+    /// Returns bytes that an earlier call has taken, and not needed.
+    pub(super) async fn give_back(&self, bytes: u64) {
+        if let Some(paid_at) = self.paid_at.lock().await.as_mut() {
+            *paid_at = paid_at.checked_sub(self.price(bytes)).unwrap_or(*paid_at);
+        }
+    }
+
+    fn price(&self, bytes: u64) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.bytes_per_s_max as f64)
+    }
+
     /// Waits until the rate has caught up with all earlier bytes. The next call then waits for `bytes`.
     pub(super) async fn take(&self, bytes: u64) {
-        let price = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s_max as f64);
         let wait_until = {
             let mut paid_at = self.paid_at.lock().await;
             let now = Instant::now();
             let earliest = now.checked_sub(BURST).unwrap_or(now);
             let from = paid_at.map_or(earliest, |at| at.max(earliest));
-            *paid_at = Some(from + price);
+            *paid_at = Some(from + self.price(bytes));
             from
         };
         tokio::time::sleep_until(wait_until).await;

@@ -252,7 +252,7 @@ impl ChunkReplicator {
 
 async fn store_repaired(store: &ChunkStore, counters: &Counters, id: ChunkId, whole: Bytes) {
     let was_damaged = store.contains(id) && !store.is_good(id);
-    match store.put(id, whole).await {
+    match store.put_repaired(id, whole).await {
         Ok(()) => {
             tracing::info!(chunk = %id, "repaired a chunk from another node");
             counters.repaired_chunks.fetch_add(1, Ordering::Relaxed);

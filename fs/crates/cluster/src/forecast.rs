@@ -47,8 +47,9 @@ impl ClusterPlan {
     pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
         let (table, without_data) = (reader.placement_table()?, roles::names_without_data(reader)?);
         let mut reports = Vec::new();
-        // The live bytes and the groups of the nodes that may lack chunks, and of those that have all.
-        let mut counted = [(0, 0); 2];
+        // By the nodes that may lack chunks, and by those that have all. The largest figure counts, because another node
+        // may store the data in that size, too: compression differs from node to node.
+        let mut group_bytes = [None; 2];
         for node in reader.nodes()?.into_iter().filter(|node| !node.is_temporary()) {
             let stats = liveness
                 .last_keep_alive(node.id)
@@ -58,19 +59,17 @@ impl ClusterPlan {
             if let Some(stats) = stats.filter(|_| groups > 0 && liveness.may_be_live(node.id))
                 && let Some(pack_bytes) = stats.pack_bytes
             {
-                let (counted_bytes, counted_groups) = &mut counted[usize::from(stats.chunks_complete)];
-                *counted_bytes += pack_bytes.saturating_sub(stats.garbage_bytes);
-                *counted_groups += groups;
+                let largest = &mut group_bytes[usize::from(stats.chunks_complete)];
+                *largest = Some(pack_bytes.saturating_sub(stats.garbage_bytes) / groups).max(*largest);
             }
             reports.push((node, stats, groups));
         }
         // The sum of the files lacks snapshots, and counts clones twice. But older nodes do not report their packs.
         let all_groups = u64::from(PLACEMENT_GROUPS);
-        let data_bytes = counted
-            .iter()
-            .rev()
-            .find_map(|(bytes, groups)| (bytes * all_groups).checked_div(*groups))
-            .unwrap_or(reader.usage()?.allocated_bytes);
+        let data_bytes = match group_bytes[1].or(group_bytes[0]) {
+            Some(bytes) => bytes.saturating_mul(all_groups),
+            None => reader.usage()?.allocated_bytes,
+        };
         let options = StoreOptions {
             reserve_percent: ResourceLimits::default().reserve_percent,
             ..StoreOptions::default()

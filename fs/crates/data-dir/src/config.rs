@@ -118,6 +118,10 @@ pub struct Config {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "config_syntax::words")]
     pub mount_options: Vec<MountOption>,
+    /// Absent unless the administrator has set it, because older releases refuse the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "config_syntax::yes_or_no")]
+    pub compression: Option<bool>,
     #[serde(default)]
     pub limits: ResourceLimits,
 }
@@ -140,6 +144,12 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// Whether the node compresses new data in its store.
+    #[must_use]
+    pub fn compresses(&self) -> bool {
+        self.compression.unwrap_or(true)
+    }
+
     /// Checks that the values are allowed.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let name_ok = !self.name.is_empty()
@@ -228,6 +238,7 @@ mod tests {
             engine: EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits::default(),
         }
     }
@@ -265,6 +276,21 @@ mod tests {
                 .to_string()
                 .contains("lisen")
         );
+    }
+
+    #[test]
+    fn only_the_administrator_writes_the_key_for_compression() {
+        let text = serde_json::to_string(&sample()).unwrap();
+        assert!(sample().compresses() && !text.contains("compression"));
+        let compresses = |value: &str| {
+            let text = text.replacen('{', &format!("{{\"compression\": {value},"), 1);
+            serde_json::from_str::<Config>(&text)
+                .ok()
+                .map(|config| config.compresses())
+        };
+        assert_eq!(["false", "\"Off\"", "0"].map(compresses), [Some(false); 3]);
+        assert_eq!(["true", "\"yes\""].map(compresses), [Some(true); 2]);
+        assert_eq!(compresses("\"lz4\""), None);
     }
 
     #[test]

@@ -42,6 +42,10 @@ pub(super) fn percent<'de, D: Deserializer<'de>>(input: D) -> Result<u8, D::Erro
     parse::count(parse::trim(&scalar(input)?).trim_end_matches('%')).map_err(Error::custom)
 }
 
+pub(super) fn yes_or_no<'de, D: Deserializer<'de>>(input: D) -> Result<Option<bool>, D::Error> {
+    parse::boolean(&scalar(input)?).map(Some).map_err(Error::custom)
+}
+
 pub(super) fn word<'de, D: Deserializer<'de>, T: ValueEnum>(input: D) -> Result<T, D::Error> {
     choice(&scalar(input)?)
 }

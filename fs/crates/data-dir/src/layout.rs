@@ -40,8 +40,10 @@ use serde::{Deserialize, Serialize};
 use super::config::{Config, ConfigError};
 use super::files;
 
-/// The version of the store's format that this program writes; it reads no newer one.
+/// The version of a new store's format. All releases can open it.
 pub const FORMAT_VERSION: u32 = 1;
+/// The version of a store that may have compressed data. This program reads no newer one.
+pub const COMPRESSED_FORMAT_VERSION: u32 = 2;
 
 /// A store's device, and the paths on it. The lock, the socket and the process id are always files of the
 /// machine's own filesystem, since they mean nothing after a restart.
@@ -253,7 +255,7 @@ pub enum StoreError {
     #[error("there is no store at {0}: make one with `bramble init` or `bramble join`, or check --store")]
     Missing(PathBuf),
     #[error(
-        "the store {path} has format version {found}, this program knows versions up to {FORMAT_VERSION}: run the \
+        "the store {path} has format version {found}, this program knows versions up to {COMPRESSED_FORMAT_VERSION}: run the \
          bramble version that wrote it, or a newer one"
     )]
     Newer { path: PathBuf, found: u64 },
@@ -312,7 +314,7 @@ impl Identity {
         let value: serde_json::Value = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
         let version = value.get("format_version").and_then(serde_json::Value::as_u64);
         let version = version.ok_or_else(|| damaged("it has no format version".into()))?;
-        if version > u64::from(FORMAT_VERSION) {
+        if version > u64::from(COMPRESSED_FORMAT_VERSION) {
             return Err(StoreError::Newer {
                 path: layout.root().to_owned(),
                 found: version,
@@ -530,6 +532,7 @@ mod tests {
             engine: raftstore::kv::EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits::default(),
         }
     }
@@ -595,7 +598,7 @@ mod tests {
         let root = made(dir.path());
         let layout = Layout::new(disk(), &root);
         let newer = Identity {
-            format_version: FORMAT_VERSION + 1,
+            format_version: COMPRESSED_FORMAT_VERSION + 1,
             ..identity()
         };
         newer.save(&layout).unwrap();

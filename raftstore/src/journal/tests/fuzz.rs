@@ -32,7 +32,15 @@ fn headers_and_records_with_valid_checksums() {
         })
     });
     let mut body = Vec::new();
-    encode_record(&mut body, seed(), RecordKind::Entry, 1, b"body", b"payload");
+    encode_record(
+        &mut body,
+        seed(),
+        RecordKind::Entry,
+        1,
+        b"body",
+        b"payload",
+        Some(100),
+    );
     let frame = FrameHeader {
         kind: FrameKind::Records,
         generation: 1,
@@ -87,11 +95,13 @@ proptest! {
         index: u64,
         body in proptest::collection::vec(any::<u8>(), 0..60),
         payload in proptest::collection::vec(any::<u8>(), 0..200),
+        decoded_bytes in proptest::option::of(0..1_u32 << 20),
         flip: usize,
         bit in 0..8_u32,
     ) {
         let mut bytes = Vec::new();
-        encode_record(&mut bytes, seed(), RecordKind::Entry, index, &body, &payload);
+        encode_record(&mut bytes, seed(), RecordKind::Entry, index, &body, &payload, decoded_bytes);
+        prop_assert_eq!(decode_record(&bytes, seed()).unwrap().header.decoded_bytes, decoded_bytes);
         let record = decode_record(&bytes, seed()).unwrap();
         prop_assert_eq!(record.header.index, index);
         prop_assert_eq!((record.body, record.payload), (&body[..], &payload[..]));

@@ -13,6 +13,7 @@ use crate::meta::{Data, Op, Proposal, SessionId, WriteAt};
 use crate::raft::{Entry, Vote};
 
 mod basics;
+mod compression;
 mod conformance;
 mod crash;
 mod damage;
@@ -53,13 +54,15 @@ fn open(disk: &SimDisk) -> Arc<Journal> {
     try_open(disk, options()).unwrap().0
 }
 
-/// The payload that [`entry`] gives an entry.
+/// The payload that [`entry`] gives an entry. That of an even index shrinks.
 fn payload(term: u64, index: u64, len: usize) -> Bytes {
     let mut word = (term * 1_000_003 + index).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut bytes = Vec::with_capacity(len + 8);
     while bytes.len() < len {
         bytes.extend_from_slice(&word.to_le_bytes());
-        word = word.rotate_left(7).wrapping_add(index);
+        if index % 2 == 1 || bytes.len() % 32 == 0 {
+            word = word.rotate_left(7).wrapping_add(index);
+        }
     }
     bytes.truncate(len);
     bytes.into()

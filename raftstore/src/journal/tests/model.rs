@@ -86,7 +86,12 @@ impl Caller {
     /// Makes a random call.
     pub(super) fn act(&mut self, journal: &Journal) -> Result<(), JournalError> {
         match self.rng.random_range(0..100) {
-            0..60 => self.append(journal),
+            0..58 => self.append(journal),
+            // A restart ends it, so segments have both forms.
+            58..60 => {
+                journal.start_compression();
+                Ok(())
+            }
             60..70 => {
                 self.term += 1;
                 let vote = vote(self.term, self.rng.random_range(1..4));

@@ -116,6 +116,7 @@ impl ChunkMap {
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::format::RecordSize;
     use super::*;
 
     #[test]
@@ -124,7 +125,8 @@ mod tests {
         let bytes_each = |map: &ChunkMap| map.buckets.values().map(bytes).sum::<usize>() / map.len();
         let ids = (0..50_000).map(|seq| ChunkId { session: 1, seq });
         let mut map = ChunkMap::default();
-        ids.clone().for_each(|id| map.insert(id, Location::new(1, 1, 1)));
+        ids.clone()
+            .for_each(|id| map.insert(id, Location::new(1, 1, RecordSize::of_body(1, None))));
         assert_eq!(bytes_each(&map), 14);
         for id in ids.filter(|id| id.seq % 20 > 0 || id.seq >= 3 * BUCKET_CHUNKS_MAX) {
             map.remove(&id);
@@ -142,8 +144,8 @@ mod tests {
                 if pack < 4 {
                     prop_assert_eq!(map.remove(&id), tree.remove(&id));
                 } else {
-                    map.insert(id, Location::new(pack, 1, 1));
-                    tree.insert(id, Location::new(pack, 1, 1));
+                    map.insert(id, Location::new(pack, 1, RecordSize::of_body(1, None)));
+                    tree.insert(id, Location::new(pack, 1, RecordSize::of_body(1, None)));
                 }
                 prop_assert_eq!((map.len(), map.get(&id)), (tree.len(), tree.get(&id)));
                 prop_assert_eq!(map.get_mut(&id), tree.get_mut(&id));

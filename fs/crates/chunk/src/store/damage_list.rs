@@ -22,7 +22,7 @@ fn encode(damaged: &[(ChunkId, Location)]) -> Vec<u8> {
         bytes.extend_from_slice(&id.session.to_le_bytes());
         bytes.extend_from_slice(&id.seq.to_le_bytes());
         bytes.extend_from_slice(&at.pack.to_le_bytes());
-        bytes.extend_from_slice(&at.block.to_le_bytes());
+        bytes.extend_from_slice(&at.block().to_le_bytes());
     }
     bytes[..8].copy_from_slice(&MAGIC);
     let crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
@@ -64,7 +64,7 @@ pub(super) fn load(files: &PackFiles, index: &mut Index) {
     };
     for (id, pack, block) in decode(&bytes).unwrap_or_default() {
         if let Some(at) = index.get(id)
-            && (at.pack, at.block) == (pack, block)
+            && (at.pack, at.block()) == (pack, block)
         {
             index.mark_damaged(id, at);
         }
@@ -73,6 +73,7 @@ pub(super) fn load(files: &PackFiles, index: &mut Index) {
 
 #[cfg(test)]
 mod tests {
+    use super::super::format::RecordSize;
     use super::*;
 
     #[test]
@@ -86,7 +87,10 @@ mod tests {
     #[test]
     fn a_list_survives_a_round_trip_and_a_damaged_one_is_ignored() {
         let id = |seq| ChunkId { session: 7, seq };
-        let mut bytes = encode(&[(id(1), Location::new(3, 17, 5)), (id(2), Location::new(4, 1, 9))]);
+        let mut bytes = encode(&[
+            (id(1), Location::new(3, 17, RecordSize::of_body(5, None))),
+            (id(2), Location::new(4, 1, RecordSize::of_body(9, None))),
+        ]);
         assert_eq!(decode(&bytes), Some(vec![(id(1), 3, 17), (id(2), 4, 1)]));
         assert_eq!(decode(&encode(&[])), Some(vec![]));
         bytes[20] ^= 1;

@@ -1,7 +1,10 @@
 //! The bytes of a pack file; `docs/FORMAT.md` draws them.
 
+use raftstore::compression::CODEC_ZSTD;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use sha2::{Digest, Sha256};
+
+use super::frames::{FRAME_BYTES, FrameTable};
 
 /// Everything in a pack is aligned to blocks of this many bytes, and each block of a chunk has its own crc32.
 pub const BLOCK_BYTES: usize = 4096;
@@ -13,15 +16,21 @@ const RECORD_MAGIC: [u8; 8] = *b"BRMBLREC";
 const PACK_CRC_AT: usize = 60;
 const RECORD_CRC_AT: usize = 60;
 const TABLE_AT: usize = 64;
+/// The stored lengths of frames follow the checksums of the largest chunk.
+const FRAME_TABLE_AT: usize = TABLE_AT + 4 * (CHUNK_BYTES_MAX as usize / BLOCK_BYTES);
 const KIND_CHUNK: u32 = 1;
 const KIND_DIRECTORY: u32 = 2;
 const KIND_VOID: u32 = 3;
+const KIND_COMPRESSED_CHUNK: u32 = 4;
 const ENTRY_BYTES: usize = 24;
 
 /// Largest body of a directory record: as many blocks as its crc table has room for.
 const DIRECTORY_BYTES_MAX: usize = (BLOCK_BYTES - TABLE_AT) / 4 * BLOCK_BYTES;
 /// Most chunks that a pack may hold, so that its directory fits.
 pub const PACK_CHUNKS_MAX: usize = DIRECTORY_BYTES_MAX / ENTRY_BYTES;
+
+/// No record begins at or after this block. It is four times the size of the largest pack.
+pub const PACK_BLOCKS_MAX: u32 = 1 << 16;
 
 /// Tells a cluster's packs from those of other clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,12 +114,55 @@ pub struct RecordPosition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordHeader {
     pub id: ChunkId,
-    /// Its length in bytes, 1 to [`CHUNK_BYTES_MAX`].
+    /// Length of the body in bytes, 1 to [`CHUNK_BYTES_MAX`].
     pub len: u32,
     /// All blocks of the pack below this were on the device when the record was written.
     pub durable_to: u32,
     /// crc32 of each block of the body; the last one may be shorter than a block.
     pub crcs: Vec<u32>,
+    /// `None` if the body has the chunk's bytes themselves.
+    pub frames: Option<FrameTable>,
+}
+
+/// The length of a chunk, and the room that its record takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordSize {
+    /// Decoded length in bytes.
+    pub len: u32,
+    /// Blocks that compression has saved.
+    pub saved_blocks: u8,
+    /// A part of the chunk takes at most this many blocks more than its share of the body. It is the sum of the bytes by
+    /// which frames exceed the mean.
+    pub uneven_blocks: u8,
+}
+
+impl RecordSize {
+    /// The size of a record with a body of this length.
+    #[must_use]
+    pub fn of_body(body_bytes: u32, frames: Option<&FrameTable>) -> Self {
+        let len = frames.map_or(body_bytes, |frames| frames.len);
+        Self {
+            len,
+            saved_blocks: (body_blocks(len) - body_blocks(body_bytes)) as u8,
+            uneven_blocks: frames.map_or(0, |frames| frames.uneven_blocks),
+        }
+    }
+
+    /// Blocks of the record, header included.
+    #[must_use]
+    pub fn blocks(self) -> u32 {
+        record_blocks(self.len) - u32::from(self.saved_blocks)
+    }
+
+    /// Blocks of the body that may hold any `decoded_blocks` of the chunk. These may be the ones that have shrunk least.
+    #[must_use]
+    pub fn blocks_of_part(self, decoded_blocks: u32) -> u32 {
+        let body = self.blocks() - 1;
+        let share = (body * decoded_blocks).div_ceil(body_blocks(self.len));
+        (share + u32::from(self.uneven_blocks))
+            .min(decoded_blocks)
+            .min(body)
+    }
 }
 
 /// Blocks that `len` bytes take.
@@ -119,7 +171,7 @@ pub fn body_blocks(len: u32) -> u32 {
     len.div_ceil(BLOCK_BYTES as u32)
 }
 
-/// Blocks that the record of a chunk of `len` bytes takes, header included.
+/// Blocks that the raw record of a chunk of `len` bytes takes, header included.
 #[must_use]
 pub fn record_blocks(len: u32) -> u32 {
     1 + body_blocks(len)
@@ -194,26 +246,68 @@ fn decode_record(block: &[u8], position: &RecordPosition, kind: u32, len_max: us
         len,
         durable_to: get_u32(block, 20),
         crcs,
+        frames: None,
     })
 }
 
 /// The header block of the record of a chunk; `body` is 1 to [`CHUNK_BYTES_MAX`] bytes long.
 #[must_use]
-pub fn encode_chunk_header(position: &RecordPosition, id: ChunkId, body: &[u8], durable_to: u32) -> Vec<u8> {
-    encode_record(
+pub fn encode_chunk_header(
+    position: &RecordPosition,
+    id: ChunkId,
+    body: &[u8],
+    frames: Option<&FrameTable>,
+    durable_to: u32,
+) -> Vec<u8> {
+    let kind = frames.map_or(KIND_CHUNK, |_| KIND_COMPRESSED_CHUNK);
+    let mut block = encode_record(
         position,
-        KIND_CHUNK,
+        kind,
         id,
         body.len() as u32,
         durable_to,
         block_crcs(body),
-    )
+    );
+    if let Some(frames) = frames {
+        put_u32(&mut block, 48, frames.len);
+        block[52] = CODEC_ZSTD;
+        block[53] = frames.uneven_blocks;
+        for (slot, len) in block[FRAME_TABLE_AT..]
+            .chunks_exact_mut(2)
+            .zip(&frames.stored_lens)
+        {
+            slot.copy_from_slice(&len.to_le_bytes());
+        }
+        let crc = record_crc(&block);
+        put_u32(&mut block, RECORD_CRC_AT, crc);
+    }
+    block
 }
 
 /// Reads the header block of a chunk's record; `None` if it is damaged or belongs to anything else.
 #[must_use]
 pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<RecordHeader> {
-    decode_record(block, position, KIND_CHUNK, CHUNK_BYTES_MAX as usize)
+    let of_kind = |kind| decode_record(block, position, kind, CHUNK_BYTES_MAX as usize);
+    if let Some(raw) = of_kind(KIND_CHUNK) {
+        return Some(raw);
+    }
+    let header = of_kind(KIND_COMPRESSED_CHUNK)?;
+    let len = get_u32(block, 48);
+    if len > CHUNK_BYTES_MAX || block[52] != CODEC_ZSTD {
+        return None;
+    }
+    let slots = block[FRAME_TABLE_AT..]
+        .chunks_exact(2)
+        .take((len as usize).div_ceil(FRAME_BYTES));
+    let frames = FrameTable {
+        len,
+        uneven_blocks: block[53],
+        stored_lens: slots.map(|slot| u16::from_le_bytes([slot[0], slot[1]])).collect(),
+    };
+    frames.fits(header.len).then_some(RecordHeader {
+        frames: Some(frames),
+        ..header
+    })
 }
 
 /// The header of a gap of `blocks` blocks, itself included. Recovery covers records with it that a power cut
@@ -240,6 +334,11 @@ pub fn decode_void(block: &[u8], position: &RecordPosition) -> Option<u32> {
 }
 
 impl RecordHeader {
+    #[must_use]
+    pub fn size(&self) -> RecordSize {
+        RecordSize::of_body(self.len, self.frames.as_ref())
+    }
+
     /// Counts the blocks of `bytes` that are bad; `bytes` begins with block `first` of the body, and ends
     /// with a whole block or with the body.
     #[must_use]
@@ -255,8 +354,15 @@ pub struct DirectoryEntry {
     pub id: ChunkId,
     /// Its header's block.
     pub block: u32,
-    /// Its length in bytes.
-    pub len: u32,
+    pub size: RecordSize,
+}
+
+impl DirectoryEntry {
+    /// The first block after its record.
+    #[must_use]
+    pub fn end(&self) -> u32 {
+        self.block + self.size.blocks()
+    }
 }
 
 /// The directory that seals a pack, from block `first` to the end of the file. Its header follows the body,
@@ -273,8 +379,9 @@ pub fn encode_directory(
     for entry in entries {
         body.extend_from_slice(&entry.id.session.to_le_bytes());
         body.extend_from_slice(&entry.id.seq.to_le_bytes());
-        body.extend_from_slice(&entry.block.to_le_bytes());
-        body.extend_from_slice(&entry.len.to_le_bytes());
+        body.extend_from_slice(&(entry.block as u16).to_le_bytes());
+        body.extend_from_slice(&[entry.size.saved_blocks, entry.size.uneven_blocks]);
+        body.extend_from_slice(&entry.size.len.to_le_bytes());
     }
     let len = body.len() as u32;
     let position = RecordPosition {
@@ -317,15 +424,17 @@ pub fn decode_directory(
                 session: get_u64(bytes, 0),
                 seq: get_u64(bytes, 8),
             },
-            block: get_u32(bytes, 16),
-            len: get_u32(bytes, 20),
+            block: u16::from_le_bytes([bytes[16], bytes[17]]).into(),
+            size: RecordSize {
+                len: get_u32(bytes, 20),
+                saved_blocks: bytes[18],
+                uneven_blocks: bytes[19],
+            },
         };
-        let fits = (1..=CHUNK_BYTES_MAX).contains(&entry.len)
+        let fits = entry.size.len <= CHUNK_BYTES_MAX
+            && u32::from(entry.size.saved_blocks) < body_blocks(entry.size.len)
             && entry.block >= 1
-            && entry
-                .block
-                .checked_add(record_blocks(entry.len))
-                .is_some_and(|past| past <= end);
+            && entry.end() <= end;
         fits.then_some(entry)
     };
     body.chunks_exact(ENTRY_BYTES).map(entry).collect()
@@ -395,7 +504,7 @@ mod tests {
         );
         let id = ChunkId { session: 5, seq: 9 };
         let body = vec![1; BLOCK_BYTES + 1];
-        let block = encode_chunk_header(&position(17), id, &body, 4);
+        let block = encode_chunk_header(&position(17), id, &body, None, 4);
         let header = decode_chunk_header(&block, &position(17)).expect("good header");
         assert_eq!(
             (header.id, header.len, header.durable_to, header.crcs.len()),
@@ -427,7 +536,11 @@ mod tests {
             .map(|n| DirectoryEntry {
                 id: ChunkId { session: 1, seq: n },
                 block: 1 + 2 * n as u32,
-                len: 10,
+                size: RecordSize {
+                    len: 5000,
+                    saved_blocks: 1,
+                    uneven_blocks: n as u8,
+                },
             })
             .collect();
         let bytes = encode_directory(IDENTITY, 3, 1401, &entries, 9);
@@ -479,7 +592,7 @@ mod tests {
         fn a_flipped_bit_is_noticed(bit in 0..BLOCK_BYTES * 8, len in 1..5 * BLOCK_BYTES) {
             let body = vec![0xa5; len];
             let id = ChunkId { session: 5, seq: 9 };
-            let mut block = encode_chunk_header(&position(1), id, &body, 0);
+            let mut block = encode_chunk_header(&position(1), id, &body, None, 0);
             block[bit / 8] ^= 1 << (bit % 8);
             prop_assert_eq!(decode_chunk_header(&block, &position(1)), None);
         }

@@ -10,8 +10,8 @@ use raftstore::meta::ChunkId;
 use tokio::time::Instant;
 
 use super::files::at_block;
-use super::format::{BLOCK_BYTES, record_blocks};
-use super::index::Pack;
+use super::format::{BLOCK_BYTES, body_blocks, record_blocks};
+use super::index::{Location, Pack};
 use super::{ChunkOrigin, ChunkStore, DeviceRoom, Shortage};
 
 /// Less than one part in this many of a chunk or pack is not worth moving the rest, and does not count as garbage.
@@ -81,7 +81,15 @@ impl ChunkStore {
             blocks => blocks,
         };
         index.set_unused_blocks(id, blocks);
-        at_block(blocks.saturating_sub(at.unused_blocks()))
+        let garbage_blocks = index.get(id).map_or(0, Location::garbage_blocks);
+        at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
+    }
+
+    /// The bytes on the device for `decoded_bytes` of a chunk, by the chunk's mean; `None` if it is not here.
+    #[must_use]
+    pub fn stored_bytes(&self, id: ChunkId, decoded_bytes: u64) -> Option<u64> {
+        let size = self.shared.index().get(id)?.size();
+        Some(decoded_bytes * u64::from(size.blocks() - 1) / u64::from(body_blocks(size.len)))
     }
 
     /// The recorded number; `None` if the chunk is not here, or counts as dead.
@@ -243,7 +251,7 @@ impl ChunkStore {
             .map(|(number, _)| {
                 let chunks = self.in_use(number).into_iter();
                 chunks
-                    .filter(|(_, at)| at.unused_blocks() > 0 && !at.is_damaged())
+                    .filter(|(_, at)| at.garbage_blocks() > 0 && !at.is_damaged())
                     .filter_map(|(id, at)| Some((id, at.used_bytes()?)))
                     .collect()
             })

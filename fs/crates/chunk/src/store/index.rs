@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftstore::compression;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 
 use super::chunk_map::ChunkMap;
-use super::format::{BLOCK_BYTES, DirectoryEntry, record_blocks};
+use super::format::{BLOCK_BYTES, DirectoryEntry, PACK_BLOCKS_MAX, RecordSize, body_blocks};
+use super::garbage::GARBAGE_PARTS_MAX;
 
 /// Set in [`Location::len`] once a read found damage.
 const DAMAGED: u32 = 1 << 31;
@@ -17,15 +19,39 @@ const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     pub pack: u32,
-    /// The record header's block in the pack.
-    pub block: u32,
     len: u32,
+    block: u16,
+    saved_blocks: u8,
+    uneven_blocks: u8,
 }
 
 impl Location {
+    /// `block` is below [`PACK_BLOCKS_MAX`].
     #[must_use]
-    pub fn new(pack: u32, block: u32, len: u32) -> Self {
-        Self { pack, block, len }
+    pub fn new(pack: u32, block: u32, size: RecordSize) -> Self {
+        assert!(block < PACK_BLOCKS_MAX, "pack {pack} is too long");
+        Self {
+            pack,
+            len: size.len,
+            block: block as u16,
+            saved_blocks: size.saved_blocks,
+            uneven_blocks: size.uneven_blocks,
+        }
+    }
+
+    /// The record header's block in the pack.
+    #[must_use]
+    pub fn block(self) -> u32 {
+        self.block.into()
+    }
+
+    #[must_use]
+    pub fn size(self) -> RecordSize {
+        RecordSize {
+            len: self.len(),
+            saved_blocks: self.saved_blocks,
+            uneven_blocks: self.uneven_blocks,
+        }
     }
 
     /// Length of the chunk in bytes.
@@ -34,10 +60,42 @@ impl Location {
         self.len & !(DAMAGED | UNUSED)
     }
 
-    /// Blocks of the record that no file uses.
+    /// What a rate limit counts for a copy of the chunk.
+    #[must_use]
+    pub fn weighted_bytes(self) -> u64 {
+        let len = u64::from(self.len());
+        compression::weighted_bytes(len - u64::from(self.saved_blocks) * BLOCK_BYTES as u64, len)
+    }
+
+    /// Blocks that no file would use if the record were raw.
     #[must_use]
     pub fn unused_blocks(self) -> u32 {
         (self.len & UNUSED) >> UNUSED_SHIFT
+    }
+
+    /// Decoded blocks of the chunk that files use; `None` if no file refers to it.
+    fn used_blocks(self) -> Option<u32> {
+        body_blocks(self.len()).checked_sub(self.unused_blocks())
+    }
+
+    /// Blocks of the record that the cleaner can free, also if the unused part is the one that has shrunk most.
+    #[must_use]
+    pub fn garbage_blocks(self) -> u32 {
+        let size = self.size();
+        match self
+            .used_blocks()
+            .map(|used| size.blocks() - 1 - size.blocks_of_part(used))
+        {
+            None => size.blocks(),
+            Some(blocks) if blocks < size.blocks() / GARBAGE_PARTS_MAX => 0,
+            Some(blocks) => blocks,
+        }
+    }
+
+    /// Blocks that compression saves for the part that files use.
+    fn saved_blocks_in_use(self) -> u64 {
+        let saved = |used| used - self.size().blocks_of_part(used);
+        self.used_blocks().map_or(0, saved).into()
     }
 
     /// Bytes of the chunk that files use; `None` if no file refers to it.
@@ -72,7 +130,7 @@ pub struct Pack {
     pub live_blocks: u32,
     /// The number of these records. It checks `live_blocks` before the file is deleted.
     live_chunks: u32,
-    /// Blocks of these records that no file uses.
+    /// The [garbage](Location::garbage_blocks) in these records.
     pub unused_blocks: u32,
     /// Nothing more will be appended.
     pub sealed: bool,
@@ -87,6 +145,8 @@ pub struct Index {
     /// Packs that may have no live chunk. There are few, so each batch and each removal can check all of
     /// them.
     empty: BTreeSet<u32>,
+    /// Blocks that compression saves for the bytes that files use.
+    saved_blocks: u64,
     /// Number of chunks and packs that searches have visited.
     #[cfg(test)]
     pub visited: std::cell::Cell<usize>,
@@ -134,7 +194,7 @@ impl Index {
         self.visit(directory.len());
         let in_use = |entry: &DirectoryEntry| {
             let at = self.get(entry.id)?;
-            ((at.pack, at.block) == (pack, entry.block)).then_some((entry.id, at))
+            ((at.pack, at.block()) == (pack, entry.block)).then_some((entry.id, at))
         };
         directory.iter().filter_map(in_use).collect()
     }
@@ -158,8 +218,9 @@ impl Index {
         self.remove(id);
         self.chunks.insert(id, location);
         let pack = self.packs.entry(location.pack).or_default();
-        pack.live_blocks += record_blocks(location.len());
+        pack.live_blocks += location.size().blocks();
         pack.live_chunks += 1;
+        self.saved_blocks += location.saved_blocks_in_use();
         if let Some(old) = old {
             self.set_unused_blocks(id, old.unused_blocks());
         }
@@ -169,8 +230,10 @@ impl Index {
         if let Some(at) = self.chunks.get_mut(&id)
             && let Some(pack) = self.packs.get_mut(&at.pack)
         {
-            pack.unused_blocks = pack.unused_blocks - at.unused_blocks() + blocks;
+            let old = *at;
             at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+            pack.unused_blocks = pack.unused_blocks - old.garbage_blocks() + at.garbage_blocks();
+            self.saved_blocks = self.saved_blocks - old.saved_blocks_in_use() + at.saved_blocks_in_use();
         }
     }
 
@@ -179,18 +242,19 @@ impl Index {
         let Some(old) = self.chunks.remove(&id) else {
             return false;
         };
+        self.saved_blocks -= old.saved_blocks_in_use();
         if old.is_damaged() {
             self.damaged.remove(&id);
         }
         if let Some(pack) = self.packs.get_mut(&old.pack) {
-            let blocks = record_blocks(old.len());
+            let blocks = old.size().blocks();
             assert!(
                 pack.live_blocks >= blocks,
                 "pack {} has not counted chunk {id}",
                 old.pack
             );
             pack.live_blocks -= blocks;
-            pack.unused_blocks -= old.unused_blocks();
+            pack.unused_blocks -= old.garbage_blocks();
             pack.live_chunks -= 1;
             if pack.live_blocks == 0 {
                 self.empty.insert(old.pack);
@@ -259,6 +323,12 @@ impl Index {
         let _ = entries;
     }
 
+    /// Bytes that the data in use would take in addition without compression.
+    #[must_use]
+    pub fn saved_bytes(&self) -> u64 {
+        self.saved_blocks * BLOCK_BYTES as u64
+    }
+
     /// All packs with their numbers, oldest first.
     pub fn packs(&self) -> impl DoubleEndedIterator<Item = (u32, Pack)> {
         self.packs.iter().map(|(number, pack)| (*number, *pack))
@@ -296,8 +366,8 @@ mod tests {
     #[should_panic(expected = "pack 1 still has chunks")]
     fn a_miscounted_pack_is_not_deleted() {
         let mut index = Index::default();
-        index.insert(id(1), Location::new(1, 1, 10));
-        index.insert(id(2), Location::new(1, 3, 10));
+        index.insert(id(1), Location::new(1, 1, RecordSize::of_body(10, None)));
+        index.insert(id(2), Location::new(1, 3, RecordSize::of_body(10, None)));
         index.pack_mut(1).sealed = true;
         index.pack_mut(1).live_blocks /= 2;
         index.remove(id(1));
@@ -309,15 +379,15 @@ mod tests {
         let mut index = Index::default();
         index.pack_mut(1).blocks = 10;
         index.pack_mut(2).blocks = 10;
-        index.insert(id(1), Location::new(1, 1, 5000));
-        index.insert(id(2), Location::new(1, 4, 10));
+        index.insert(id(1), Location::new(1, 1, RecordSize::of_body(5000, None)));
+        index.insert(id(2), Location::new(1, 4, RecordSize::of_body(10, None)));
         assert_eq!(index.totals().live_bytes, 5 * 4096);
-        assert!(index.mark_damaged(id(1), Location::new(1, 1, 5000)));
-        assert!(!index.mark_damaged(id(1), Location::new(1, 1, 5000)));
+        assert!(index.mark_damaged(id(1), Location::new(1, 1, RecordSize::of_body(5000, None))));
+        assert!(!index.mark_damaged(id(1), Location::new(1, 1, RecordSize::of_body(5000, None))));
         assert!(!index.is_good(id(1)));
         assert_eq!(index.get(id(1)).map(Location::len), Some(5000));
         assert_eq!(index.totals().damaged_chunks, 1);
-        index.insert(id(1), Location::new(2, 1, 5000));
+        index.insert(id(1), Location::new(2, 1, RecordSize::of_body(5000, None)));
         assert!(index.is_good(id(1)));
         assert_eq!(index.totals().damaged_chunks, 0);
         assert!(index.remove(id(2)));

@@ -15,9 +15,11 @@ mod damage_list;
 mod error;
 mod files;
 mod format;
+mod frames;
 mod garbage;
 mod index;
 mod page_cache;
+mod record_read;
 mod recover;
 mod room;
 mod sync_priority;
@@ -42,8 +44,8 @@ use buffers::Buffers;
 pub use error::{ChunkStoreError, ReadError};
 use files::{PackFiles, at_block};
 pub use format::StoreIdentity;
-use format::{BLOCK_BYTES, RecordPosition, decode_chunk_header, record_blocks};
 use index::{Index, Location};
+use record_read::BadBlocks;
 pub use room::{ChunkOrigin, DeviceRoom, Shortage};
 use writer::{Job, Purpose, Writer, WriterQueue};
 
@@ -94,6 +96,8 @@ pub struct StoreStats {
     pub live_bytes: u64,
     /// Bytes of packs that no chunk in use takes.
     pub dead_bytes: u64,
+    /// Bytes that the data in use would take in addition without compression.
+    pub saved_bytes: u64,
     /// Number of pack files.
     pub packs: u64,
     /// Bytes written since the store was opened.
@@ -119,6 +123,7 @@ struct StoreInner {
     damage_changed: AtomicBool,
     /// Other programs use the device.
     has_neighbours: AtomicBool,
+    compresses: AtomicBool,
     sync_priority: Mutex<sync_priority::SyncPriority>,
 }
 
@@ -126,7 +131,7 @@ impl StoreInner {
     /// Removes a record from the kernel's page cache.
     fn drop_cached(&self, at: Location) {
         if let Ok(file) = self.files.get(at.pack) {
-            file.drop_cached(at_block(at.block), at_block(record_blocks(at.len())));
+            file.drop_cached(at_block(at.block()), at_block(at.size().blocks()));
         }
     }
 
@@ -210,6 +215,7 @@ impl ChunkStore {
             bad_blocks: AtomicU64::new(recovered.bad_blocks),
             damage_changed: AtomicBool::new(false),
             has_neighbours: AtomicBool::new(false),
+            compresses: AtomicBool::new(false),
             sync_priority: Mutex::default(),
         });
         let dead = shared.index().take_dead_packs();
@@ -225,6 +231,11 @@ impl ChunkStore {
             compacting: tokio::sync::Mutex::default(),
             writer: Some(thread),
         })
+    }
+
+    /// Compresses later chunks. Releases without compression must never open the store afterwards.
+    pub fn start_compression(&self) {
+        self.shared.compresses.store(true, Ordering::Relaxed);
     }
 
     /// Stores a chunk. It is durable when this returns `Ok`. Does nothing if there is a good copy already,
@@ -248,6 +259,11 @@ impl ChunkStore {
             return Ok(());
         }
         self.write(id, data, Purpose::Store(origin)).await
+    }
+
+    /// As [`ChunkStore::put`], for a chunk that other nodes have already.
+    pub async fn put_repaired(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
+        self.write(id, data, Purpose::Repair).await
     }
 
     async fn write(&self, id: ChunkId, data: Bytes, purpose: Purpose) -> Result<(), ChunkStoreError> {
@@ -292,9 +308,10 @@ impl ChunkStore {
                     end: end.max(u64::from(offset)),
                 });
             }
-            let bad_blocks = match self.read_record(id, location, offset, end as u32) {
+            let record = self.shared.open_record(id, location);
+            let bad_blocks = match record.and_then(|record| record.read(offset..end as u32)) {
                 Ok(bytes) => return Ok(bytes),
-                Err(bad_blocks) => bad_blocks,
+                Err(BadBlocks(bad_blocks)) => bad_blocks,
             };
             // If compaction has moved the chunk and removed its pack, there is no damage.
             let now = self.shared.index().get(id).ok_or(ReadError::Missing(id))?;
@@ -325,35 +342,6 @@ impl ChunkStore {
         let location = self.shared.index().get(id);
         if let Some(location) = location {
             self.shared.drop_cached(location);
-        }
-    }
-
-    /// Reads bytes `offset..end` of a record. The error is the number of bad blocks.
-    fn read_record(&self, id: ChunkId, location: Location, offset: u32, end: u32) -> Result<Bytes, u64> {
-        let file = self.shared.files.get(location.pack).map_err(|_| 1_u64)?;
-        let mut block = vec![0; BLOCK_BYTES];
-        file.read_exact_at(&mut block, at_block(location.block))
-            .map_err(|_| 1_u64)?;
-        let position = RecordPosition {
-            identity: self.shared.identity,
-            pack: location.pack,
-            block: location.block,
-        };
-        let header = decode_chunk_header(&block, &position)
-            .filter(|header| (header.id, header.len) == (id, location.len()))
-            .ok_or(1_u64)?;
-        let unit = BLOCK_BYTES as u32;
-        let first = offset / unit;
-        let past = end.next_multiple_of(unit).min(location.len());
-        let start = first * unit;
-        let mut bytes = self.shared.buffers.take(past.saturating_sub(start) as usize);
-        file.read_exact_at(bytes.as_mut(), at_block(location.block + 1 + first))
-            .map_err(|_| 1_u64)?;
-        match header.bad_blocks(first as usize, bytes.as_ref()) {
-            0 => Ok(bytes
-                .freeze()
-                .slice((offset - start) as usize..(end - start) as usize)),
-            bad => Err(bad),
         }
     }
 
@@ -441,12 +429,14 @@ impl ChunkStore {
 
     #[must_use]
     pub fn stats(&self) -> StoreStats {
-        let totals = self.shared.index().totals();
+        let index = self.shared.index();
+        let totals = index.totals();
         StoreStats {
             chunks: totals.chunks,
             damaged_chunks: totals.damaged_chunks,
             live_bytes: totals.live_bytes,
             dead_bytes: totals.dead_bytes,
+            saved_bytes: index.saved_bytes(),
             packs: totals.packs,
             written_bytes: self.shared.written_bytes.load(Ordering::Relaxed),
             bad_blocks: self.shared.bad_blocks.load(Ordering::Relaxed),

@@ -8,42 +8,78 @@ use raftstore::disk::DiskFile;
 use raftstore::meta::ChunkId;
 
 use super::files::at_block;
+use super::index::Location;
 use super::{ChunkStore, ReadError};
 
-/// Where a pack has a record's header, and the wanted part of its body.
-struct PackRanges {
+/// A part of a chunk, and its place in a pack.
+struct PackedPart {
+    id: ChunkId,
+    wanted: Range<u32>,
+    location: Location,
     file: Arc<dyn DiskFile>,
     header: Range<u64>,
-    body: Range<u64>,
+    /// `None` if only the record's header tells where the frames are.
+    body: Option<Range<u64>>,
 }
 
 impl ChunkStore {
     /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good.
     pub(crate) fn read_cached(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
-        let PackRanges { file, body, .. } = self.pack_ranges(id, offset, len)?;
-        file.is_cached(body).then(|| self.read(id, offset, len).ok())?
+        let part = self.packed_part(id, offset, len)?;
+        let body = match part.body.clone() {
+            Some(body) => body,
+            None => part
+                .file
+                .is_cached(part.header.clone())
+                .then(|| self.frames_of(&part))??,
+        };
+        part.file
+            .is_cached(body)
+            .then(|| self.read(id, offset, len).ok())?
     }
 
     /// As [`ChunkStore::read`], without the kernel's read-ahead. That would waste the device's time on bytes that
     /// other nodes read.
     pub(crate) fn read_exactly(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, ReadError> {
-        if let Some(PackRanges { file, header, body }) = self.pack_ranges(id, offset, len) {
-            if header.end == body.start {
-                file.prefetch(header.start..body.end);
-            } else {
-                file.prefetch(header);
-                file.prefetch(body);
+        if let Some(part) = self.packed_part(id, offset, len) {
+            match part.body.clone() {
+                Some(body) if body.start == part.header.end => {
+                    part.file.prefetch(part.header.start..body.end)
+                }
+                body => {
+                    part.file.prefetch(part.header.clone());
+                    if let Some(body) = body.or_else(|| self.frames_of(&part)) {
+                        part.file.prefetch(body);
+                    }
+                }
             }
         }
         self.read(id, offset, len)
     }
 
-    fn pack_ranges(&self, id: ChunkId, offset: u32, len: u32) -> Option<PackRanges> {
+    fn packed_part(&self, id: ChunkId, offset: u32, len: u32) -> Option<PackedPart> {
         let location = self.shared.index().get(id)?;
-        let end = offset.checked_add(len).filter(|end| *end <= location.len())?;
-        let header = at_block(location.block)..at_block(location.block + 1);
-        let body = header.end + u64::from(offset)..header.end + u64::from(end);
-        let file = self.shared.files.get(location.pack).ok()?;
-        Some(PackRanges { file, header, body })
+        let size = location.size();
+        let end = offset.checked_add(len).filter(|end| *end <= size.len)?;
+        let header = at_block(location.block())..at_block(location.block() + 1);
+        let body = if size.saved_blocks == 0 {
+            Some(header.end + u64::from(offset)..header.end + u64::from(end))
+        } else {
+            (len == size.len).then(|| header.end..at_block(location.block() + size.blocks()))
+        };
+        Some(PackedPart {
+            id,
+            wanted: offset..end,
+            location,
+            file: self.shared.files.get(location.pack).ok()?,
+            header,
+            body,
+        })
+    }
+
+    /// Reads the record's header.
+    fn frames_of(&self, part: &PackedPart) -> Option<Range<u64>> {
+        let record = self.shared.open_record(part.id, part.location).ok()?;
+        Some(record.pack_range(part.wanted.clone()))
     }
 }

@@ -15,9 +15,9 @@ use raftstore::disk::{Disk, DiskFile, is_unreadable};
 use super::error::ChunkStoreError;
 use super::files::{PackFiles, at_block};
 use super::format::{
-    BLOCK_BYTES, DirectoryEntry, FORMAT_VERSION, PackHeader, RecordPosition, StoreIdentity, body_blocks,
-    decode_chunk_header, decode_directory, decode_directory_header, decode_pack_header, decode_void,
-    encode_pack_header, encode_void, pack_name, parse_pack_name, record_blocks,
+    BLOCK_BYTES, DirectoryEntry, FORMAT_VERSION, PACK_BLOCKS_MAX, PackHeader, RecordPosition, StoreIdentity,
+    body_blocks, decode_chunk_header, decode_directory, decode_directory_header, decode_pack_header,
+    decode_void, encode_pack_header, encode_void, pack_name, parse_pack_name,
 };
 use super::index::{Index, Location};
 
@@ -113,13 +113,9 @@ pub(super) fn recover(
         for entry in &scan.entries {
             recovered
                 .index
-                .insert(entry.id, Location::new(pack, entry.block, entry.len));
+                .insert(entry.id, Location::new(pack, entry.block, entry.size));
         }
-        let records_end = scan
-            .entries
-            .iter()
-            .map(|entry| entry.block + record_blocks(entry.len))
-            .max();
+        let records_end = scan.entries.iter().map(DirectoryEntry::end).max();
         let info = recovered.index.pack_mut(pack);
         info.sealed = true;
         info.record_blocks = records_end.unwrap_or(1) - 1;
@@ -235,10 +231,7 @@ fn scan_pack(
     // The directory must not list torn records. So it is dropped, and the pack takes further chunks.
     scan.sealed &= scan.entries.len() == listed;
     if !scan.sealed {
-        scan.end = scan
-            .entries
-            .last()
-            .map_or(1, |entry| entry.block + record_blocks(entry.len));
+        scan.end = scan.entries.last().map_or(1, DirectoryEntry::end);
     }
     scan.headless = headless;
     // A power cut may have interrupted the creation of the newest pack, which is no damage.
@@ -291,7 +284,7 @@ fn cover_torn(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, scan: &Sc
             };
             file.write_all_at(&encode_void(&position, entry.block - past), at_block(past))?;
         }
-        past = entry.block + record_blocks(entry.len);
+        past = entry.end();
     }
     Ok(())
 }
@@ -306,7 +299,7 @@ fn rewrite_undurable(file: &dyn DiskFile, scan: &Scan) -> io::Result<()> {
     };
     let mut records_end = 1;
     for entry in &scan.entries {
-        records_end = entry.block + record_blocks(entry.len);
+        records_end = entry.end();
         if entry.block >= scan.durable_to {
             rewrite(entry.block, records_end)?;
         }
@@ -325,7 +318,7 @@ fn scan_records(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, blocks:
     let mut durable_to = if newest { 0 } else { blocks };
     let mut in_gap = false;
     let mut at = 1;
-    while at < blocks {
+    while at < blocks.min(PACK_BLOCKS_MAX) {
         let position = RecordPosition {
             identity,
             pack,
@@ -338,14 +331,14 @@ fn scan_records(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, blocks:
             continue;
         }
         match decode_chunk_header(&block, &position) {
-            Some(header) if at + record_blocks(header.len) <= blocks => {
+            Some(header) if at + header.size().blocks() <= blocks => {
                 durable_to = durable_to.max(header.durable_to);
                 entries.push(DirectoryEntry {
                     id: header.id,
                     block: at,
-                    len: header.len,
+                    size: header.size(),
                 });
-                at += record_blocks(header.len);
+                at += header.size().blocks();
                 in_gap = false;
             }
             _ => {
@@ -380,7 +373,7 @@ fn is_whole(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, entry: &Dir
         return false;
     };
     let mut body = vec![0; header.len as usize];
-    (header.id, header.len) == (entry.id, entry.len)
+    (header.id, header.size()) == (entry.id, entry.size)
         && file.read_exact_at(&mut body, at_block(entry.block + 1)).is_ok()
         && header.bad_blocks(0, &body) == 0
 }

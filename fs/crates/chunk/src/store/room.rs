@@ -3,6 +3,8 @@
 use raftstore::disk::Space;
 
 use super::StoreOptions;
+use super::files::at_block;
+use super::format::PACK_BLOCKS_MAX;
 
 /// A pack takes at most one part in this many of the device. Emptying a pack needs room for its live bytes first.
 const PACK_PARTS: u64 = 256;
@@ -85,6 +87,7 @@ impl StoreOptions {
         (space.capacity_bytes / PACK_PARTS)
             .max(PACK_BYTES_MIN)
             .min(self.pack_bytes)
+            .min(at_block(PACK_BLOCKS_MAX))
     }
 
     /// Bytes of the device that must stay free when it takes a new chunk.

@@ -3,9 +3,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use raftstore::clock::SystemClock;
+use raftstore::compression::Encoder;
 use raftstore::disk::DiskFile;
 use raftstore::meta::ChunkId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -15,9 +18,10 @@ use super::cache_budget::CacheBudget;
 use super::error::{ChunkStoreError, is_full};
 use super::files::at_block;
 use super::format::{
-    BLOCK_BYTES, DirectoryEntry, PACK_CHUNKS_MAX, RecordPosition, body_blocks, encode_chunk_header,
-    encode_directory, encode_pack_header, record_blocks,
+    BLOCK_BYTES, DirectoryEntry, PACK_CHUNKS_MAX, RecordPosition, RecordSize, body_blocks,
+    encode_chunk_header, encode_directory, encode_pack_header, record_blocks,
 };
+use super::frames::{self, FrameTable};
 use super::index::Location;
 use super::recover::ActivePack;
 use super::sync_priority::SLICE_BYTES_MAX;
@@ -28,8 +32,21 @@ use super::{ChunkOrigin, StoreInner};
 pub(super) enum Purpose {
     /// The store should have it. Nothing is written if there is a good copy already.
     Store(ChunkOrigin),
+    /// As `Store`, for a chunk that other nodes have already.
+    Repair,
     /// Compaction moves it out of a sparse pack. Has no effect if the chunk has another location by now.
     Move(Location),
+}
+
+impl Purpose {
+    /// The origin whose room the chunk may use. Compaction may use all room.
+    fn origin(self) -> Option<ChunkOrigin> {
+        match self {
+            Self::Store(origin) => Some(origin),
+            Self::Repair => Some(ChunkOrigin::Program),
+            Self::Move(_) => None,
+        }
+    }
 }
 
 /// A batch of this size takes no more chunks, since its callers have waited long enough.
@@ -155,6 +172,7 @@ pub(super) struct Writer {
     /// Packs that the current batch has sealed.
     sealed: Vec<Sealed>,
     cache_budget: CacheBudget,
+    encoder: Encoder,
 }
 
 /// Chunks that become durable with the same sync.
@@ -183,6 +201,7 @@ impl Writer {
             next_pack,
             sealed: Vec::new(),
             cache_budget: CacheBudget::default(),
+            encoder: Encoder::new(Arc::new(SystemClock)),
         }
     }
 
@@ -246,7 +265,10 @@ impl Writer {
         }
         let now = Instant::now();
         for (_, location, _) in batch.written {
-            if !self.cache_budget.take(location.len().into(), now) {
+            if !self
+                .cache_budget
+                .take(at_block(location.size().blocks() - 1), now)
+            {
                 self.shared.drop_cached(location);
             }
         }
@@ -255,28 +277,16 @@ impl Writer {
     /// Writes these chunks, unless the store has them already. They are not durable yet.
     fn write_all(&mut self, jobs: Vec<Job>, batch: &mut Batch) {
         for job in jobs {
-            let stores = matches!(job.purpose, Purpose::Store(_));
+            let stores = job.purpose.origin().is_some();
             let outcome = if let Some(slot) = batch.slots.get(&job.id).filter(|_| stores) {
                 JobOutcome::SameAs(*slot)
             } else if self.shared.is_poisoned() {
                 JobOutcome::Failed(self.shared.poison_error())
             } else if stores && self.shared.index().is_good(job.id) {
                 JobOutcome::Done
-            } else if let Purpose::Store(origin) = job.purpose
-                && !self
-                    .shared
-                    .has_room_for(at_block(record_blocks(job.data.len() as u32)), origin)
-            {
-                JobOutcome::Failed(ChunkStoreError::NoSpace)
             } else {
-                self.write(&job, &mut batch.written)
+                self.write(&job, batch)
             };
-            if matches!(outcome, JobOutcome::Written) {
-                batch.bytes += job.data.len();
-                if job.purpose == Purpose::Store(ChunkOrigin::Program) {
-                    self.write_back_slices(job.data.len());
-                }
-            }
             if stores {
                 batch.slots.entry(job.id).or_insert(batch.answers.len());
             }
@@ -299,12 +309,12 @@ impl Writer {
     }
 
     /// While programs sync, sends the last record to the device in slices.
-    fn write_back_slices(&self, len: usize) {
+    fn write_back_slices(&self, blocks: u32) {
+        let len = (blocks as usize - 1) * BLOCK_BYTES;
         // Smaller chunks share one request.
         let Some(active) = self.active.as_ref().filter(|_| len > SLICE_BYTES_MAX / 2) else {
             return;
         };
-        let blocks = record_blocks(len as u32);
         let slice_blocks = blocks.div_ceil(len.div_ceil(SLICE_BYTES_MAX) as u32);
         for block in (active.end - blocks..active.end).step_by(slice_blocks as usize) {
             let bytes = at_block(slice_blocks.min(active.end - block));
@@ -323,10 +333,37 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, job: &Job, written: &mut Vec<(ChunkId, Location, Purpose)>) -> JobOutcome {
-        match self.append(job.id, &job.data) {
+    fn compress(&mut self, job: &Job) -> Option<(Vec<u8>, FrameTable)> {
+        let is_on = self.shared.compresses.load(Ordering::Relaxed);
+        let compress = |encoder: &mut Encoder| frames::compress(encoder, &job.data);
+        if job.purpose == Purpose::Store(ChunkOrigin::Program) {
+            return is_on.then(|| self.encoder.in_spare_time(compress))??;
+        }
+        // These bytes may fit only because they shrink, so a move must never expand them.
+        let must_shrink = is_on || self.shared.index().saved_bytes() > 0;
+        must_shrink.then(|| compress(&mut self.encoder))?
+    }
+
+    fn write(&mut self, job: &Job, batch: &mut Batch) -> JobOutcome {
+        let compressed = self.compress(job);
+        let (body, frames) = match &compressed {
+            Some((body, frames)) => (body.as_slice(), Some(frames)),
+            None => (&job.data[..], None),
+        };
+        let blocks = record_blocks(body.len() as u32);
+        if let Some(origin) = job.purpose.origin()
+            && !self.shared.has_room_for(at_block(blocks), origin)
+        {
+            return JobOutcome::Failed(ChunkStoreError::NoSpace);
+        }
+        match self.append(job.id, body, frames) {
             Ok(location) => {
-                written.push((job.id, location, job.purpose));
+                tracing::trace!(chunk = %job.id, origin = ?job.purpose.origin(), len = job.data.len(), blocks, "wrote a chunk");
+                batch.written.push((job.id, location, job.purpose));
+                batch.bytes += job.data.len();
+                if job.purpose.origin() == Some(ChunkOrigin::Program) {
+                    self.write_back_slices(blocks);
+                }
                 JobOutcome::Written
             }
             Err(AppendError::Full) => JobOutcome::Failed(ChunkStoreError::NoSpace),
@@ -338,9 +375,15 @@ impl Writer {
     }
 
     /// Writes one record, which is not durable yet.
-    fn append(&mut self, id: ChunkId, data: &Bytes) -> Result<Location, AppendError> {
+    fn append(
+        &mut self,
+        id: ChunkId,
+        data: &[u8],
+        frames: Option<&FrameTable>,
+    ) -> Result<Location, AppendError> {
         let len = data.len() as u32;
-        let blocks = record_blocks(len);
+        let size = RecordSize::of_body(len, frames);
+        let blocks = size.blocks();
         if let Some(active) = &self.active
             && active.end > 1
             && (at_block(active.end + blocks) > self.pack_bytes || active.entries.len() >= PACK_CHUNKS_MAX)
@@ -360,7 +403,7 @@ impl Writer {
         let mut result = active
             .file
             .write_all_at(
-                &encode_chunk_header(&position, id, data, active.durable_to),
+                &encode_chunk_header(&position, id, data, frames, active.durable_to),
                 at_block(position.block),
             )
             .and_then(|()| active.file.write_all_at(data, at_block(position.block + 1)));
@@ -382,11 +425,11 @@ impl Writer {
         active.entries.push(DirectoryEntry {
             id,
             block: position.block,
-            len,
+            size,
         });
         self.active = Some(active);
         self.shared.count_written(at_block(blocks));
-        Ok(Location::new(position.pack, position.block, len))
+        Ok(Location::new(position.pack, position.block, size))
     }
 
     fn create(&mut self) -> Result<ActivePack, AppendError> {
@@ -483,10 +526,10 @@ impl Writer {
         for &(id, location, purpose) in written {
             // `seal` has synced all other packs.
             if let Some(active) = self.active.as_ref().filter(|active| active.pack == location.pack) {
-                assert!(location.block < active.durable_to, "chunk {id} is not synced");
+                assert!(location.block() < active.durable_to, "chunk {id} is not synced");
             }
             let wanted = match purpose {
-                Purpose::Store(_) => {
+                Purpose::Store(_) | Purpose::Repair => {
                     news.add_arrival(id);
                     !index.is_good(id)
                 }

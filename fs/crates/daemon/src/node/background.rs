@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 
 use super::mount_slots::OpenFilesSlot;
 use super::parts::{NodeParts, RaftHandles};
+use crate::upkeep::compression::CompressionStart;
 use crate::upkeep::housekeeping::{Housekeeping, idle_merge_target, purge_target};
 use crate::upkeep::idle::IdleDetector;
 use crate::upkeep::repairs::Repairs;
@@ -72,6 +73,16 @@ pub(crate) fn start(
         interval: housekeeping_interval,
     };
     tasks.spawn_boxed(housekeeping.run());
+    if store.config.compresses() {
+        let compression = CompressionStart {
+            layout: store.layout.clone(),
+            identity: store.identity.clone(),
+            meta: Arc::clone(&shared.meta),
+            journal: Arc::clone(&shared.journal),
+            chunks: Arc::clone(shared.chunks.store()),
+        };
+        tasks.spawn_boxed(compression.run());
+    }
     correct_device_speed(tasks, shared, store);
     let reserve = SpaceReserve::new(&store.layout);
     tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));

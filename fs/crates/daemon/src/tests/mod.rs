@@ -75,6 +75,7 @@ impl Lab {
             engine: EngineKind::Fjall,
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits {
                 journal_segment_bytes: 4 << 20,
                 journal_ready_bytes: 4 << 20,

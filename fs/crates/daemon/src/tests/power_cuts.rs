@@ -150,6 +150,7 @@ impl TestSetup {
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::Wait,
             mount_options: Vec::new(),
+            compression: None,
             limits: ResourceLimits {
                 journal_segment_bytes: 4 << 20,
                 // Spare segments are created when time allows, so not at the same sync each time.

@@ -169,7 +169,7 @@ pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64
     let (first, last) = (stats.first_index?, stats.last_index?);
     let entries = last.saturating_sub(first) + 1;
     let over_entries = entries > limits.journal_entries_max;
-    let over_bytes = stats.live_bytes > limits.journal_bytes_max / 4 * 3;
+    let over_bytes = stats.weighted_bytes() > limits.journal_bytes_max / 4 * 3;
     let keep_entries = limits.journal_entries_max / 2;
     let mut keep = entries;
     if over_entries {
@@ -177,7 +177,7 @@ pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64
     }
     if over_bytes {
         let half = u128::from(limits.journal_bytes_max / 2);
-        let share = u128::from(entries) * half / u128::from(stats.live_bytes.max(1));
+        let share = u128::from(entries) * half / u128::from(stats.weighted_bytes().max(1));
         keep = keep.min(u64::try_from(share).unwrap_or(u64::MAX));
     }
     (keep < entries).then(|| last.saturating_sub(keep))
@@ -190,7 +190,7 @@ fn transfer_limit(held: Option<u64>, stats: &JournalStats, limits: &ResourceLimi
 }
 
 fn is_far_over(stats: &JournalStats, limits: &ResourceLimits) -> bool {
-    stats.live_bytes > limits.journal_bytes_max.saturating_mul(2)
+    stats.weighted_bytes() > limits.journal_bytes_max.saturating_mul(2)
 }
 
 /// [`idle_merge_target`] leaves 1/32 of the journal's limit, and does nothing while the journal holds less
@@ -203,11 +203,12 @@ const IDLE_MIN_PART: u64 = 16;
 #[must_use]
 pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {
     let (first, last) = (stats.first_index?, stats.last_index?);
-    if stats.live_bytes <= limits.journal_bytes_max / IDLE_MIN_PART {
+    if stats.weighted_bytes() <= limits.journal_bytes_max / IDLE_MIN_PART {
         return None;
     }
     let entries = u128::from(last.saturating_sub(first) + 1);
-    let keep = entries * u128::from(limits.journal_bytes_max / IDLE_KEEP_PART) / u128::from(stats.live_bytes);
+    let keep =
+        entries * u128::from(limits.journal_bytes_max / IDLE_KEEP_PART) / u128::from(stats.weighted_bytes());
     last.checked_sub(u64::try_from(keep).ok()?)
         .filter(|cut| *cut >= first)
 }
@@ -222,6 +223,7 @@ mod tests {
             live_segments: 1,
             free_segments: 0,
             live_bytes,
+            decoded_bytes: live_bytes,
             total_bytes: live_bytes,
             oldest_retained_index: Some(first),
             oldest_segment_last_index: None,

@@ -1,5 +1,13 @@
 //! Fuzzes the decoders of packs. The checksums are made right, so that the decoders read the fields behind them.
 
+use std::sync::Arc;
+
+use raftstore::clock::SystemClock;
+use raftstore::compression::Encoder;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::super::frames::compress;
 use super::*;
 
 const AT: RecordPosition = RecordPosition {
@@ -13,11 +21,46 @@ fn directory_header(body: &[u8]) -> Vec<u8> {
     encode_record(&AT, KIND_DIRECTORY, ID, body.len() as u32, 0, block_crcs(body))
 }
 
+/// The header and the body of a chunk with a compressed frame, a raw one, and a short one.
+fn compressed_sample() -> (Vec<u8>, Vec<u8>) {
+    let mut data = b"row of a table ".repeat(2500);
+    StdRng::seed_from_u64(1).fill(&mut data[FRAME_BYTES..2 * FRAME_BYTES]);
+    let (body, frames) = compress(&mut Encoder::new(Arc::new(SystemClock)), &data).unwrap();
+    (encode_chunk_header(&AT, ID, &body, Some(&frames), 0), body)
+}
+
+/// The input has the fields of the header, the lengths of three frames, and the body.
+#[test]
+fn frames() {
+    let (header, body) = compressed_sample();
+    let sample = [&header[40..56], &header[FRAME_TABLE_AT..][..6], &body].concat();
+    bramble_fuzz::run("frames of chunks", &[sample], &|bytes| {
+        let Some((fields, body)) = bytes.split_at_checked(22) else {
+            return false;
+        };
+        let mut block = header.clone();
+        block[40..56].copy_from_slice(&fields[..16]);
+        block[FRAME_TABLE_AT..][..6].copy_from_slice(&fields[16..]);
+        let crc = record_crc(&block);
+        put_u32(&mut block, RECORD_CRC_AT, crc);
+        decode_chunk_header(&block, &AT).is_some_and(|header| {
+            assert!(header.size().blocks_of_part(1) <= 1);
+            header.frames.is_some_and(|frames| {
+                let numbers = FrameTable::numbers_of(&(0..frames.len));
+                frames
+                    .decode(numbers, body, &mut vec![0; frames.len as usize])
+                    .is_ok()
+            })
+        })
+    });
+}
+
 #[test]
 fn headers() {
     let samples = [
         encode_pack_header(&AT.identity, AT.pack),
-        encode_chunk_header(&AT, ID, b"data", 0),
+        encode_chunk_header(&AT, ID, b"data", None, 0),
+        compressed_sample().0,
         encode_void(&AT, 2),
         directory_header(&[0; ENTRY_BYTES]),
     ];
@@ -36,7 +79,7 @@ fn headers() {
 
 #[test]
 fn directories() {
-    let entry = [1, 0, 0, 0].repeat(ENTRY_BYTES / 4);
+    let entry = [&[1; 16][..], &[1, 0, 2, 1], &[0, 0, 1, 0]].concat();
     bramble_fuzz::run("directories of packs", &[entry.repeat(3)], &|body| {
         let header = decode_directory_header(&directory_header(body), &AT);
         header.is_some_and(|header| decode_directory(&header, &AT, body).is_some())

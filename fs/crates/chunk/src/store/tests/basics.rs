@@ -224,7 +224,7 @@ async fn a_start_reads_each_further_pack_with_one_request() {
     for packs in [100, 200] {
         let store = open(&disk).expect("open");
         for seq in 0..packs {
-            store.put(id(seq), vec![1; 40_000].into()).await.expect("put");
+            store.put(id(seq), body(seq, 40_000)).await.expect("put");
         }
         drop(store);
         let before = disk.counters().reads;

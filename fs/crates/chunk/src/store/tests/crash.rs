@@ -17,7 +17,7 @@ async fn workload(store: &Arc<ChunkStore>) -> AcknowledgedPuts {
     let mut seq = 0;
     for round in 0..8_u64 {
         let together = 1 + round % 4;
-        let puts = (seq..seq + together).map(|seq| store.put(id(seq), body(seq, len_of(seq))));
+        let puts = (seq..seq + together).map(|seq| store.put(id(seq), mixed_body(seq, len_of(seq))));
         let results = futures::future::join_all(puts).await;
         for (seq, result) in (seq..).zip(&results) {
             if result.is_ok() {
@@ -46,12 +46,12 @@ fn check(store: &ChunkStore, acknowledged: &AcknowledgedPuts, what: &str) {
     for (seq, len) in acknowledged {
         assert_eq!(
             store.read(id(*seq), 0, 0),
-            Ok(body(*seq, *len)),
+            Ok(mixed_body(*seq, *len)),
             "{what}: chunk {seq}"
         );
     }
     for (found, len) in store.chunks(None, 1000) {
-        let expected = body(found.seq, len_of(found.seq));
+        let expected = mixed_body(found.seq, len_of(found.seq));
         assert_eq!(
             store.read(found, 0, 0),
             Ok(expected),
@@ -82,7 +82,10 @@ async fn a_power_cut_at_any_sync_loses_nothing_acknowledged() {
                 let store = open(&after).expect(&what);
                 check(&store, &acknowledged, &what);
                 // The store takes new chunks, also after a restart without a crash.
-                store.put(id(1000), body(1000, len_of(1000))).await.expect(&what);
+                store
+                    .put(id(1000), mixed_body(1000, len_of(1000)))
+                    .await
+                    .expect(&what);
                 drop(store);
                 let mut acknowledged = acknowledged.clone();
                 acknowledged.insert(1000, len_of(1000));
@@ -119,20 +122,20 @@ async fn a_second_power_cut_during_recovery_loses_nothing_either() {
 async fn what_a_killed_daemon_left_in_the_page_cache_is_made_durable_before_it_counts() {
     let disk = SimDisk::new();
     let store = open(&disk).expect("open");
-    store.put(id(0), body(0, 5000)).await.expect("put");
+    store.put(id(0), mixed_body(0, 5000)).await.expect("put");
     // The process dies after its write and before its sync: the bytes are in the kernel's memory only.
     disk.fail_sync_at(1);
     assert!(matches!(
-        store.put(id(1), body(1, 5000)).await,
+        store.put(id(1), mixed_body(1, 5000)).await,
         Err(ChunkStoreError::Poisoned(_))
     ));
     drop(store);
     let store = open(&disk).expect("reopen");
-    if store.put(id(1), body(1, 5000)).await.is_ok() {
+    if store.put(id(1), mixed_body(1, 5000)).await.is_ok() {
         drop(store);
         let store = open(&disk.crash(0)).expect("after the power cut");
-        assert_eq!(store.read(id(0), 0, 0), Ok(body(0, 5000)));
-        assert_eq!(store.read(id(1), 0, 0), Ok(body(1, 5000)));
+        assert_eq!(store.read(id(0), 0, 0), Ok(mixed_body(0, 5000)));
+        assert_eq!(store.read(id(1), 0, 0), Ok(mixed_body(1, 5000)));
     }
 }
 
@@ -144,7 +147,7 @@ async fn a_pack_whose_last_sync_failed_is_written_again_with_its_directory() {
         let store = open(&disk).expect("open");
         disk.fail_sync_at(fail_at);
         for seq in 0..8 {
-            if store.put(id(seq), body(seq, 20_000)).await.is_err() {
+            if store.put(id(seq), mixed_body(seq, 20_000)).await.is_err() {
                 break;
             }
         }
@@ -156,7 +159,7 @@ async fn a_pack_whose_last_sync_failed_is_written_again_with_its_directory() {
         drop(store);
         let store = open(&disk.crash(0)).expect("after the power cut");
         for (chunk, _) in found {
-            let expected = body(chunk.seq, 20_000);
+            let expected = mixed_body(chunk.seq, 20_000);
             assert_eq!(store.read(chunk, 0, 0), Ok(expected), "sync {fail_at} failed");
         }
     }

@@ -1,6 +1,7 @@
 //! Tests of the chunk store on the simulated disk.
 
 mod basics;
+mod compression;
 mod crash;
 mod damage;
 mod limits;
@@ -12,6 +13,7 @@ use raftstore::disk::SimDisk;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::format::{BLOCK_BYTES, RecordSize};
 use super::*;
 
 const IDENTITY: StoreIdentity = StoreIdentity([3; 16]);
@@ -27,7 +29,9 @@ fn options() -> StoreOptions {
 }
 
 fn open(disk: &SimDisk) -> Result<Arc<ChunkStore>, ChunkStoreError> {
-    ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options()).map(Arc::new)
+    let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options())?;
+    store.start_compression();
+    Ok(Arc::new(store))
 }
 
 fn id(seq: u64) -> ChunkId {
@@ -40,6 +44,12 @@ fn body(seq: u64, len: usize) -> Bytes {
     let mut bytes = vec![0; len];
     rng.fill(bytes.as_mut_slice());
     bytes.into()
+}
+
+/// As [`body`], but in the chunks with odd numbers three of four bytes are zeros.
+fn mixed_body(seq: u64, len: usize) -> Bytes {
+    let byte = |(at, byte): (usize, u8)| if seq % 2 == 1 && at % 64 >= 16 { 0 } else { byte };
+    body(seq, len).into_iter().enumerate().map(byte).collect()
 }
 
 fn packs(disk: &SimDisk) -> Vec<PathBuf> {

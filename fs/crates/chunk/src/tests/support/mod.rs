@@ -414,6 +414,7 @@ impl ChunkNode {
         let disk = SimDisk::new();
         let identity = StoreIdentity::of_cluster("c");
         let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), identity, store_options());
+        let store = store.inspect(ChunkStore::start_compression);
         let meta = Arc::new(MetaStore::in_memory().expect("in memory"));
         let journal = Arc::new(Journal::default());
         let questions = Arc::<AtomicU64>::default();

@@ -1,0 +1,50 @@
+//! Starts the compression of the store, once the node can no longer go back to a release without it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_chunk::store::ChunkStore;
+use bramble_data_dir::layout::{COMPRESSED_FORMAT_VERSION, Identity, Layout};
+use raftstore::blocking;
+use raftstore::journal::Journal;
+use raftstore::meta::{COMPRESSION_LEVEL, MetaStore};
+
+const LEVEL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
+
+pub struct CompressionStart {
+    pub layout: Layout,
+    pub identity: Identity,
+    pub meta: Arc<MetaStore>,
+    pub journal: Arc<Journal>,
+    pub chunks: Arc<ChunkStore>,
+}
+
+impl CompressionStart {
+    /// Ends when the journal and the chunk store compress.
+    pub async fn run(self) {
+        let has_level = || {
+            self.meta
+                .reader()
+                .feature_level()
+                .is_ok_and(|level| level >= COMPRESSION_LEVEL)
+        };
+        if self.identity.format_version < COMPRESSED_FORMAT_VERSION {
+            while !has_level() {
+                task::next_round(LEVEL_CHECK_INTERVAL).await;
+            }
+            // Each release checks this version first. Without it, one would take compressed records for damage or for data.
+            let identity = Identity {
+                format_version: COMPRESSED_FORMAT_VERSION,
+                ..self.identity
+            };
+            while let Err(error) = blocking::in_place(|| identity.save(&self.layout)) {
+                tracing::warn!(%error, "cannot begin to compress the store; trying again later");
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+            }
+        }
+        self.journal.start_compression();
+        self.chunks.start_compression();
+    }
+}

@@ -1,0 +1,202 @@
+//! Compresses file data for the journal and the packs. docs/design/compression.md gives the reasons.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use zstd_safe::{CCtx, DCtx};
+
+use crate::clock::Clock;
+
+/// The number of zstd in the formats. It is the only codec.
+pub const CODEC_ZSTD: u8 = 1;
+const ZSTD_LEVEL: i32 = 1;
+
+/// [`looks_random`] judges pieces of this size.
+pub const PROBE_BYTES: usize = 4096;
+/// It is odd, so that the samples do not hit the same field in all rows of a table.
+const SAMPLE_DISTANCE_BYTES: usize = 17;
+/// The 241 samples of random bytes have 156 different values, give or take 5.
+const RANDOM_VALUES_MIN: usize = 135;
+
+/// While programs wait, an encoder takes at most one part in this many of the time.
+const ENCODING_TIME_PARTS: u32 = 4;
+/// An encoder can save up its part of this much time.
+const ENCODING_BURST: Duration = Duration::from_secs(4);
+/// Limits count at least one part in this many of the decoded bytes. These bytes still cross the network.
+const DECODED_BYTES_PARTS: u64 = 4;
+
+/// A decoder takes about 100 KB, and a new one costs more than a page does.
+static IDLE_DECODERS: Mutex<[Option<DCtx<'static>>; 4]> = Mutex::new([const { None }; 4]);
+
+/// The bytes that a limit of size or rate counts for compressed data.
+#[must_use]
+pub fn weighted_bytes(stored_bytes: u64, decoded_bytes: u64) -> u64 {
+    stored_bytes.max(decoded_bytes / DECODED_BYTES_PARTS)
+}
+
+/// Whether samples say that no part of `data` shrinks, as with photos and encrypted files. Costs a hundredth of an attempt.
+#[must_use]
+pub fn looks_random(data: &[u8]) -> bool {
+    data.len() >= PROBE_BYTES
+        && data.chunks_exact(PROBE_BYTES).all(|piece| {
+            let mut seen = [false; 256];
+            for byte in piece.iter().step_by(SAMPLE_DISTANCE_BYTES) {
+                seen[usize::from(*byte)] = true;
+            }
+            seen.into_iter().filter(|seen| *seen).count() >= RANDOM_VALUES_MIN
+        })
+}
+
+/// The encoder of one writing thread.
+pub struct Encoder {
+    /// The first use creates it.
+    context: Option<CCtx<'static>>,
+    output: Vec<u8>,
+    clock: Arc<dyn Clock>,
+    /// When the encoder's share of the time has caught up with its work.
+    paid_at: Duration,
+}
+
+impl Encoder {
+    /// An encoder that measures its work with `clock`.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            context: None,
+            output: Vec::new(),
+            clock,
+            paid_at: Duration::ZERO,
+        }
+    }
+
+    /// The compressed form of `data`, if it is shorter.
+    pub fn shrink(&mut self, data: &[u8]) -> Option<&[u8]> {
+        if looks_random(data) {
+            return None;
+        }
+        if self.context.is_none() {
+            self.context = CCtx::try_create();
+        }
+        self.output.clear();
+        self.output.reserve_exact(data.len());
+        let len = self
+            .context
+            .as_mut()?
+            .compress(&mut self.output, data, ZSTD_LEVEL);
+        len.is_ok_and(|len| len < data.len()).then_some(&self.output)
+    }
+
+    /// Runs `work`, unless earlier work has used up the encoder's share of the time. So a slow processor never limits the
+    /// rate of a fast device.
+    pub fn in_spare_time<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let begun = self.clock.monotonic();
+        if self.paid_at > begun + ENCODING_BURST {
+            return None;
+        }
+        let result = work(self);
+        let time = self.clock.monotonic().saturating_sub(begun);
+        self.paid_at = self.paid_at.max(begun) + time * ENCODING_TIME_PARTS;
+        Some(result)
+    }
+}
+
+/// Compressed bytes are malformed, or do not have the expected length. Callers treat this as damage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the compressed bytes cannot be decoded")]
+pub struct Undecodable;
+
+/// Fills `data` exactly. Takes no further memory, whatever `stored` asks for.
+pub fn expand(stored: &[u8], data: &mut [u8]) -> Result<(), Undecodable> {
+    let idle = IDLE_DECODERS.lock().iter_mut().find_map(Option::take);
+    let mut decoder = idle.unwrap_or_else(DCtx::create);
+    let len = decoder.decompress(data, stored);
+    if let Some(slot) = IDLE_DECODERS.lock().iter_mut().find(|slot| slot.is_none()) {
+        *slot = Some(decoder);
+    }
+    (len == Ok(data.len())).then_some(()).ok_or(Undecodable)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+    use crate::clock::{SystemClock, Timestamp};
+
+    fn text() -> Vec<u8> {
+        Vec::from_iter((0..500).flat_map(|row| format!("row {row} has the value {}\n", row * 7).into_bytes()))
+    }
+
+    fn shrunk(data: &[u8]) -> Option<Vec<u8>> {
+        Encoder::new(Arc::new(SystemClock)).shrink(data).map(Vec::from)
+    }
+
+    #[test]
+    fn bytes_decode_only_to_their_exact_length() {
+        let (text, stored) = (text(), shrunk(&text()).unwrap());
+        assert!(stored.len() < text.len() / 4);
+        let mut data = vec![0; text.len() + 1];
+        assert_eq!(expand(&stored, &mut data), Err(Undecodable));
+        assert_eq!(expand(&stored, &mut data[2..]), Err(Undecodable));
+        assert_eq!(expand(&stored[1..], &mut data[1..]), Err(Undecodable));
+        assert_eq!(expand(&stored, &mut data[1..]), Ok(()));
+        assert_eq!(data[1..], text);
+    }
+
+    #[test]
+    fn random_bytes_stay_raw_and_hide_no_text() {
+        let mut data = vec![0; 1 << 20];
+        StdRng::seed_from_u64(1).fill(data.as_mut_slice());
+        assert!(looks_random(&data));
+        for len in [0, 1, 100, PROBE_BYTES - 1, data.len()] {
+            assert_eq!(shrunk(&data[..len]), None, "{len}");
+        }
+        data.extend(text());
+        assert!(shrunk(&data).is_some());
+    }
+
+    #[derive(Default)]
+    struct MillisecondClock(AtomicU64);
+
+    impl Clock for MillisecondClock {
+        fn wall(&self) -> Timestamp {
+            Timestamp::default()
+        }
+
+        fn monotonic(&self) -> Duration {
+            Duration::from_millis(self.0.load(Ordering::Relaxed))
+        }
+    }
+
+    #[test]
+    fn an_encoder_that_is_slower_than_the_device_takes_a_quarter_of_the_time() {
+        let encoded_in_100_s = |encoding_ms, writing_ms| {
+            let clock = Arc::new(MillisecondClock::default());
+            let (mut encoder, mut encoded) = (Encoder::new(clock.clone()), Vec::new());
+            while clock.0.fetch_add(writing_ms, Ordering::Relaxed) < 100_000 {
+                let work = |_: &mut Encoder| clock.0.fetch_add(encoding_ms, Ordering::Relaxed);
+                encoded.push(encoder.in_spare_time(work).is_some());
+            }
+            encoded
+        };
+        assert!(!encoded_in_100_s(10, 30).contains(&false));
+        let times = encoded_in_100_s(10, 1)
+            .into_iter()
+            .filter(|encoded| *encoded)
+            .count();
+        assert!((2500..=2610).contains(&times), "{times}");
+    }
+
+    #[test]
+    fn fuzz_the_decoder() {
+        let len = text().len();
+        let samples = [shrunk(&text()).unwrap(), shrunk(&vec![0; len]).unwrap()];
+        bramble_fuzz::run("compressed bytes", &samples, &|stored| {
+            expand(stored, &mut vec![0; len]).is_ok()
+        });
+    }
+}
