@@ -458,6 +458,9 @@ pub struct ChunksStatus {
     pub live_bytes: u64,
     /// Bytes that compaction will free.
     pub dead_bytes: u64,
+    /// Bytes that compression saves.
+    #[serde(default)]
+    pub saved_bytes: u64,
     /// Damaged blocks found since the daemon started.
     pub bad: u64,
     /// Chunks that are damaged now.

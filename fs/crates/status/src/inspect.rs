@@ -538,6 +538,7 @@ impl Inspector {
             count: store.chunks,
             live_bytes: store.live_bytes,
             dead_bytes: store.dead_bytes,
+            saved_bytes: store.saved_bytes,
             bad: store.bad_blocks,
             damaged: store.damaged_chunks,
             repaired: chunks.repaired_chunks,

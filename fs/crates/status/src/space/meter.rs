@@ -131,6 +131,7 @@ impl SpaceMeter {
                 .capacity_bytes
                 .saturating_sub(used_bytes + space.available_bytes),
             free_bytes: space.available_bytes,
+            saved_bytes: chunks.store().stats().saved_bytes,
         })
     }
 
@@ -245,7 +246,9 @@ impl SpaceMeter {
     fn count_page(&self, after: Option<ChunkId>) -> Result<Option<(u64, ChunkId)>, MeterError> {
         let page = self.sources.meta.reader().chunk_uses(after, PAGE_CHUNKS)?;
         let store = self.sources.chunks.store();
-        let only_in_snapshots = |chunk: &ChunkUse| Some(chunk.only_in_snapshots(store.used_bytes(chunk.id)?));
+        let only_in_snapshots = |chunk: &ChunkUse| {
+            store.stored_bytes(chunk.id, chunk.only_in_snapshots(store.used_bytes(chunk.id)?))
+        };
         let bytes = page.iter().filter_map(only_in_snapshots).sum();
         Ok(page.last().map(|last| (bytes, last.id)))
     }

@@ -18,6 +18,8 @@ pub struct DeviceParts {
     /// Free blocks that the device's filesystem keeps for root or for itself.
     pub reserved_bytes: u64,
     pub free_bytes: u64,
+    /// Files and snapshots would take this much more without compression. It is no part of the capacity.
+    pub saved_bytes: u64,
 }
 
 impl DeviceParts {

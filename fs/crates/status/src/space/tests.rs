@@ -20,6 +20,7 @@ fn fill(status: &mut Status, index: usize, gib: [u64; 4]) {
         other_programs_bytes: gib[3] << 30,
         garbage_bytes: 1 << 30,
         reserved_bytes: 3 << 30,
+        saved_bytes: 0,
         free_bytes: (54 - gib.iter().sum::<u64>()) << 30,
     });
 }
@@ -199,4 +200,24 @@ async fn a_new_node_measures_more_often() {
     };
     let _ = tokio::time::timeout(Duration::from_secs(350), reading.keep_measured(pace, measure)).await;
     assert_eq!(times_s.into_inner(), [0, 15, 30, 60, 120, 220, 320]);
+}
+
+#[test]
+fn a_note_says_what_compression_saves() {
+    let notes = |saved_mib: [u64; 3]| {
+        let mut status = cluster();
+        for (index, mib) in saved_mib.into_iter().enumerate() {
+            vitals_of(&mut status, index).space.as_mut().unwrap().saved_bytes = mib << 20;
+        }
+        status.space_report().notes
+    };
+    assert!(notes([0; 3]).is_empty());
+    assert_eq!(
+        notes([9216, 9217, 9216]),
+        ["Compression saves 9.0 GiB on each device."]
+    );
+    assert_eq!(
+        notes([9216, 0, 500]),
+        ["Compression saves 9.0 GiB on pi-1, 500 MiB on pi-3."]
+    );
 }

@@ -38,6 +38,20 @@ impl SpaceReport {
         self.capacity_sentence() + &largest.unwrap_or_default()
     }
 
+    pub(super) fn compression_sentence(&self) -> Option<String> {
+        let saving = |row: &DeviceRow| {
+            let bytes = Some(row.parts?.saved_bytes).filter(|bytes| *bytes >= NOTED_BYTES_MIN)?;
+            Some((human_bytes(bytes), row.node.clone()))
+        };
+        let savings = Vec::from_iter(self.devices.iter().filter_map(saving));
+        let (first, _) = savings.first()?;
+        if savings.len() == self.devices.len() && savings.iter().all(|(size, _)| size == first) {
+            return Some(format!("Compression saves {first} on each device."));
+        }
+        let savings = Vec::from_iter(savings.iter().map(|(size, node)| format!("{size} on {node}")));
+        Some(format!("Compression saves {}.", savings.join(", ")))
+    }
+
     /// The first row is the header.
     #[must_use]
     pub fn device_table(&self) -> Vec<[String; 9]> {

@@ -14,7 +14,8 @@ impl Status {
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _ = if scrub.is_under_way() {
-            let percent = scrub.pass.read_bytes.saturating_mul(100) / self.chunks.live_bytes.max(1);
+            let decoded_bytes = self.chunks.live_bytes.saturating_add(self.chunks.saved_bytes);
+            let percent = scrub.pass.read_bytes.saturating_mul(100) / decoded_bytes.max(1);
             writeln!(
                 text,
                 "running   {} % done; {}",

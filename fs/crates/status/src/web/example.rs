@@ -99,6 +99,7 @@ fn add_device(vitals: &mut NodeVitals, node: u64) {
         garbage_bytes: 300 << 20,
         other_programs_bytes: (1536 << 20) + (node << 30),
         reserved_bytes: 2 << 30,
+        saved_bytes: 7 << 30,
         free_bytes: ((41 - node) << 30) - (300 << 20),
     });
 }

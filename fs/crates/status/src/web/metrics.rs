@@ -336,6 +336,16 @@ fn space(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
             }
         }
     }
+    out.family(
+        "device_saved_bytes",
+        "gauge",
+        "Space on the device that compression saves.",
+    );
+    for (name, node) in nodes {
+        if let Some(parts) = node.space {
+            out.sample("", name, parts.saved_bytes);
+        }
+    }
 }
 
 /// A member's figures are zero before its first report, and outdated while it is away.
