@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bramble_backend::{ChunkGuard, Unflushed};
 use bytes::Bytes;
+use raftstore::compression::{PROBE_BYTES, looks_random};
 use raftstore::meta::{FileState, Ino, Piece, ProjectId};
 
 use super::dirty::{Layer, runs};
@@ -213,6 +214,15 @@ impl DirtyFile {
     /// Estimated memory for bytes that were written after the last part.
     pub(super) fn active_cost_bytes(&self) -> usize {
         self.active.cost_bytes()
+    }
+
+    /// The part of these bytes that probably shrinks in a store.
+    pub(super) fn active_shrinking_bytes(&self) -> usize {
+        let pieces = self
+            .active
+            .ranges()
+            .flat_map(|(_, bytes)| bytes.chunks_exact(PROBE_BYTES));
+        pieces.filter(|piece| !looks_random(piece)).count() * PROBE_BYTES
     }
 
     /// Whether the file has no uncommitted bytes.

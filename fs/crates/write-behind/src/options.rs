@@ -16,7 +16,7 @@ const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Memory that a batch takes in addition to its bytes, if each write has at least a page.
 const BATCH_OVERHEAD_BYTES: usize = 128 << 10;
 /// Limits of `inline_bytes_max`.
-const INLINE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=512 << 10;
+pub(super) const INLINE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Data that is synced in small amounts is often overwritten soon. About one part in this many still exists
 /// when it would be moved from the log to a chunk.
 const OVERWRITTEN_PARTS: u32 = 2;
@@ -47,7 +47,8 @@ pub struct WriteBehindOptions {
     pub memory_bytes_aim: usize,
     /// A pending change is committed at this age, although nobody waits.
     pub age_max: Duration,
-    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks.
+    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
+    /// count less.
     pub inline_bytes_max: usize,
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.

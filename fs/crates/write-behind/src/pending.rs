@@ -152,6 +152,11 @@ impl Pending {
         self.dirty.get(&ino).map_or(0, DirtyFile::active_cost_bytes)
     }
 
+    /// The part of these bytes that probably shrinks in a store.
+    pub(super) fn shrinking_bytes_of(&self, ino: Ino) -> usize {
+        self.dirty.get(&ino).map_or(0, DirtyFile::active_shrinking_bytes)
+    }
+
     /// Number of changes in the queue.
     pub(super) fn queued(&self) -> usize {
         self.queue.len()

@@ -11,10 +11,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftstore::compression::weighted_bytes;
 use raftstore::kv::KvError;
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
 
 use super::flush_requests::FlushCause;
+use super::options::INLINE_BYTES;
 use super::pending::{Batch, Files, StoreJob, WaitingName};
 use super::state::WriteBehindState;
 
@@ -159,7 +161,7 @@ impl WriteBehindState {
         for request in self.flush_requests.iter() {
             let (files, is_storing) = self.pending.files_to_flush(&request.files, request.number);
             let new = files.iter().filter(|(ino, _)| !selection.small.contains(ino));
-            let bytes: usize = new.map(|(_, bytes)| bytes).sum();
+            let bytes = self.inline_cost_bytes(new.copied());
             let inodes = files.iter().map(|(ino, _)| *ino);
             if bytes > inline_bytes_max {
                 selection.large.extend(inodes);
@@ -202,6 +204,25 @@ impl WriteBehindState {
         let small = &selection.small;
         selection.large.retain(|ino| !small.contains(ino));
         selection
+    }
+
+    /// What these files count against `inline_bytes_max`. A chunk's header and its sync do not shrink with its data. So the
+    /// log carries more of data that shrinks.
+    fn inline_cost_bytes(&self, files: impl Iterator<Item = (Ino, usize)> + Clone) -> usize {
+        let bytes: usize = files.clone().map(|(_, bytes)| bytes).sum();
+        let (limit_bytes, decoded_bytes_max) = (self.options.inline_bytes_max, *INLINE_BYTES.end());
+        if !(limit_bytes + 1..=decoded_bytes_max).contains(&bytes)
+            || !self
+                .reader_ref()
+                .feature_level()
+                .is_ok_and(|level| level >= COMPRESSION_LEVEL)
+        {
+            return bytes;
+        }
+        let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
+        let stored_bytes = weighted_bytes(0, shrinking_bytes as u64) as usize + (bytes - shrinking_bytes);
+        // The network carries the decoded bytes, so all flushes of a batch together must stay below their limit.
+        stored_bytes.max(limit_bytes * bytes / decoded_bytes_max)
     }
 
     /// Fills the batch of a recall with other small files. Their own recalls then need no commit.

@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
+use raftstore::meta::{COMPRESSION_LEVEL, Source};
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 use super::leases::{LocalLeader, committed, leased_node, leased_vfs, opened};
 use super::*;
@@ -105,4 +108,37 @@ async fn closed_files_commit_with_the_next_sync_of_any_file() {
     };
     tokio::time::timeout(PATIENCE, stored).await.unwrap();
     assert_eq!(size(unclosed), 0);
+}
+
+#[tokio::test]
+async fn the_log_carries_more_of_synced_bytes_that_shrink() {
+    let rides = async |level, random_kib: usize, zeros_kib: usize| {
+        let cluster = LocalCluster::at_level(CAPACITY_BYTES, level).unwrap();
+        let options = WriteBehindOptions {
+            age_max: Duration::MAX,
+            inline_bytes_max: 160 << 10,
+            ..WriteBehindOptions::default()
+        };
+        let (_, vfs) = leased_node(
+            &cluster,
+            &LocalLeader::new(cluster.store()),
+            small_limits(),
+            options,
+        );
+        let (ino, _) = opened(&vfs, "table").await;
+        let mut bytes = vec![0; (random_kib + zeros_kib) << 10];
+        StdRng::seed_from_u64(1).fill_bytes(&mut bytes[..random_kib << 10]);
+        write(&vfs, ino, 0, &bytes).await;
+        vfs.sync(ino, None).await.unwrap();
+        let extents = cluster.reader().extents(ino, 0, u64::MAX, 1).unwrap();
+        matches!(extents[0].source, Source::Chunk { id, .. } if id.payload_index().is_some())
+    };
+    assert!(rides(COMPRESSION_LEVEL, 0, 500).await);
+    assert!(rides(COMPRESSION_LEVEL, 100, 200).await);
+    assert!(!rides(COMPRESSION_LEVEL, 120, 200).await);
+    assert!(
+        !rides(COMPRESSION_LEVEL, 0, 520).await,
+        "the link carries decoded bytes"
+    );
+    assert!(!rides(COMPRESSION_LEVEL - 1, 0, 200).await);
 }
