@@ -11,6 +11,7 @@ use bramble_tests::consistency::mount::OpenFile;
 use rustix::fs::OFlags;
 
 use crate::cluster::{Cluster, JOIN_TIME_MAX};
+use crate::contents::Contents;
 use crate::device::Trap;
 use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, pick, poll};
@@ -37,7 +38,7 @@ const CLEANER_START_MAX: Duration = Duration::from_secs(120);
 struct AgingDatabase<'a> {
     node: &'a Node,
     volume: String,
-    /// Each page repeats a number that no other write has used.
+    /// The bytes of each page follow from a number that no other write has used.
     pages: Vec<u32>,
     writes: u32,
     /// Pages that no sync has confirmed yet.
@@ -45,7 +46,7 @@ struct AgingDatabase<'a> {
 }
 
 fn page_bytes(number: u32) -> Vec<u8> {
-    number.to_le_bytes().repeat(PAGE_BYTES / 4)
+    Contents::ALL[number as usize % Contents::ALL.len()].bytes(number.into(), PAGE_BYTES)
 }
 
 fn open_table(node: &Node, dir: &str, flags: OFlags) -> io::Result<Box<dyn OpenFile>> {
@@ -160,7 +161,8 @@ pub fn play(cluster: &Cluster, report: &mut Report) {
         }
     };
     fill();
-    while u64::from(database.writes) * (PAGE_BYTES as u64) < SPARE_BYTES * 3 / 2 {
+    // The pages shrink to three quarters.
+    while u64::from(database.writes) * (PAGE_BYTES as u64) < SPARE_BYTES * 2 {
         database.overwrite().expect("garbage must make no write fail");
     }
     for name in (0..FAULTS).map(|number| format!("s{number}")) {

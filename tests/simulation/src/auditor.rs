@@ -15,19 +15,35 @@ use crate::os;
 
 /// Begins each record in the bytes on a device. The number of the record follows.
 const RECORD_MARK: &[u8; 8] = b"auditor:";
+const ZSTD_MAGIC: &[u8] = &zstd_safe::MAGICNUMBER.to_le_bytes();
+/// Random bytes can look like the header of a larger frame.
+const DECODED_BYTES_MAX: u64 = 8 << 20;
 const NAMES_MAX: usize = 200;
 /// Stands for the auditor's files in the model. No other program uses it.
 const OBJECT: Object = Object::Register(u8::MAX);
 
 /// A large record is stored as a chunk, and a small one in the journal.
 pub fn record_bytes(record: u64, is_large: bool) -> Vec<u8> {
-    let mut bytes = [*RECORD_MARK, record.to_le_bytes()].concat();
+    // The border of two frames can split one of them.
+    let mut bytes = [*RECORD_MARK, record.to_le_bytes()].concat().repeat(2);
     bytes.resize(if is_large { 600 << 10 } else { 100 }, 1);
     bytes
 }
 
-/// The records in bytes that a daemon writes.
+/// The records in bytes that a daemon writes, also in compressed ones.
 pub fn records_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    let decode = |at: usize| {
+        let stored = &bytes[at..][..zstd_safe::find_frame_compressed_size(&bytes[at..]).ok()?];
+        let len = zstd_safe::get_frame_content_size(stored).ok()??;
+        let mut decoded = vec![0; len.min(DECODED_BYTES_MAX) as usize];
+        raftstore::compression::expand(stored, &mut decoded).ok()?;
+        Some(Vec::from_iter(raw_records_in(&decoded)))
+    };
+    let compressed = memchr::memmem::find_iter(bytes, ZSTD_MAGIC).filter_map(decode);
+    raw_records_in(bytes).chain(compressed.flatten())
+}
+
+fn raw_records_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
     memchr::memmem::find_iter(bytes, RECORD_MARK).filter_map(|at| {
         Some(u64::from_le_bytes(
             *bytes[at + RECORD_MARK.len()..].first_chunk()?,

@@ -172,7 +172,11 @@ impl Cluster {
             "journal_bytes_max": JOURNAL_BYTES_MAX,
             "journal_entries_max": self.journal_entries_max,
         });
-        json!({"name": node.name(), "listen": node.address(), "mount": MOUNT_PATH, "limits": limits})
+        // So the nodes of a cluster can store a chunk in different sizes.
+        let compression = os::random(|rng| rng.random_ratio(4, 5));
+        json!({
+            "name": node.name(), "listen": node.address(), "mount": MOUNT_PATH, "compression": compression, "limits": limits
+        })
             .to_string()
     }
 

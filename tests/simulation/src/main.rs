@@ -14,6 +14,7 @@ mod archivist;
 mod auditor;
 mod belongings;
 mod cluster;
+mod contents;
 mod deaths;
 mod device;
 mod faults;

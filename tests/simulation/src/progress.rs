@@ -10,6 +10,7 @@ use rand::seq::SliceRandom as _;
 use rustix::fs::{AtFlags, OFlags};
 
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, must_work_within, wait_for};
+use crate::contents::Contents;
 use crate::injector::{Injector, pick};
 use crate::node::Node;
 use crate::{admin, os, trace};
@@ -35,14 +36,23 @@ pub fn forget_losses(node: &Node) {
 }
 
 pub fn write_synced(node: &Node, path: &str, offset: u64, bytes: u64) -> io::Result<()> {
+    write_contents(node, path, offset, bytes, Contents::Random)
+}
+
+fn write_contents(node: &Node, path: &str, offset: u64, bytes: u64, contents: Contents) -> io::Result<()> {
     let file = node.open(path, OFlags::CREATE | OFlags::WRONLY)?;
-    assert_eq!(file.write_at(&vec![1; bytes as usize], offset)? as u64, bytes);
+    assert_eq!(
+        file.write_at(&contents.bytes(offset, bytes as usize), offset)? as u64,
+        bytes
+    );
     file.sync()
 }
 
-fn must_write(node: &Node, what: &str, path: &str, offset: u64, bytes: u64) {
+fn must_write(node: &Node, what: &str, path: &str, offset: u64, bytes: u64, contents: Contents) {
     let what = format!("invariant 13: {what} at byte {offset} on {}", node.name());
-    must_work_within(WRITE_TIME_MAX, &what, || write_synced(node, path, offset, bytes));
+    must_work_within(WRITE_TIME_MAX, &what, || {
+        write_contents(node, path, offset, bytes, contents)
+    });
 }
 
 pub fn free_bytes(node: &Node, dir: &str) -> u64 {
@@ -60,19 +70,21 @@ pub fn check_writes(node: &Node) {
     );
     forget_losses(node);
     for bytes in [100, 600 << 10] {
-        must_write(node, "a write", "progress", 0, bytes);
+        must_write(node, "a write", "progress", 0, bytes, Contents::Shrinking);
     }
 }
 
 /// Overwrites a small file until it has left `bytes` of garbage. No chunk dies by itself.
 pub fn make_garbage(node: &Node, bytes: u64) {
-    for step in 0..bytes / PIECE_BYTES {
+    let contents = Contents::ALL[pick(0..Contents::ALL.len())];
+    for step in 0..contents.bytes_for(bytes) / PIECE_BYTES {
         must_write(
             node,
             "an overwrite",
             "overwritten",
             step * STRIDE_BYTES,
             PIECE_BYTES,
+            contents,
         );
     }
 }
@@ -87,6 +99,7 @@ pub fn check_offered_room(node: &Node, dir: &str) -> bool {
             &path,
             offset,
             PIECE_BYTES.min(bytes - offset),
+            Contents::Random,
         );
     }
     if bytes > 0 {

@@ -30,7 +30,9 @@ fn overwrites_never_fill_the_devices_and_their_garbage_gives_way() {
                 rng.random_range(0..PAGES)
             };
         let page = &mut content[offset..][..PAGE_BYTES];
-        page.copy_from_slice(&(write as u32).to_le_bytes().repeat(PAGE_BYTES / 4));
+        rng.fill(&mut *page);
+        // One page in four shrinks.
+        page[..if write % 4 == 0 { PAGE_BYTES / 2 } else { 0 }].fill(0);
         file.write_all_at(page, offset as u64).unwrap();
         if write % 32 == 31 {
             file.sync_data().unwrap();

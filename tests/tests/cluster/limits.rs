@@ -181,7 +181,7 @@ fn a_full_device_is_reported_and_survived() {
     let cluster = Cluster::own("full", options);
     let mount = &cluster.node(0).mount;
     sh(mount, "echo keep >keep");
-    let output = bramble_tests::run::try_sh(mount, "dd if=/dev/zero of=big bs=1M count=1000");
+    let output = bramble_tests::run::try_sh(mount, "dd if=/dev/urandom of=big bs=1M count=1000");
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && text.contains("No space left"),
@@ -196,7 +196,7 @@ fn a_full_device_is_reported_and_survived() {
         // device again.
         let output = bramble_tests::run::try_sh(
             mount,
-            "sleep 3; dd if=/dev/zero of=again bs=1M count=20 conv=fsync && rm again",
+            "sleep 3; dd if=/dev/urandom of=again bs=1M count=20 conv=fsync && rm again",
         );
         outcome(&output)
     });

@@ -21,6 +21,7 @@ mod bootstrap;
 mod bound_directories;
 mod broken_devices;
 mod coherence;
+mod compression;
 mod consistency;
 mod contention;
 mod copies;

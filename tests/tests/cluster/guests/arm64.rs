@@ -3,9 +3,10 @@
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use bramble_tests::guest::{ARM64_4K, ARM64_16K, Guest, GuestModel, prepared};
-use bramble_tests::{Seed, brief_or_full, sh};
+use bramble_tests::{Seed, brief_or_full, sh, wait_for};
 use rand::RngCore as _;
 
 use super::plug_and_wait;
@@ -95,6 +96,8 @@ fn check_fsx(guest: &Guest) {
     guest.copy_in(&prepared("BRAMBLE_TEST_GUESTS").join("bin/fsx"), "/usr/bin/fsx");
     guest.copy_in(Path::new("fsx.toml"), "/root/fsx.toml");
     let mut seed = Seed::new();
+    let saved_bytes = || guest.status().number("/chunks/saved_bytes");
+    assert_eq!(saved_bytes(), 0);
     for _ in 0..brief_or_full(1, 5) {
         let number = seed.next_u32();
         guest.run(&format!(
@@ -102,6 +105,10 @@ fn check_fsx(guest: &Guest) {
         ));
         check_same(guest, "fsx");
     }
+    // Every second byte of fsx is a constant.
+    wait_for("fsx's data to shrink", Duration::from_secs(120), || {
+        (saved_bytes() > 0).then_some(())
+    });
 }
 
 /// Two nodes write different blocks of what is one page of 16 KiB. The file ends within a page.
