@@ -163,6 +163,12 @@ need_cross() {
     export "${variable}_LINKER=$gnu-gcc" "${variable}_RUNNER=$emulator"
 }
 
+# install_from_conda PACKAGE DIRECTORY
+install_from_conda() {
+    command -v micromamba >/dev/null || die "$1 comes from conda-forge: install micromamba"
+    micromamba create --yes --quiet --prefix "$2" --channel conda-forge "$1"
+}
+
 # remove_tree DIR: removes a directory with mount points, which daemons make immutable. Leaves the files of filesystems
 # that are still mounted there.
 remove_tree() {

@@ -121,12 +121,6 @@ install_systems() {
     done
 }
 
-# install_from_conda PACKAGE DIRECTORY
-install_from_conda() {
-    command -v micromamba >/dev/null || die "$1 comes from conda-forge: install micromamba"
-    micromamba create --yes --quiet --prefix "$2" --channel conda-forge "$1"
-}
-
 install_traefik() {
     export BRAMBLE_TEST_TRAEFIK="$CARGO_TARGET_DIR/traefik/bin/traefik"
     rm -rf "$CARGO_TARGET_DIR/traefik"

@@ -52,8 +52,9 @@ impl HistoryDatabase {
                  CREATE TABLE history (itemid BIGINT UNSIGNED NOT NULL, clock INT NOT NULL, value DOUBLE NOT NULL,
                    ns INT NOT NULL, INDEX (itemid, clock)) ENGINE=InnoDB;"
             }
+            // With less cache, the first transaction would write each page of the indexes many times.
             Self::Sqlite => {
-                ".bail on\nPRAGMA journal_mode=wal; PRAGMA synchronous=full;
+                ".bail on\nPRAGMA journal_mode=wal; PRAGMA synchronous=full; PRAGMA cache_size=-200000;
                  CREATE TABLE history (itemid INTEGER, clock INTEGER, value REAL, ns INTEGER);
                  CREATE INDEX by_item ON history (itemid, clock); CREATE INDEX by_time ON history (clock);
                  CREATE INDEX by_value ON history (value);"
