@@ -418,7 +418,7 @@ fn damage(cluster: &Cluster, index: usize) {
     for name in [&mark, &format!("later-{repaired}")] {
         sh(
             &node.mount,
-            &format!("{{ echo {name}; seq 400000; }} >{name}; sync {name}"),
+            &format!("{{ echo {name}; head -c 2700000 /dev/urandom; }} >{name}; sync {name}"),
         );
         wait_for("the chunk", MINUTE, || {
             holds(&node.store.join("chunks"), name.as_bytes()).then_some(())

@@ -6,11 +6,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bramble_tests::{Cluster, Node, Options, outcome, sh, wait_for};
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
+/// Random bytes, because others would shrink and fill no device.
 fn contents(file: u8) -> Vec<u8> {
-    vec![file + 1; 1 << 20]
+    let mut bytes = vec![0; 1 << 20];
+    StdRng::seed_from_u64(file.into()).fill_bytes(&mut bytes);
+    bytes
 }
 
 fn write_synced(node: &Node, files: Range<u8>) {

@@ -9,6 +9,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, Seed, assert_in_time, figure, run, sh, try_run, wait_for,
 };
+use rand::RngCore as _;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -117,9 +118,12 @@ fn damaged_chunks_are_repaired_and_never_returned() {
     let node = cluster.node(victim);
     // A pattern that can be found on the device. The file is large, so it is stored in chunks.
     let pattern = b"PATTERN-that-is-to-be-damaged-on-one-device";
-    let data: Vec<u8> = (0..40_000_u32)
-        .flat_map(|i| [pattern.as_slice(), &i.to_be_bytes()].concat())
-        .collect();
+    // Among random bytes, it is not compressed.
+    let mut data = vec![0; 460 * 4096];
+    Seed::new().fill_bytes(&mut data);
+    for block in data.chunks_mut(4096) {
+        block[..pattern.len()].copy_from_slice(pattern);
+    }
     fs::write(cluster.node((victim + 1) % 3).path("pattern"), &data).unwrap();
     wait_for("the chunks to be on the node", PATIENCE, || {
         holds(&node.store.join("chunks"), pattern).then_some(())
