@@ -602,7 +602,7 @@ mod tests {
             ..identity()
         };
         newer.save(&layout).unwrap();
-        assert!(matches!(open(&root), Err(StoreError::Newer { found: 2, .. })));
+        assert!(matches!(open(&root), Err(StoreError::Newer { found: 3, .. })));
         files::replace_file(&RealDisk, &layout.identity(), b"\xff\x00garbage", 0o600).unwrap();
         assert!(matches!(open(&root), Err(StoreError::Damaged { .. })));
     }
