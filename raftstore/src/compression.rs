@@ -26,7 +26,7 @@ const ENCODING_BURST: Duration = Duration::from_secs(4);
 /// Limits count at least one part in this many of the decoded bytes. These bytes still cross the network.
 const DECODED_BYTES_PARTS: u64 = 4;
 
-/// A decoder takes about 100 KB, and a new one costs more than a page does.
+/// Reads share these, so that no read creates a decoder, and no thread keeps one.
 static IDLE_DECODERS: Mutex<[Option<DCtx<'static>>; 4]> = Mutex::new([const { None }; 4]);
 
 /// The bytes that a limit of size or rate counts for compressed data.
@@ -35,7 +35,7 @@ pub fn weighted_bytes(stored_bytes: u64, decoded_bytes: u64) -> u64 {
     stored_bytes.max(decoded_bytes / DECODED_BYTES_PARTS)
 }
 
-/// Whether samples say that no part of `data` shrinks, as with photos and encrypted files. Costs a hundredth of an attempt.
+/// Whether samples say that no part of `data` shrinks, as with photos and encrypted files.
 #[must_use]
 pub fn looks_random(data: &[u8]) -> bool {
     data.len() >= PROBE_BYTES

@@ -18,7 +18,7 @@ use crate::{Error, Result, files};
 const ITEMS: u64 = 1000;
 /// The values of each item before the load.
 const OLD_VALUES: u64 = 1000;
-/// After so many transactions, the load leaves one out. MySQL 5.7 flushes pages when a second looks idle. At one
+/// After so many transactions, the load has a gap of nearly two. MySQL 5.7 flushes pages when a second looks idle. At one
 /// transaction a second that would depend on chance, and no two runs would agree.
 const RHYTHM_TRANSACTIONS: u64 = 30;
 const SOCKET: &str = "/run/lab-history.sock";
