@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 
 use super::{Journal, JournalError};
 use crate::TypeConfig;
@@ -34,6 +34,16 @@ impl LogStore {
         Self {
             journal,
             committed_end: Arc::default(),
+        }
+    }
+
+    /// Reads the first entries of a committed range: at least one, and about [`READ_BYTES_MAX`].
+    pub(crate) async fn read_committed_entries(&self, range: Range<u64>) -> Result<Vec<Entry>, JournalError> {
+        let index = range.start;
+        let entries = self.journal.read(range, READ_BYTES_MAX).await?;
+        match entries.first() {
+            Some(first) if first.log_id.index == index => Ok(entries),
+            _ => Err(JournalError::Lost { index }),
         }
     }
 }
@@ -64,7 +74,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.journal.read(start..end, READ_BYTES_MAX).await?)
     }
 
-    /// Reads the entries in pieces. So memory stays bounded even if the state machine is far behind.
+    /// Returns proposals as blank entries. openraft keeps the whole stream in memory until the state machine has
+    /// applied it, so [`crate::StateMachine::with_log`] reads the contents itself.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -85,7 +96,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if left.start < needed_end && found != Some(left.start) {
                 return Err(JournalError::Lost { index: left.start }.into());
             }
-            let Some(entry) = entry else { return Ok(None) };
+            let Some(mut entry) = entry else { return Ok(None) };
+            // A membership stays, because openraft builds its answer from it.
+            if let EntryPayload::Normal(_) = entry.payload {
+                entry.payload = EntryPayload::Blank;
+            }
             left.start = entry.log_id.index + 1;
             Ok(Some((entry, (journal, left, read))))
         })

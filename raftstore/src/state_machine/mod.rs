@@ -5,17 +5,19 @@
 //! has to wait. Then a read may still delay this thread by one access to the device, and the other threads
 //! continue.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::task::spawn_blocking;
 
 use self::checkpoint::is_checkpoint;
+use crate::journal::LogStore;
 use crate::kv::KvError;
 use crate::meta::{MetaStore, Op};
 use crate::raft::{Answer, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -29,8 +31,6 @@ pub use checkpoint::{Checkpoint, Checkpoints, StateSum};
 
 /// Maximum number of entries that are applied together.
 const GROUP_ENTRIES_MAX: usize = 256;
-/// Approximate payload of entries that are applied together.
-const GROUP_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of entries that are applied on the thread of their task.
 const QUICK_ENTRIES_MAX: usize = 8;
 /// Maximum number of changes, and bytes of data, in each of them.
@@ -48,6 +48,7 @@ pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 #[derive(Clone)]
 pub struct StateMachine {
     store: Arc<MetaStore>,
+    log: Option<LogStore>,
     checkpoints: Checkpoints,
     /// The last log id and the membership that were on the device when the store was opened.
     state_at_open: SnapshotMeta,
@@ -61,9 +62,18 @@ impl StateMachine {
         Self {
             state_at_open: store.applied_state().to_meta(),
             store,
+            log: None,
             checkpoints: Checkpoints::default(),
             set_raft_running: Arc::default(),
         }
+    }
+
+    /// Lets this state machine read each blank entry again from `log`. A Raft that runs needs this, because [`LogStore`]
+    /// gives it only the ids of the proposals that it applies.
+    #[must_use]
+    pub fn with_log(mut self, log: LogStore) -> Self {
+        self.log = Some(log);
+        self
     }
 
     /// Must be called once Raft has read its state. After that, Raft requests snapshots only to send them to
@@ -87,6 +97,27 @@ impl StateMachine {
             .await
             .map_err(|error| Failure::Other(io::Error::other(error)))?
             .map_err(Failure::from)
+    }
+
+    /// Returns the first entries of `due` with their contents: as many as are applied together.
+    async fn next_group(&self, due: &VecDeque<EntryResponder<TypeConfig>>) -> Result<Vec<Entry>, io::Error> {
+        let entries = due.iter().take(GROUP_ENTRIES_MAX).map(|(entry, _)| entry);
+        let mut group = match &self.log {
+            Some(log)
+                if entries
+                    .clone()
+                    .any(|entry| matches!(entry.payload, EntryPayload::Blank)) =>
+            {
+                let first = due[0].0.log_id.index;
+                log.read_committed_entries(first..first + entries.len() as u64)
+                    .await?
+            }
+            _ => entries.cloned().collect(),
+        };
+        if let Some(at) = group.iter().position(is_checkpoint) {
+            group.truncate(at + 1);
+        }
+        Ok(group)
     }
 
     /// Whether the entries can be applied without a thread of their own.
@@ -193,31 +224,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((applied.last, applied.membership))
     }
 
-    /// Applies the available entries in groups, and answers each group after it was written. So readers see a
+    /// Applies the entries in groups, and answers each group after it was written. So readers see a
     /// change before its proposer gets the answer.
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some(first) = entries.next().await {
-            let (entry, responder) = first?;
-            let mut bytes = payload_bytes(&entry);
-            let mut group = vec![entry];
-            let mut responders = vec![responder];
-            while group.len() < GROUP_ENTRIES_MAX
-                && bytes < GROUP_BYTES_MAX
-                && !group.last().is_some_and(is_checkpoint)
-            {
-                let Some(Some(next)) = entries.next().now_or_never() else {
-                    break;
-                };
-                let (entry, responder) = next?;
-                bytes += payload_bytes(&entry);
-                group.push(entry);
-                responders.push(responder);
-            }
-            let answers = self.apply_group(group).await?;
-            for (responder, answer) in responders.into_iter().zip(answers) {
+        let mut due: VecDeque<_> = entries.try_collect().await?;
+        while !due.is_empty() {
+            let answers = self.apply_group(self.next_group(&due).await?).await?;
+            for ((_, responder), answer) in due.drain(..answers.len()).zip(answers) {
                 if let Some(responder) = responder {
                     responder.send(answer);
                 }
@@ -300,12 +316,5 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
                 live => return Ok(to_snapshot(live?)),
             }
         }
-    }
-}
-
-fn payload_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        openraft::EntryPayload::Normal(proposal) => proposal.payload.len(),
-        _ => 0,
     }
 }

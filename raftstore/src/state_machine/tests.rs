@@ -5,8 +5,9 @@ use std::path::Path;
 use bytes::Bytes;
 use futures::stream;
 use openraft::entry::RaftEntry;
+use openraft::storage::RaftLogStorageExt as _;
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{EntryPayload, StorageError};
+use openraft::{EntryPayload, RaftLogReader as _, StorageError};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -180,6 +181,43 @@ impl Observer for Witness {
             .lock()
             .push((index, announced, usize::try_from(files).unwrap()));
     }
+}
+
+#[tokio::test]
+async fn raft_holds_only_ids_and_the_state_machine_reads_in_pieces() {
+    let mut log = TestLog::new();
+    for n in 0..100 {
+        log.create(&format!("file{n}"));
+    }
+    for entry in &mut log.entries {
+        if let EntryPayload::Normal(proposal) = &mut entry.payload {
+            proposal.payload = Bytes::from(vec![7; 32 << 10]);
+        }
+    }
+    let (_dir, mut stored, machine) = Builder(EngineKind::Memory).build().await.unwrap();
+    stored.blocking_append(log.entries.clone()).await.unwrap();
+    let mut machine = machine.with_log(stored.clone());
+    let store = machine.store.clone();
+    let witness = Arc::new(Witness {
+        store: store.clone(),
+        seen: Mutex::default(),
+    });
+    store.observe(witness.clone());
+
+    let held: Vec<Entry> = stored.entries_stream(1..104).await.try_collect().await.unwrap();
+    assert!(
+        held.iter()
+            .all(|entry| matches!(entry.payload, EntryPayload::Blank))
+    );
+    machine
+        .apply(stream::iter(held.into_iter().map(|entry| Ok((entry, None)))))
+        .await
+        .unwrap();
+    assert_eq!(contents(&*store.read()), contents(&*log.store.read()));
+    assert_eq!(witness.seen.lock().len(), 4, "3.2 MiB in pieces of 1 MiB");
+
+    let lost = Entry::new(LogId::new_term_index(1, 104), EntryPayload::Blank);
+    machine.apply(stream::iter([Ok((lost, None))])).await.unwrap_err();
 }
 
 #[tokio::test]

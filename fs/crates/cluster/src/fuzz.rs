@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use crate::client::lease_wire::{FromHolder, ToHolder};
+use crate::client::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use crate::client::wire::WireError;
 use crate::leader::leadership::Decided;
 
@@ -30,9 +31,9 @@ fn grpc() {
 #[test]
 fn raft_and_errors() {
     postcard::<raft::AppendEntriesRequest<TypeConfig>>(&[]);
-    postcard::<raft::AppendEntriesResponse<TypeConfig>>(&[]);
+    postcard::<WireAppendAnswer>(&[]);
     postcard::<raft::StreamAppendResult<TypeConfig>>(&[]);
-    postcard::<raft::VoteRequest<TypeConfig>>(&[]);
+    postcard::<WireVoteRequest>(&[]);
     postcard::<raft::VoteResponse<TypeConfig>>(&[]);
     postcard::<raft::TransferLeaderRequest<TypeConfig>>(&[]);
     postcard::<raft::TransferLeaderResponse<TypeConfig>>(&[]);

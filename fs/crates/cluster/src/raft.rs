@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use bramble_base::task;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 use raftstore::StateMachine;
 use raftstore::TypeConfig;
 use raftstore::meta::NodeId;
-
-use crate::leader::contacts::LeaderContacts;
+use tokio::sync::watch;
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Entries in one append request. With payloads of up to 64 KiB each, a request stays well below the message
 /// limit.
 pub const APPEND_ENTRIES_MAX: u64 = 64;
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timings for machines in one home. A failed leader is replaced within two to three seconds. A busy SD card
 /// or a brief outage of a cheap switch does not cause an election.
@@ -26,22 +27,21 @@ pub const APPEND_ENTRIES_MAX: u64 = 64;
 pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
     let config = Config {
         cluster_name: cluster_id.to_owned(),
-        // The timer of [`run_timer`] runs five times as often.
-        heartbeat_interval: 400,
+        heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
         // A follower that has just answered another message needs no heartbeat.
-        heartbeat_min_interval: Some(300),
+        heartbeat_min_interval: Some(290),
         // A follower waits for the leader's lease (`election_timeout_max`) to end, and then for its own
         // timeout. The nodes are asked first (pre-vote). So an election needs a majority that has received no
         // heartbeat for at least 1.9 s.
         election_timeout_min: 800,
         election_timeout_max: 1100,
         enable_pre_vote: Some(true),
-        // A leader that restarts must be elected again: the others may have elected a new one meanwhile.
+        // A leader that restarts must ask first (pre-vote). A higher term would depose its successor.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX,
         max_append_entries: Some(256),
         api_channel_size: Some(1024),
-        api_batch_capacity: 256,
+        api_batch_capacity: Some(256),
         notification_channel_size: Some(4096),
         state_machine_channel_size: Some(256),
         install_snapshot_timeout: 600_000,
@@ -80,35 +80,49 @@ pub fn leading_term(raft: &Raft) -> Option<u64> {
 
 /// Returns once this node knows a leader other than `before`.
 pub async fn another_leads(raft: &Raft, before: Option<NodeId>) {
-    let mut metrics = raft.server_metrics();
-    loop {
-        let leader = metrics.borrow_and_update().current_leader;
-        if leader.is_some() && leader != before {
-            return;
-        }
-        if metrics.changed().await.is_err() {
-            return std::future::pending().await;
-        }
-    }
+    until(raft, || leader(raft).is_some_and(|leader| Some(leader) != before)).await;
 }
 
-/// Interval between a leader's heartbeats, and between two checks whether a leader is silent.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// A follower whose leader has been silent for this long may have to elect another one.
-const SILENCE_MAX: Duration = Duration::from_millis(1100);
+/// Signals a new vote, leader or membership.
+#[derive(Clone, Default)]
+struct RoleChanges(watch::Sender<()>);
 
-/// Runs Raft's own timer only while this node knows no leader that sends messages. While it leads, it sends heartbeats
-/// here. The timer would wake an idle node 12 times per second, and took a third of its processor time.
-pub async fn run_timer(id: NodeId, raft: Raft, contacts: Arc<LeaderContacts>) {
-    loop {
-        let is_silent = match leader(&raft) {
-            Some(leader) if leader == id => raft.trigger().heartbeat().await.is_err(),
-            Some(_) => contacts.silence() >= SILENCE_MAX,
-            None => true,
-        };
-        raft.runtime_config().tick(is_silent);
-        task::next_round(HEARTBEAT_INTERVAL).await;
-    }
+/// Serves [`until`] until Raft ends. openraft's own signal would wake every watcher for each append request.
+pub fn watch_roles(raft: &Raft) {
+    let RoleChanges(changes) = raft.extension();
+    let mut metrics = raft.server_metrics();
+    task::spawn(async move {
+        let mut known = None;
+        loop {
+            let roles = Some(RaftServerMetrics {
+                last_leader_contact: None,
+                ..metrics.borrow_and_update().clone()
+            });
+            if known != roles {
+                known = roles;
+                changes.send_replace(());
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+}
+
+/// Returns once `condition` holds. Checks it now, and after each change of the vote, the leader or the membership.
+pub async fn until(raft: &Raft, mut condition: impl FnMut() -> bool) {
+    let RoleChanges(changes) = raft.extension();
+    let mut seen = changes.subscribe();
+    while !condition() && seen.changed().await.is_ok() {}
+}
+
+/// Calls `action` whenever [`until`] would check its condition. Never returns.
+pub async fn follow_roles(raft: &Raft, mut action: impl FnMut()) {
+    until(raft, || {
+        action();
+        false
+    })
+    .await;
 }
 
 #[cfg(test)]
@@ -126,10 +140,5 @@ mod tests {
         assert!(silence > 2 * quiet);
         assert!(STRAY_AFTER > quiet);
         assert!(STRAY_PAUSE > Duration::from_millis(3 * config.election_timeout_max) + HEARTBEAT_INTERVAL);
-        assert!(SILENCE_MAX > quiet, "a follower would run its timer for nothing");
-        assert!(
-            silence > SILENCE_MAX + HEARTBEAT_INTERVAL,
-            "the timer would not run when an election is due"
-        );
     }
 }

@@ -354,7 +354,7 @@ impl Inspector {
             None => applied.membership.membership(),
         };
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let learners: Vec<NodeId> = membership.learner_ids().collect();
+        let learners: Vec<NodeId> = membership.non_write_voter_ids().collect();
         let view = parts.session.view().borrow().clone();
         let age_ms = view
             .at
@@ -461,7 +461,7 @@ impl Inspector {
         RaftStatus {
             term: metrics.current_term,
             voters: count(self.settled_voters()),
-            learners: count(membership.learner_ids().count()),
+            learners: count(membership.non_write_voter_ids().count()),
             last_index: metrics.last_log_index.unwrap_or(0),
             first_index: self.parts.journal.stats().first_index.unwrap_or(0),
             committed_index: metrics.local_committed.map_or(0, |id| id.index),

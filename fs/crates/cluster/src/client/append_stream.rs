@@ -35,7 +35,7 @@ pub(super) fn as_frames(
         // The peer answers the remaining requests, and then closes the connection.
         let _ = output.shutdown().await;
     }));
-    // Raft cannot begin another stream while `requests` exists, so the sender must end with the answers.
+    // A sender that waits for a silent peer must end with the answers.
     let answers = frames::receive(input).inspect(move |_| _ = &sender);
     answers.map(frames::answer).boxed()
 }

@@ -30,13 +30,8 @@ pub(super) fn group_entries(
                 let _ = tokio::time::timeout_at(pause_end, waiters.until_waiting(target)).await;
             }
             let request = requests.next().await?;
-            let last = request
-                .entries
-                .last()
-                .map(|entry| entry.log_id)
-                .or(request.prev_log_id);
-            let pause_end =
-                (last >= request.leader_commit && is_learner()).then(|| Instant::now() + GROUP_INTERVAL);
+            let pause_end = (request.last_log_id() >= request.leader_commit && is_learner())
+                .then(|| Instant::now() + GROUP_INTERVAL);
             Some((request, (requests, waiters, is_learner, pause_end)))
         },
     ))

@@ -9,7 +9,6 @@ use bramble_proto::{KeepAliveRequest, KeepAliveResponse, LeaseRequest, ProposeRe
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use raftstore::meta::{NodeId, Op, Proposal};
 use tokio::sync::mpsc;
@@ -246,16 +245,8 @@ impl LeaderClient {
             tokio::time::sleep(PAUSE / 10).await;
             return;
         }
-        let mut metrics = self.raft.server_metrics();
-        let before = metrics.borrow_and_update().current_leader;
-        let changed = async {
-            while metrics.changed().await.is_ok() {
-                if metrics.borrow_and_update().current_leader != before {
-                    return;
-                }
-            }
-            std::future::pending().await
-        };
+        let before = raft::leader(&self.raft);
+        let changed = raft::until(&self.raft, || raft::leader(&self.raft) != before);
         let _ = tokio::time::timeout(PAUSE, changed).await;
     }
 }

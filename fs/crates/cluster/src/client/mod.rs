@@ -5,7 +5,6 @@ mod append_stream;
 mod batch_connection;
 pub mod chunk_transport;
 pub mod commit_reports;
-pub mod confirmations;
 pub mod directory;
 mod entry_groups;
 pub(crate) mod followers;
@@ -17,6 +16,7 @@ pub mod peers;
 #[cfg(test)]
 mod raft_bytes;
 pub mod raft_network;
+pub(crate) mod raft_wire;
 pub mod snapshot_frames;
 pub mod transfers;
 pub mod wire;

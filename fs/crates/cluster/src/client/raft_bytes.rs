@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    AppendEntriesRequest, AppendError, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId as _;
@@ -16,6 +16,7 @@ use raftstore::raft::{Entry, LogId, Member, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use super::wire::{decode, encode};
 
 fn vote() -> Vote {
@@ -73,11 +74,11 @@ fn appends() {
 
 #[test]
 fn answers_to_appends() {
-    let single = check::<AppendEntriesResponse<TypeConfig>>;
-    single(AppendEntriesResponse::Success, "00");
-    single(AppendEntriesResponse::PartialSuccess(Some(log_id(9))), "01010609");
-    single(AppendEntriesResponse::Conflict, "02");
-    single(AppendEntriesResponse::HigherVote(vote()), "0307010201");
+    let single = check::<WireAppendAnswer>;
+    single(WireAppendAnswer::Success, "00");
+    single(WireAppendAnswer::PartialSuccess(Some(log_id(9))), "01010609");
+    single(WireAppendAnswer::Conflict, "02");
+    single(WireAppendAnswer::HigherVote(vote()), "0307010201");
 
     let streamed = check::<StreamAppendResult<TypeConfig>>;
     streamed(Ok(None), "0000");
@@ -87,14 +88,53 @@ fn answers_to_appends() {
 }
 
 #[test]
-fn votes() {
-    let request = |leadership_transfer| VoteRequest::<TypeConfig> {
+fn a_single_answer_keeps_its_meaning() {
+    let mut request = AppendEntriesRequest {
+        vote: vote(),
+        prev_log_id: Some(log_id(9)),
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let conflict = AppendError::Conflict {
+        log_id: log_id(9),
+        hint: None,
+    };
+    for result in [
+        Ok(Some(log_id(9))),
+        Err(conflict),
+        Err(AppendError::HigherVote(vote())),
+    ] {
+        assert_eq!(
+            WireAppendAnswer::from(result.clone()).into_result(&request),
+            Ok(result)
+        );
+    }
+    request.prev_log_id = None;
+    assert!(WireAppendAnswer::Conflict.into_result(&request).is_err());
+}
+
+fn vote_request(leadership_transfer_from: Option<Vote>) -> WireVoteRequest {
+    WireVoteRequest::from(VoteRequest {
         vote: Vote::new(8, 3),
         last_log_id: Some(log_id(9)),
-        leadership_transfer,
-    };
-    check(request(false), "0801030001060900");
-    check(request(true), "0801030001060901");
+        leadership_transfer_from,
+    })
+}
+
+#[test]
+fn a_transfer_ends_only_the_lease_of_the_leader_that_hands_over() {
+    let ended = |from, own| vote_request(from).into_request(own).leadership_transfer_from;
+    assert_eq!(ended(Some(vote()), vote()), Some(vote()));
+    assert_eq!(ended(None, vote()), None);
+    for term in [6, 8] {
+        assert_eq!(ended(Some(vote()), Vote::new_committed(term, 1)), None);
+    }
+}
+
+#[test]
+fn votes() {
+    check(vote_request(None), "0801030001060900");
+    check(vote_request(Some(vote())), "0801030001060901");
     check(
         VoteResponse::<TypeConfig>::new(vote(), Some(log_id(9)), true),
         "0701020101010609",

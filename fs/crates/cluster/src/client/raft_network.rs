@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use raftstore::TypeConfig;
@@ -29,11 +29,11 @@ use tonic::transport::Channel;
 use super::answers::{AnswerStream, TransferProgress};
 use super::append_stream::{self, AppendAnswers, AppendInput};
 use super::commit_reports::{CommitWaiters, merge_reports};
-use super::confirmations::Confirmations;
 use super::directory::Directory;
 use super::entry_groups::group_entries;
 use super::followers::Followers;
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
+use super::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use super::snapshot_frames;
 use super::transfers::Transfers;
 use super::wire::{WireError, decode, encode};
@@ -63,7 +63,6 @@ pub struct Network {
     transfers: Arc<Transfers>,
     waiters: Arc<CommitWaiters>,
     followers: Arc<Followers>,
-    confirmations: Arc<Confirmations>,
 }
 
 impl Network {
@@ -81,13 +80,7 @@ impl Network {
             transfers,
             waiters,
             followers: Arc::default(),
-            confirmations: Arc::default(),
         }
-    }
-
-    #[must_use]
-    pub fn confirmations(&self) -> Arc<Confirmations> {
-        Arc::clone(&self.confirmations)
     }
 
     /// Connects this network and its clones with the Raft that uses them.
@@ -204,11 +197,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(&rpc, option.hard_ttl(), |mut client, request| async move {
-            client.append(request).await
-        })
-        .await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let answer: WireAppendAnswer = self
+            .call(&rpc, option.hard_ttl(), |mut client, request| async move {
+                client.append(request).await
+            })
+            .await?;
+        answer.into_result(&rpc).map_err(rpc_error)
     }
 
     fn stream_append<'s, S>(
@@ -217,36 +212,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let (target, followers) = (self.target, Arc::clone(&self.network.followers));
-        let open = self.network.confirmations.track(target);
-        let sending = Arc::clone(&open);
         if self.lane == Lane::Urgent {
             if followers.is_stray(target) {
                 let error = WireError::NotNow("no majority follows this leader".into());
                 return Box::pin(future::ready(Err(rpc_error(error))));
             }
             // A heartbeat is a single request, which costs less than a stream.
-            let input = input.inspect(move |request| sending.note_request(request));
-            return Box::pin(async move {
-                let results = stream_append_sequential(self, input, option).await?;
-                Ok(results.inspect(move |result| open.note_answer(result)).boxed())
-            });
+            return stream_append_sequential(self, input, option);
         }
         let waiters = Arc::clone(&self.network.waiters);
         let is_learner = move || followers.is_learner(target);
         let input = group_entries(target, Arc::clone(&waiters), is_learner, input);
         let mut input = merge_reports(target, waiters, input);
         Box::pin(async move {
-            // openraft delays the input during its backoff. So this waits for the first request before it
-            // connects.
+            // Without a request, an idle leader would try to connect to a dead node again and again.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed() as BoxStream<'s, _>);
             };
@@ -254,7 +239,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let sent = Arc::<AtomicU64>::default();
             let counted = Arc::clone(&sent);
             let requests = requests
-                .inspect(move |request| sending.note_request(request))
                 .inspect(move |_| _ = counted.fetch_add(1, Ordering::Relaxed))
                 .boxed();
             let answers = match tokio::time::timeout(OPEN_TIMEOUT, self.open_appends(requests)).await {
@@ -273,9 +257,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     result => result,
                 };
                 let go_on = matches!(result, Ok(Ok(_)));
+                let result = result.map(|answer| answer.map_err(Into::into));
                 Some((result.map_err(rpc_error), go_on.then_some(answers)))
             });
-            Ok(results.inspect(move |result| open.note_answer(result)).boxed())
+            Ok(results.boxed())
         })
     }
 
@@ -284,9 +269,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(&rpc, VOTE_TIMEOUT, |mut client, request| async move {
-            client.vote(request).await
-        })
+        self.call(
+            &WireVoteRequest::from(rpc),
+            VOTE_TIMEOUT,
+            |mut client, request| async move { client.vote(request).await },
+        )
         .await
     }
 
@@ -295,9 +282,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(&rpc, VOTE_TIMEOUT, |mut client, request| async move {
-            client.pre_vote(request).await
-        })
+        self.call(
+            &WireVoteRequest::from(rpc),
+            VOTE_TIMEOUT,
+            |mut client, request| async move { client.pre_vote(request).await },
+        )
         .await
     }
 

@@ -76,12 +76,6 @@ impl LeaderContacts {
         };
         self.clock.monotonic().saturating_sub(at)
     }
-
-    /// Returns the time since the last contact in the highest term.
-    #[must_use]
-    pub fn silence(&self) -> Duration {
-        self.clock.monotonic().saturating_sub(self.last().at)
-    }
 }
 
 #[cfg(test)]
@@ -106,6 +100,5 @@ mod tests {
         contacts.note(5);
         clock.advance(100);
         assert_eq!((age_ms(7), age_ms(8)), (100, 100));
-        assert_eq!(contacts.silence().as_millis(), 300);
     }
 }

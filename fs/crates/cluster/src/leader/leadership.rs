@@ -16,7 +16,6 @@ use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, Session
 use super::contacts::LeaderContacts;
 use super::lease_manager::LeaseManager;
 use super::liveness::Liveness;
-use crate::client::confirmations::{Confirmations, RequestStamp};
 use crate::client::directory::Directory;
 use crate::client::wire::WireError;
 use crate::coalesce::Coalescer;
@@ -30,7 +29,7 @@ const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
 const PROMPT_NODES_MAX: usize = 3;
 /// After this time, a keep-alive gets heartbeats of its own.
 const HEARTBEAT_WAIT_MAX: Duration = raft::HEARTBEAT_INTERVAL.saturating_add(Duration::from_millis(50));
-/// A read index waits this long for openraft, and as long again for [`Confirmations`].
+/// A read index waits this long for a majority.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_millis(1100);
 
 /// The index of a proposal's log entry, and the answer to the proposal.
@@ -44,7 +43,6 @@ pub struct Leadership {
     directory: Arc<Directory>,
     clock: Arc<dyn Clock>,
     liveness: Liveness,
-    confirmations: Arc<Confirmations>,
     contacts: Arc<LeaderContacts>,
     leases: Arc<LeaseManager>,
     /// The term in which this node has applied everything that earlier leaders committed.
@@ -62,13 +60,12 @@ impl Leadership {
         meta: Arc<MetaStore>,
         directory: Arc<Directory>,
         clock: Arc<dyn Clock>,
-        confirmations: Arc<Confirmations>,
         contacts: Arc<LeaderContacts>,
     ) -> Self {
-        let shared = (raft.clone(), Arc::clone(&directory), Arc::clone(&confirmations));
+        let shared = (raft.clone(), Arc::clone(&directory));
         let reads = Coalescer::spawn(move || {
-            let (raft, directory, confirmations) = shared.clone();
-            async move { read_index(&raft, &directory, &confirmations, Heartbeats::Own).await }
+            let (raft, directory) = shared.clone();
+            async move { read_index(&raft, &directory, Heartbeats::Own).await }
         });
         let leases = LeaseManager::new(Arc::clone(&meta));
         Self {
@@ -78,7 +75,6 @@ impl Leadership {
             directory,
             liveness: Liveness::new(Arc::clone(&clock)),
             clock,
-            confirmations,
             contacts,
             leases,
             ready_term: AtomicU64::new(0),
@@ -270,14 +266,9 @@ impl Leadership {
 
     /// Whether a majority soon acknowledges a message that Raft sends after this call. Causes no message.
     async fn next_heartbeat_confirms(&self) -> bool {
-        read_index(
-            &self.raft,
-            &self.directory,
-            &self.confirmations,
-            Heartbeats::Periodic,
-        )
-        .await
-        .is_ok()
+        read_index(&self.raft, &self.directory, Heartbeats::Periodic)
+            .await
+            .is_ok()
     }
 
     fn has_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
@@ -330,39 +321,14 @@ enum Heartbeats {
 
 /// Confirms with a majority that this node leads. openraft's leader lease is not enough: a voter that
 /// restarts forgets that it has granted one, so another leader may be elected before the lease ends.
-async fn read_index(
-    raft: &Raft,
-    directory: &Directory,
-    confirmations: &Confirmations,
-    heartbeats: Heartbeats,
-) -> Result<u64, WireError> {
+async fn read_index(raft: &Raft, directory: &Directory, heartbeats: Heartbeats) -> Result<u64, WireError> {
     let (sends, wait) = match heartbeats {
         Heartbeats::Own => (true, CONFIRMATION_WAIT_MAX),
         Heartbeats::Periodic => (false, HEARTBEAT_WAIT_MAX),
     };
-    let round = confirmations.begin_round();
     let option = LinearizerOption::new(Some(Duration::ZERO), sends).with_wait_timeout(wait);
     match raft.get_read_linearizer(option).await {
-        Ok(linearizer) => {
-            let (read, metrics) = (linearizer.read_log_id(), raft.metrics());
-            let since = RequestStamp {
-                term: read.committed_leader_id().term,
-                round,
-            };
-            let groups = || {
-                metrics
-                    .borrow_watched()
-                    .membership_config
-                    .membership()
-                    .get_joint_config()
-                    .clone()
-            };
-            let majority = confirmations.until_majority(*linearizer.node_id(), since, groups);
-            tokio::time::timeout(wait, majority)
-                .await
-                .map_err(|_| WireError::unconfirmed_leader())?;
-            Ok(read.index())
-        }
+        Ok(linearizer) => Ok(linearizer.read_log_id().index()),
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
             Err(forwarded_error(forward, directory))
         }

@@ -135,21 +135,17 @@ impl Reconciler {
     /// Returns once this node leads in a term other than `led`. Other nodes wait for the new leader's first
     /// round, so it must not wait for the next interval.
     async fn elected(&self, led: Option<u64>) {
-        let mut metrics = self.raft.server_metrics();
+        let term = || raft::leading_term(&self.raft);
         loop {
-            drop(metrics.borrow_and_update());
-            let term = raft::leading_term(&self.raft);
-            if term.is_some() && term != led {
+            raft::until(&self.raft, || {
+                self.leadership.leads() && term().is_none_or(|term| Some(term) != led)
+            })
+            .await;
+            if term().is_some() {
                 return;
             }
-            if self.leadership.leads() && term.is_none() {
-                // Raft reports the leader a moment before the term.
-                tokio::time::sleep(Duration::from_millis(1)).await;
-                continue;
-            }
-            if metrics.changed().await.is_err() {
-                return std::future::pending().await;
-            }
+            // Raft reports the leader a moment before the term.
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
@@ -493,7 +489,7 @@ pub fn membership_view(
             .and_then(|progress| progress.get(id).cloned().flatten());
         matched.is_some_and(|matched| matched.index + CAUGHT_UP_ENTRIES >= last)
     };
-    let learners: BTreeSet<NodeId> = membership.learner_ids().collect();
+    let learners: BTreeSet<NodeId> = membership.non_write_voter_ids().collect();
     let mut live: BTreeSet<NodeId> = registered
         .iter()
         .copied()

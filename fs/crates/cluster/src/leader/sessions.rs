@@ -94,8 +94,8 @@ impl SessionWatch {
     }
 
     /// Returns the last moment at which a leader before `term` can have confirmed a keep-alive: the latest
-    /// contact that a majority of the voters reports. Returns `None` if no majority does, or while the voters
-    /// change.
+    /// contact that a majority of the voters reports. Returns `None` if no majority does, or in a joint
+    /// configuration. A change without one is harmless, because each old majority shares a voter with each new one.
     async fn last_contact(&self, term: u64) -> Option<Duration> {
         let voters: Vec<NodeId> = {
             let metrics = self.raft.metrics();

@@ -160,18 +160,7 @@ impl LeadershipTransfer {
         if self.parts.raft.trigger().transfer_leader(target).await.is_err() {
             return;
         }
-        let mut metrics = self.parts.raft.server_metrics();
-        let handed_over = async {
-            while metrics
-                .borrow_and_update()
-                .current_leader
-                .is_none_or(|leader| leader == self.parts.id)
-            {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
+        let handed_over = raft::another_leads(&self.parts.raft, Some(self.parts.id));
         let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, handed_over).await;
     }
 }

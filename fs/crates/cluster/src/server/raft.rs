@@ -11,7 +11,8 @@ use bramble_proto::{
 };
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt as _, stream};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest};
 use parking_lot::Mutex;
 use raftstore::TypeConfig;
 use raftstore::meta::{MetaStore, NodeId};
@@ -20,6 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::client::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use crate::client::snapshot_frames;
 use crate::client::wire::{WireError, decode, encode};
 use crate::leader::contacts::LeaderContacts;
@@ -85,9 +87,15 @@ impl RaftService {
         let answers = self.raft.stream_append(requests).map(move |result| {
             // Answers come in the order of the requests.
             permits.release();
-            result.map_err(|error| WireError::Stopped(error.to_string()))
+            let answer = result.map_err(|error| WireError::Stopped(error.to_string()))?;
+            Ok(answer.map_err(Into::into))
         });
         answers.boxed()
+    }
+
+    fn decode_vote(&self, request: Request<RaftRequest>) -> Result<VoteRequest<TypeConfig>, WireError> {
+        let request: WireVoteRequest = self.decode_request(request)?;
+        Ok(request.into_request(self.raft.server_metrics().borrow_watched().vote))
     }
 
     fn decode_request<T: DeserializeOwned>(&self, request: Request<RaftRequest>) -> Result<T, WireError> {
@@ -121,7 +129,12 @@ impl RaftRpc for RaftService {
     async fn append(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
         let request: AppendEntriesRequest<TypeConfig> = self.decode_request(request)?;
         self.contacts.note(request.vote.leader_id.term);
-        encode_answer(self.raft.append_entries(request).await)
+        encode_answer(
+            self.raft
+                .append_entries(request)
+                .await
+                .map(WireAppendAnswer::from),
+        )
     }
 
     async fn append_stream(
@@ -138,11 +151,11 @@ impl RaftRpc for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
-        encode_answer(self.raft.vote(self.decode_request(request)?).await)
+        encode_answer(self.raft.vote(self.decode_vote(request)?).await)
     }
 
     async fn pre_vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
-        encode_answer(self.raft.pre_vote(self.decode_request(request)?).await)
+        encode_answer(self.raft.pre_vote(self.decode_vote(request)?).await)
     }
 
     async fn transfer_leader(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {

@@ -50,11 +50,6 @@ pub(crate) fn start(
 ) {
     let session = Arc::clone(&shared.session);
     tasks.spawn_boxed(async move { session.run().await });
-    tasks.spawn_boxed(raft::run_timer(
-        shared.id,
-        shared.raft.clone(),
-        Arc::clone(&shared.contacts),
-    ));
     let reconciler = Reconciler::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>);
     tasks.spawn_boxed(reconciler.run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
@@ -186,22 +181,17 @@ fn start_merger(
 
 /// Keeps the directory of members up to date with Raft's membership.
 fn follow_membership(tasks: &mut JoinSet<()>, shared: &NodeParts) {
-    let (directory, mut metrics) = (Arc::clone(&shared.directory), shared.raft.server_metrics());
-    tasks.spawn_boxed(async move {
-        loop {
-            let in_raft = {
-                let metrics = metrics.borrow_and_update();
-                // A node that is being removed stays a member until that is committed.
-                let both = [&metrics.committed_membership_config, &metrics.membership_config];
-                let nodes = both.iter().flat_map(|config| config.membership().nodes());
-                nodes.map(|(id, _)| *id).collect()
-            };
-            directory.set_in_raft(in_raft);
-            if metrics.changed().await.is_err() {
-                return;
-            }
-        }
-    });
+    let directory = Arc::clone(&shared.directory);
+    let raft = shared.raft.clone();
+    let metrics = raft.server_metrics();
+    let update = move || {
+        let metrics = metrics.borrow_watched().clone();
+        // A node that is being removed stays a member until that is committed.
+        let both = [&metrics.committed_membership_config, &metrics.membership_config];
+        let nodes = both.iter().flat_map(|config| config.membership().nodes());
+        directory.set_in_raft(nodes.map(|(id, _)| *id).collect());
+    };
+    tasks.spawn_boxed(async move { raft::follow_roles(&raft, update).await });
 }
 
 /// Keeps the directory of members, and the list in the store, up to date with the replicated state.
@@ -237,17 +227,11 @@ fn follow_members(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
 /// leading.
 pub(crate) fn start_leases(tasks: &mut JoinSet<()>, shared: &NodeParts, holder: &Arc<LeaseHolderSlot>) {
     let lease_manager = Arc::clone(shared.leadership.leases());
-    let (leadership, mut metrics) = (Arc::clone(&shared.leadership), shared.raft.server_metrics());
-    tasks.spawn_boxed(async move {
-        loop {
-            // The leader's periodic rounds start the lease manager. Its end must not wait for the next round.
-            drop(metrics.borrow_and_update());
-            lease_manager.end_unless(|| leadership.leads());
-            if metrics.changed().await.is_err() {
-                return;
-            }
-        }
-    });
+    let leadership = Arc::clone(&shared.leadership);
+    let raft = shared.raft.clone();
+    // The leader's periodic rounds start the lease manager. Its end must not wait for the next round.
+    let end_leases = move || lease_manager.end_unless(|| leadership.leads());
+    tasks.spawn_boxed(async move { raft::follow_roles(&raft, end_leases).await });
     let client = LeaseClient::new(
         Arc::clone(&shared.leader),
         Arc::clone(&shared.session),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bramble_cluster::former_members::FormerMembers;
 use bramble_data_dir::layout::{Store, Takeover};
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use raftstore::meta::{
     ClusterInfo, Op, REPLICAS_DEFAULT, Reply, SHARED_RECORDS_LEVEL, SharedRecord, record_names,
@@ -107,14 +106,7 @@ pub(crate) async fn found_cluster(
 
 /// Waits until this node, the only voter, leads and has applied its whole log.
 async fn wait_until_leader(shared: &NodeParts) -> Result<(), String> {
-    let mut metrics = shared.raft.server_metrics();
-    let elected = async {
-        while metrics.borrow_and_update().current_leader != Some(shared.id) {
-            if metrics.changed().await.is_err() {
-                return;
-            }
-        }
-    };
+    let elected = bramble_cluster::raft::until(&shared.raft, || shared.leadership.leads());
     tokio::time::timeout(FOUNDING_TIMEOUT, elected)
         .await
         .map_err(|_| "this node did not become the leader in time".to_owned())?;

@@ -110,14 +110,7 @@ impl RunningNode {
         storage.meta.observe(changes.clone());
         let (raft, directory, peers, handles) =
             parts::start_raft(&store, &storage, &credentials, &environment).await?;
-        let shared = parts::build(
-            &store,
-            &storage,
-            &environment,
-            (raft, directory, peers),
-            &handles,
-            device,
-        );
+        let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
         let maintenance = parts::start_maintenance(&storage, &shared);
         let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
         let mount = MountSlots::new(shared.session.mounted_flag());

@@ -14,7 +14,6 @@ use bramble_cluster::backend::{NodeBackend, NodeBackendParts};
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::chunk_transport::GrpcChunkTransport;
 use bramble_cluster::client::commit_reports::CommitWaiters;
-use bramble_cluster::client::confirmations::Confirmations;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::leader_client::LeaderClient;
 use bramble_cluster::client::peers::Peers;
@@ -53,7 +52,6 @@ pub(crate) struct RaftHandles {
     /// Snapshots that other nodes are receiving.
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) waiters: Arc<CommitWaiters>,
-    confirmations: Arc<Confirmations>,
     /// Metadata states that need a checksum, for the comparison with other nodes.
     pub(crate) checkpoints: Checkpoints,
 }
@@ -123,7 +121,6 @@ pub(crate) fn build(
     storage: &Storage,
     environment: &Environment,
     (raft, directory, peers): (Raft, Arc<Directory>, Arc<Peers>),
-    handles: &RaftHandles,
     device: Option<DeviceSpeed>,
 ) -> NodeParts {
     let id = store.identity.node_id;
@@ -135,7 +132,6 @@ pub(crate) fn build(
         Arc::clone(&meta),
         Arc::clone(&directory),
         Arc::clone(&clock),
-        Arc::clone(&handles.confirmations),
         Arc::clone(&contacts),
     ));
     let leader = Arc::new(LeaderClient::new(
@@ -254,7 +250,7 @@ pub(crate) async fn start_raft(
         Arc::clone(&waiters),
     );
     let log = LogStore::new(Arc::clone(&storage.journal));
-    let machine = StateMachine::new(Arc::clone(&storage.meta));
+    let machine = StateMachine::new(Arc::clone(&storage.meta)).with_log(log.clone());
     let raft = Raft::build(
         store.identity.node_id,
         config,
@@ -265,11 +261,11 @@ pub(crate) async fn start_raft(
     .await;
     let raft = raft.map_err(|error| failed(&error))?;
     network.attach(&raft);
+    raft::watch_roles(&raft);
     machine.set_raft_running();
     let handles = RaftHandles {
         transfers,
         waiters,
-        confirmations: network.confirmations(),
         checkpoints: machine.checkpoints().clone(),
     };
     Ok((raft, directory, peers, handles))
