@@ -10,7 +10,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const ONLY_COPY_BYTES: u64 = 250_000_000;
 
 /// Limits for a log so short that a node which was away needs a snapshot.
-fn short_log() -> Vec<(&'static str, u64)> {
+pub(super) fn short_log() -> Vec<(&'static str, u64)> {
     vec![
         ("journal_entries_max", 200),
         ("journal_bytes_max", 16 << 20),
