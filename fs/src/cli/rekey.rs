@@ -17,6 +17,7 @@ use raftstore::disk::RealDisk;
 use tempfile::NamedTempFile;
 
 use crate::command::admin::{TIMEOUT, parsed_status};
+use crate::command::all_nodes;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::{CommandResult, text, token};
@@ -119,14 +120,15 @@ fn remove_tokens(store: &Path) -> Result<Status, String> {
         return Err("another command has just created a token: repeat this command".into());
     }
     let (status, runtime) = (parsed_status(store)?, Runtime::new()?);
-    let peers = Peers::new(
-        Credentials::load(&served_layout(store))
-            .map_err(text)?
-            .client_config(),
-    );
+    let peers = all_nodes::connect(store)?;
+    // Nodes of all versions answer this request only when they have applied the entry.
+    let request = OpenInodesRequest {
+        log_index: status.raft.applied_index,
+        ..OpenInodesRequest::default()
+    };
     for node in status.cluster.nodes.iter().filter(|node| node.reachable) {
         runtime
-            .block_on(wait_applied(&peers, &node.listen, status.raft.applied_index))
+            .block_on(peers.call(&node.listen, TIMEOUT, request.clone()))
             .map_err(|why| {
                 format!(
                     "{} has not removed the tokens yet: {why}. Repeat this command",
@@ -135,18 +137,6 @@ fn remove_tokens(store: &Path) -> Result<Status, String> {
             })?;
     }
     Ok(status)
-}
-
-async fn wait_applied(peers: &Peers, listen: &str, log_index: u64) -> Result<(), WireError> {
-    let mut client = MetaClient::new(peers.channel(listen, Lane::Urgent)?);
-    // Nodes of all versions answer this request only when they have applied the entry.
-    let request = OpenInodesRequest {
-        log_index,
-        ..OpenInodesRequest::default()
-    };
-    let answer = tokio::time::timeout(TIMEOUT, client.open_inodes(request)).await;
-    answer.map_err(|_| WireError::NotNow("no answer in time".into()))??;
-    Ok(())
 }
 
 fn install(store: &Path, path: &Path) -> CommandResult {

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::memory_dir::served_layout;
@@ -13,6 +14,7 @@ use bramble_status::Status;
 use tonic::Code;
 
 use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
+use crate::command::all_nodes;
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin, text};
 
@@ -35,8 +37,7 @@ struct Member {
 
 pub(super) fn upgrade(store: &Path) -> CommandResult {
     let runtime = Runtime::new()?;
-    let credentials = Credentials::load(&served_layout(store)).map_err(text)?;
-    let peers = Peers::new(credentials.client_config());
+    let peers = all_nodes::connect(store)?;
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .map_err(|why| format!("an upgrade needs a cluster without problems: {why}"))?;
@@ -148,12 +149,14 @@ async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<Stri
 
 /// Asks a node to start the installed program. Returns `None` if it does not know this request.
 async fn ask(peers: &Peers, member: &Member) -> Result<Option<StartNewProgramResponse>, WireError> {
-    let mut client = ClusterClient::new(peers.channel(&member.listen, Lane::Urgent)?);
-    let asked = client.start_new_program(StartNewProgramRequest {});
-    match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(None),
-        Ok(answer) => Ok(Some(answer?.into_inner())),
-        Err(_) => Err(WireError::Unreachable(format!("{} does not answer", member.name))),
+    match peers
+        .call(&member.listen, ANSWER_TIMEOUT, StartNewProgramRequest {})
+        .await
+    {
+        Ok(answer) => Ok(Some(answer)),
+        Err(CallError::Unsupported) => Ok(None),
+        Err(CallError::Failed(error)) => Err(error),
+        Err(CallError::TimedOut) => Err(WireError::Unreachable(format!("{} does not answer", member.name))),
     }
 }
 

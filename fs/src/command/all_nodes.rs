@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_cluster::client::calls::{CallError, PeerRequest};
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::memory_dir::served_layout;
@@ -26,35 +27,30 @@ pub(crate) struct NodeAnswers<T> {
     pub(crate) missing: Vec<String>,
 }
 
-pub(crate) fn ask<T>(
+pub(crate) fn connect(store: &Path) -> Result<Peers, String> {
+    let credentials = Credentials::load(&served_layout(store)).map_err(text)?;
+    Ok(Peers::new(credentials.client_config()))
+}
+
+/// `parse` converts each answer.
+pub(crate) fn ask<R: PeerRequest, T>(
     store: &Path,
-    call: impl AsyncFn(ClusterClient<Channel>) -> Result<T, tonic::Status>,
+    request: R,
+    parse: impl Fn(R::Answer) -> Result<T, WireError>,
 ) -> Result<NodeAnswers<T>, String> {
     let nodes = admin::parsed_status(store)?.cluster.nodes;
-    let peers = Peers::new(
-        Credentials::load(&served_layout(store))
-            .map_err(text)?
-            .client_config(),
-    );
-    let ask_one = async |node: &MemberStatus| {
-        if !node.reachable && !node.lacks_device {
-            return Err("it is away".to_owned());
-        }
-        let client = ClusterClient::new(peers.channel(&node.listen, Lane::Urgent).map_err(text)?);
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, call(client)).await;
-        answer
-            .map_err(|_| "it does not answer")?
-            .map_err(|status| match status.code() {
-                tonic::Code::Unimplemented => "it runs an older version".to_owned(),
-                _ => WireError::from(status).to_string(),
-            })
-    };
-    let results = Runtime::new()?.block_on(futures::future::join_all(nodes.iter().map(ask_one)));
+    let is_there = |node: &&MemberStatus| node.reachable || node.lacks_device;
+    let listens = nodes.iter().filter(is_there).map(|node| &*node.listen).collect();
+    let answers = Runtime::new()?.block_on(connect(store)?.call_all(listens, ANSWER_TIMEOUT, request));
+    let mut answers = answers.into_iter().map(|answer| Ok(parse(answer?)?));
     let (mut given, mut missing) = (Vec::new(), Vec::new());
-    for (node, result) in nodes.into_iter().zip(results) {
-        match result {
-            Ok(answer) => given.push((node.name, answer)),
-            Err(why) => missing.push(format!("{} ({why})", node.name)),
+    for node in &nodes {
+        let name = node.name.clone();
+        match is_there(&node).then(|| answers.next()).flatten() {
+            Some(Ok(answer)) => given.push((name, answer)),
+            Some(Err(CallError::TimedOut)) => missing.push(format!("{name} (it does not answer)")),
+            Some(Err(error)) => missing.push(format!("{name} ({error})")),
+            None => missing.push(format!("{name} (it is away)")),
         }
     }
     Ok(NodeAnswers { given, missing })
@@ -68,8 +64,7 @@ pub(crate) struct MachinePaths {
 
 /// The containers, services and local volumes of all machines.
 pub(crate) fn path_users(store: &Path) -> Result<NodeAnswers<MachinePaths>, String> {
-    ask(store, async |mut client| {
-        let answer = client.path_users(PathUsersRequest {}).await?.into_inner();
+    ask(store, PathUsersRequest {}, |answer| {
         Ok(MachinePaths {
             mount: answer.mount.into(),
             users: serde_json::from_str(&answer.json)

@@ -47,13 +47,7 @@ impl SharedVip {
 
     /// The settings of the first node that has some.
     pub(crate) fn of_cluster(store: &Path) -> Result<Option<Self>, String> {
-        let answers = all_nodes::ask(store, async |mut client| {
-            Ok(client
-                .virtual_address(VirtualAddressRequest {})
-                .await?
-                .into_inner()
-                .json)
-        })?;
+        let answers = all_nodes::ask(store, VirtualAddressRequest {}, |answer| Ok(answer.json))?;
         let all = answers
             .given
             .iter()

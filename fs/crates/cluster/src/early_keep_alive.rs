@@ -46,10 +46,10 @@ pub async fn keep_alive(
     };
     let send = async |listen: &str| {
         let held = leases_to_report(&earlier.leases, &clock);
-        let mut client = MetaClient::new(peers.channel(listen, Lane::Urgent).ok()?);
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.keep_alive(request.clone())).await;
+        let answer = peers.call(listen, ANSWER_TIMEOUT, request.clone()).await;
         // Only a leader that a majority confirms knows all changes that were made under the returned leases.
-        if answer.ok()?.ok()?.into_inner().alive {
+        if answer.ok()?.alive {
+            let client = MetaClient::new(peers.channel(listen, Lane::Urgent).ok()?);
             report_leases(earlier.session, &held?, |messages| open_leases(client, messages)).await;
         }
         Some(())

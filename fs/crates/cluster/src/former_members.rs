@@ -7,14 +7,13 @@ use std::time::Duration;
 use bramble_base::task;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, StoreError, save_json};
-use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{MembersRequest, ReadIndexRequest};
 use raftstore::meta::{NodeId, NodeInfo};
 use raftstore::raft::Member;
 
+use super::client::calls::CallError;
 use super::client::directory::Directory;
-use super::client::peers::{Lane, Peers};
+use super::client::peers::Peers;
 use super::client::wire::WireError;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,8 +56,7 @@ impl FormerMembers {
             let (members, mut found) = (directory.members(), BTreeSet::new());
             for (id, Member { name, listen }) in &self.0 {
                 let has_joined = members.values().any(|member| member.listen == *listen);
-                let asked = tokio::time::timeout(ANSWER_TIMEOUT, is_rival(&peers, *id, listen));
-                if !has_joined && matches!(asked.await, Ok(Ok(true) | Err(WireError::Removed))) {
+                if !has_joined && is_rival(&peers, *id, listen).await {
                     found.insert(format!("{name} ({listen})"));
                 }
             }
@@ -77,16 +75,13 @@ impl FormerMembers {
     }
 }
 
-/// Whether node `id` leads a majority of the old cluster. [`WireError::Removed`] if its cluster has removed this node,
-/// as a recovery does.
-async fn is_rival(peers: &Peers, id: NodeId, listen: &str) -> Result<bool, WireError> {
-    let channel = peers.channel(listen, Lane::Urgent)?;
-    let known = ClusterClient::new(channel.clone())
-        .members(MembersRequest {})
-        .await?;
-    Ok(known.get_ref().leader == id
-        && MetaClient::new(channel)
-            .read_index(ReadIndexRequest {})
+/// Whether node `id` leads a majority of the old cluster, or has removed this node, as a recovery does.
+async fn is_rival(peers: &Peers, id: NodeId, listen: &str) -> bool {
+    match peers.call(listen, ANSWER_TIMEOUT, MembersRequest {}).await {
+        Ok(known) if known.leader == id => peers
+            .call(listen, ANSWER_TIMEOUT, ReadIndexRequest {})
             .await
-            .is_ok())
+            .is_ok(),
+        answer => answer == Err(CallError::Failed(WireError::Removed)),
+    }
 }

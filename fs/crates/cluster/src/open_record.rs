@@ -86,14 +86,12 @@ impl OpenRecord {
         while let Some(writer) = self.note(ino) {
             // In a box, because few opens need this large future.
             let written = Box::pin(async {
-                let channel = peers.channel(&directory.listen(writer)?, Lane::Urgent).ok()?;
-                let answer = MetaClient::new(channel)
-                    .written_files(WrittenFilesRequest {})
-                    .await;
-                Some(answer.ok()?.into_inner().inodes)
+                let listen = directory.listen(writer)?;
+                let answer = peers.call(&listen, ANSWER_TIMEOUT, WrittenFilesRequest {}).await;
+                Some(answer.ok()?.inodes)
             });
-            match tokio::time::timeout(ANSWER_TIMEOUT, written).await {
-                Ok(Some(written)) if !written.contains(&ino) => self.unguard(writer, ino),
+            match written.await {
+                Some(written) if !written.contains(&ino) => self.unguard(writer, ino),
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }

@@ -11,6 +11,9 @@ use super::leader::session_timer::SESSION_TIMEOUT;
 use super::pace::PaceVerdict;
 use super::space::DeviceReport;
 
+/// A node counts as down if the leader has not heard from it for this time.
+const DOWN_AFTER_MS: u64 = 6000;
+
 /// The leader's last reports about all nodes.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
@@ -61,6 +64,12 @@ impl ClusterView {
     pub fn is_heard(&self, node: &NodeReport) -> bool {
         self.silence(node)
             .is_some_and(|silence| silence < SESSION_TIMEOUT)
+    }
+
+    /// The reports of the nodes that are not down.
+    pub fn live_nodes(&self) -> impl Iterator<Item = &NodeReport> {
+        let is_live = |node: &&NodeReport| node.silent_ms.is_some_and(|ms| ms < DOWN_AFTER_MS);
+        self.nodes.iter().filter(is_live)
     }
 
     /// For how long the leader had not heard from the node when it sent the report.

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bramble_base::task;
+use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::session::EarlierSession;
@@ -18,7 +19,6 @@ use bramble_data_dir::layout::{self, Identity, NewStore, Store, StoreError};
 use bramble_data_dir::memory_dir::{DeviceFailure, MemoryDir};
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::AddTemporaryNodeRequest;
-use bramble_proto::cluster_client::ClusterClient;
 use parking_lot::Mutex;
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
@@ -255,18 +255,15 @@ impl OwnDevice {
         let ask = async {
             loop {
                 for (_, member) in others {
-                    let asked = peers.ask_leader(&member.listen, |channel| async {
-                        ClusterClient::new(channel)
-                            .add_temporary_node(request.clone())
-                            .await
-                    });
-                    last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
-                        Ok(Ok(response)) => return Ok(response.node_id),
-                        Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => {
+                    last_error = match peers
+                        .call_leader(&member.listen, PEER_TIMEOUT, request.clone())
+                        .await
+                    {
+                        Ok(response) => return Ok(response.node_id),
+                        Err(CallError::Failed(error @ (WireError::Removed | WireError::Refused(_)))) => {
                             return Err(TemporaryError::Refused(error.to_string()));
                         }
-                        Ok(Err(error)) => format!("{}: {error}", member.name),
-                        Err(_) => format!("{}: no answer in time", member.name),
+                        Err(error) => format!("{}: {error}", member.name),
                     };
                 }
                 tokio::time::sleep(ADD_INTERVAL).await;

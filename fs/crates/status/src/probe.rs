@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::directory::Directory;
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{MembersRequest, StatusDetails, VitalsRequest};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
-use tonic::Code;
 
 use super::document::NodeVitals;
 
@@ -30,11 +29,11 @@ pub(super) async fn probe_others(
     let members = directory.members();
     let mut probes = Vec::new();
     for (id, member) in members.iter().filter(|(id, _)| **id != own) {
-        let answer = tokio::time::timeout(PROBE_TIMEOUT, probe(peers, &member.listen, details));
-        probes.push(async move { Some((*id, &member.name, answer.await.ok()?)) });
+        let answer = probe(peers, &member.listen, details);
+        probes.push(async move { (*id, &member.name, answer.await) });
     }
     let (mut probed, mut other_authority) = (ProbedNodes::new(), Vec::new());
-    for (id, name, answer) in join_all(probes).await.into_iter().flatten() {
+    for (id, name, answer) in join_all(probes).await {
         match answer {
             Ok(vitals) => drop(probed.insert(id, vitals)),
             Err(error) if error.is_other_authority() => other_authority.push(name.clone()),
@@ -45,18 +44,13 @@ pub(super) async fn probe_others(
 }
 
 async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeVitals>, WireError> {
-    let mut client = ClusterClient::new(peers.channel(listen, Lane::Urgent)?);
-    match client
-        .vitals(VitalsRequest {
-            details: Some(details),
-        })
-        .await
-    {
-        Err(status) if status.code() == Code::Unimplemented => {
+    let details = Some(details);
+    match peers.call(listen, PROBE_TIMEOUT, VitalsRequest { details }).await {
+        Err(CallError::Unsupported) => {
             // This call also shows that the node accepts this one as a member.
-            client.members(MembersRequest {}).await?;
+            peers.call(listen, PROBE_TIMEOUT, MembersRequest {}).await?;
             Ok(None)
         }
-        answer => Ok(serde_json::from_str(&answer?.into_inner().json).ok()),
+        answer => Ok(serde_json::from_str(&answer?.json).ok()),
     }
 }

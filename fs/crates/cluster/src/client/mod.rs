@@ -3,6 +3,7 @@
 pub(crate) mod answers;
 mod append_stream;
 mod batch_connection;
+pub mod calls;
 pub mod chunk_transport;
 pub mod commit_reports;
 pub mod directory;

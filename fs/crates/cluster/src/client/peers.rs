@@ -155,26 +155,6 @@ impl Peers {
         self.channels.lock().remove(&key);
     }
 
-    /// Calls the node on `listen`, and then the leader if that node names it.
-    ///
-    /// # Errors
-    /// The error of the last call.
-    pub async fn ask_leader<T, F>(&self, listen: &str, call: impl Fn(Channel) -> F) -> Result<T, WireError>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let answer = match call(self.channel(listen, Lane::Urgent)?)
-            .await
-            .map_err(WireError::from)
-        {
-            Err(WireError::NotLeader(Some((_, leader)))) => {
-                call(self.channel(&leader, Lane::Urgent)?).await?
-            }
-            answer => answer?,
-        };
-        Ok(answer.into_inner())
-    }
-
     /// Drops connections to addresses that no member uses any more.
     pub fn retain(&self, listens: impl Fn(&str) -> bool) {
         self.channels.lock().retain(|(listen, _), _| listens(listen));

@@ -15,7 +15,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{CompareJournalRequest, CompareJournalResponse};
 use futures::future::join_all;
 use openraft::storage::StorageHelper;
@@ -27,7 +26,7 @@ pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
 use self::recipients::ReportRecipients;
 use self::start::StoreStart;
 use super::client::directory::Directory;
-use super::client::peers::{Lane, Peers};
+use super::client::peers::Peers;
 use super::client::wire::{OTHER_AUTHORITY, WireError};
 use super::raft::Raft;
 use bramble_base::task;
@@ -191,26 +190,14 @@ impl JournalCheck {
                 target: *id,
                 ..request.clone()
             };
-            async move { (*id, self.call(listen, request).await) }
+            let answer = self.peers.call(listen, ANSWER_TIMEOUT, request);
+            async move { (*id, answer.await.map_err(WireError::from)) }
         });
         let answers = sort_answers(join_all(calls).await)?;
         Ok(JournalAnswers {
             asked: others,
             ..answers
         })
-    }
-
-    async fn call(
-        &self,
-        listen: &str,
-        request: CompareJournalRequest,
-    ) -> Result<CompareJournalResponse, WireError> {
-        let mut client = ClusterClient::new(self.peers.channel(listen, Lane::Urgent)?);
-        match tokio::time::timeout(ANSWER_TIMEOUT, client.compare_journal(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(status.into()),
-            Err(_) => Err(WireError::NotNow("no answer in time".into())),
-        }
     }
 
     /// The other nodes and their addresses. Nodes that joined or moved while this one was down are missing in

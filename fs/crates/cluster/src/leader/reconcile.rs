@@ -8,7 +8,6 @@ use std::time::Duration;
 use bramble_base::task;
 use bramble_chunk::roles;
 use bramble_proto::OpenInodesRequest;
-use bramble_proto::meta_client::MetaClient;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use raftstore::clock::Clock;
@@ -28,7 +27,7 @@ use super::sessions::SessionWatch;
 use super::temporary;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
-use crate::client::peers::{Lane, Peers};
+use crate::client::peers::Peers;
 use crate::client::wire::WireError;
 use crate::raft::{self, Raft};
 use crate::server::meta::OpenFiles;
@@ -440,17 +439,13 @@ impl Reconciler {
             .directory
             .listen(node)
             .ok_or_else(|| WireError::Unreachable(format!("node {node}")))?;
-        let mut client = MetaClient::new(self.peers.channel(&listen, Lane::Urgent)?);
         let request = OpenInodesRequest {
             log_index,
             inodes: inodes.to_vec(),
             surely_open: false,
         };
-        match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner().open),
-            Ok(Err(status)) => Err(WireError::from(status).into()),
-            Err(_) => Err(WireError::NotNow(format!("node {node} does not answer")).into()),
-        }
+        let answer = self.peers.call(&listen, OPEN_INODES_TIMEOUT, request).await;
+        Ok(answer.map_err(WireError::from)?.open)
     }
 }
 

@@ -6,16 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest, WrittenFilesResponse};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
-use tokio::time::{Instant, timeout};
-use tonic::transport::Channel;
+use tokio::time::Instant;
 
 use super::leadership::Leadership;
+use crate::client::calls::PeerRequest;
 use crate::client::directory::Directory;
-use crate::client::peers::{Lane, Peers};
+use crate::client::peers::Peers;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A node that does not answer within this time may have opened the files.
@@ -34,17 +33,7 @@ pub(super) struct ResumptionCheck {
 impl ResumptionCheck {
     /// Whether no other node has opened a file that `writer` has open for writing. `None` if `writer` does not answer.
     pub(super) async fn may_resume(self, writer: NodeId) -> Option<bool> {
-        let ask = async {
-            self.client(writer)?
-                .written_files(WrittenFilesRequest {})
-                .await
-                .ok()
-        };
-        let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, ask).await else {
-            self.renew(writer);
-            return None;
-        };
-        let WrittenFilesResponse { inodes, absent_ms } = answer.into_inner();
+        let WrittenFilesResponse { inodes, absent_ms } = self.ask(writer, WrittenFilesRequest {}).await?;
         if inodes.is_empty() {
             return Some(true);
         }
@@ -73,24 +62,17 @@ impl ResumptionCheck {
                 absent_ms: request.absent_ms + begun.elapsed().as_millis() as u64,
                 ..request.clone()
             };
-            let ask = async { self.client(node)?.guard_files(request).await.ok() };
-            if let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, ask).await {
-                return answer.into_inner().was_opened;
+            if let Some(answer) = self.ask(node, request).await {
+                return answer.was_opened;
             }
-            self.renew(node);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         true
     }
 
-    fn client(&self, node: NodeId) -> Option<MetaClient<Channel>> {
-        let channel = self.peers.channel(&self.directory.listen(node)?, Lane::Urgent);
-        channel.ok().map(MetaClient::new)
-    }
-
-    fn renew(&self, node: NodeId) {
-        if let Some(listen) = self.directory.listen(node) {
-            self.peers.renew(&listen, Lane::Urgent);
-        }
+    async fn ask<R: PeerRequest>(&self, node: NodeId, request: R) -> Option<R::Answer> {
+        let listen = self.directory.listen(node)?;
+        let answer = self.peers.call(&listen, ANSWER_TIMEOUT, request).await;
+        answer.inspect_err(|_| self.peers.renew(&listen, R::LANE)).ok()
     }
 }

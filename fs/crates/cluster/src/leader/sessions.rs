@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
-use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::raft_client::RaftClient;
 use bramble_proto::{LastContactRequest, MembersRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -124,14 +122,10 @@ impl SessionWatch {
         let age = if voter == self.id {
             self.leadership.contacts().age_before(term)
         } else {
-            let channel = self
-                .peers
-                .channel(&self.directory.listen(voter)?, Lane::Urgent)
-                .ok()?;
-            let mut client = RaftClient::new(channel);
-            let call = client.last_contact(LastContactRequest { target: voter, term });
-            let answer = tokio::time::timeout(CONTACT_TIMEOUT, call).await.ok()?;
-            Duration::from_millis(answer.ok()?.into_inner().age_ms)
+            let listen = self.directory.listen(voter)?;
+            let request = LastContactRequest { target: voter, term };
+            let answer = self.peers.call(&listen, CONTACT_TIMEOUT, request).await;
+            Duration::from_millis(answer.ok()?.age_ms)
         };
         // The answer took a moment to arrive, so this is never too early.
         Some(self.clock.monotonic().saturating_sub(age))
@@ -366,12 +360,8 @@ impl SessionWatch {
             let Some(listen) = listen else { return };
             // A connection from before an outage may hang for longer than the outage.
             peers.renew(&listen, Lane::Urgent);
-            let call = async {
-                let channel = peers.channel(&listen, Lane::Urgent).ok()?;
-                ClusterClient::new(channel).members(MembersRequest {}).await.ok()
-            };
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await;
-            let has_answered = matches!(answer, Ok(Some(_)));
+            let answer = peers.call(&listen, ANSWER_TIMEOUT, MembersRequest {}).await;
+            let has_answered = answer.is_ok();
             leadership.liveness().record_probe(session, has_answered);
             if has_answered {
                 // The next probe would cost another handshake, and learn nothing new.

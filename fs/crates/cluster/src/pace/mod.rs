@@ -9,15 +9,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::client::calls::CallError;
 use bramble_base::task;
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{LinkProbe, NodePace};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::meta::NodeId;
-use tonic::Code;
 
 use self::lag::LagMeter;
 use self::link::{LinkMeter, ProbeOutcome};
@@ -124,22 +123,15 @@ impl PaceMeter {
 
     async fn measure(&self, peers: &Peers, peer: NodeId, listen: &str) {
         let send = async |data: &'static [u8]| {
-            let mut client = MetaClient::new(peers.channel(listen, Lane::Probes).ok()?);
-            let (begun, data) = (self.clock.monotonic(), Bytes::from_static(data));
-            let answer = tokio::time::timeout(PROBE_TIMEOUT, client.probe(LinkProbe { data }))
-                .await
-                .ok()?;
-            Some(answer.map(|_| self.clock.monotonic().saturating_sub(begun)))
+            let begun = self.clock.monotonic();
+            let data = Bytes::from_static(data);
+            let answer = peers.call(listen, PROBE_TIMEOUT, LinkProbe { data }).await;
+            answer.map(|_| self.clock.monotonic().saturating_sub(begun))
         };
         // The empty probe opens the connection, whose handshake must not count.
         let outcome = match send(&[]).await {
-            Some(Ok(_)) => ProbeOutcome::Took(
-                send(&PROBE_DATA)
-                    .await
-                    .and_then(Result::ok)
-                    .unwrap_or(PROBE_TIMEOUT),
-            ),
-            Some(Err(status)) if status.code() == Code::Unimplemented => ProbeOutcome::Unsupported,
+            Ok(_) => ProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
+            Err(CallError::Unsupported) => ProbeOutcome::Unsupported,
             _ => ProbeOutcome::NoAnswer,
         };
         if matches!(

@@ -3,21 +3,19 @@
 use std::sync::Arc;
 
 use bramble_chunk::ChunkMaintenance;
-use bramble_cluster::client::peers::Lane;
+use bramble_cluster::client::calls::{CallError, PeerRequest};
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::system_changes::{CHANGE_TIMEOUT, SystemChanges, no_quorum};
 use bramble_cluster::{ClusterParts, raft};
 use bramble_data_dir::address_overrides;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::token::{JoinToken, token_id};
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{
     ForecastRequest, ForecastResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveTemporaryNodeRequest,
     SetNodeDataRequest, SetNodeDataResponse,
 };
 use bramble_status::events::{EventKind, EventRecorder};
 use raftstore::meta::{NodeInfo, Op};
-use tonic::transport::Channel;
 
 use crate::upkeep::drain::Drain;
 
@@ -100,32 +98,29 @@ impl AdminCommands {
         let request = RemoveTemporaryNodeRequest {
             node_id: self.cluster.id,
         };
-        let mut client = self.leader_client()?;
-        match tokio::time::timeout(CHANGE_TIMEOUT, client.remove_temporary_node(request)).await {
-            Ok(removed) => Ok(removed.map(drop)?),
-            Err(_) => Err(no_quorum()),
-        }
+        self.ask_leader(request).await.map(drop)
     }
 
     /// This uses the network even if this node leads, so that there is only one way.
-    fn leader_client(&self) -> Result<ClusterClient<Channel>, WireError> {
+    async fn ask_leader<R: PeerRequest>(&self, request: R) -> Result<R::Answer, WireError> {
         let leader =
             raft::leader(&self.cluster.raft).and_then(|leader| self.cluster.directory.listen(leader));
         let leader = leader.ok_or_else(no_quorum)?;
-        Ok(ClusterClient::new(
-            self.cluster.peers.channel(&leader, Lane::Urgent)?,
-        ))
+        match self.cluster.peers.call(&leader, CHANGE_TIMEOUT, request).await {
+            Err(CallError::TimedOut) => Err(no_quorum()),
+            answer => Ok(answer?),
+        }
     }
 
     pub async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
         let change = format!("removed the node {}", request.node);
-        leaders_answer(self.leader_client()?.remove_node(request))
+        self.ask_leader(request)
             .await
             .inspect(|_| self.events.record(EventKind::Node, &change))
     }
 
     pub async fn forecast(&self, request: ForecastRequest) -> Result<ForecastResponse, WireError> {
-        leaders_answer(self.leader_client()?.forecast(request))
+        self.ask_leader(request)
             .await
             .map_err(|error| unknown_to_leader(error, "--dry-run"))
     }
@@ -133,18 +128,11 @@ impl AdminCommands {
     pub async fn set_node_data(&self, request: SetNodeDataRequest) -> Result<SetNodeDataResponse, WireError> {
         let data = if request.keeps_data { "all" } else { "none" };
         let change = format!("set data={data} for the node {}", request.node);
-        leaders_answer(self.leader_client()?.set_node_data(request))
+        self.ask_leader(request)
             .await
             .inspect(|_| self.events.record(EventKind::Node, &change))
             .map_err(|error| unknown_to_leader(error, "--data"))
     }
-}
-
-async fn leaders_answer<T>(
-    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, WireError> {
-    let answer = tokio::time::timeout(CHANGE_TIMEOUT, call).await;
-    Ok(answer.map_err(|_| no_quorum())??.into_inner())
 }
 
 /// An older leader calls a request that it does not know malformed.

@@ -15,8 +15,6 @@ use super::mount_slots::MountSlots;
 use super::parts::NodeParts;
 use crate::upkeep::drain::Drain;
 
-/// A node counts as down if the leader has not heard from it for this time.
-const DOWN_AFTER_MS: u64 = 6000;
 /// restic keeps its cache in the store.
 const AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 
@@ -36,16 +34,12 @@ impl BackupHost for ThisHost {
         let stats = own.and_then(|report| report.stats);
         let lacks_room = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
         let members = self.directory.members();
-        let heard = view.nodes.iter().filter(|report| {
-            report
-                .silent_ms
-                .is_some_and(|silent_ms| silent_ms < DOWN_AFTER_MS)
-        });
         HostCondition {
             is_mounted: self.mount.is_mounted(),
             leads: self.leadership.leads(),
             is_last_choice: lacks_room || self.drain.is_on(),
-            live_nodes: heard
+            live_nodes: view
+                .live_nodes()
                 .filter_map(|report| Some(members.get(&report.node_id)?.name.clone()))
                 .collect(),
         }

@@ -6,11 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_chunk::roles;
 use bramble_cluster::client::directory::Directory;
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::SessionKeeper;
-use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse};
 use bramble_volumes::{Nodes, OpenFileSearch, VolumeContainers};
 use raftstore::meta::{Ino, MetaStore, NodeId};
@@ -19,8 +17,6 @@ use raftstore::meta::{Ino, MetaStore, NodeId};
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node has this time to ask its Docker.
 const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node counts as down if the leader has not heard from it for this time.
-const DOWN_AFTER_MS: u64 = 6000;
 
 pub struct VolumeHost {
     pub(crate) id: NodeId,
@@ -39,19 +35,13 @@ impl VolumeHost {
         let Some(listen) = self.directory.listen(node) else {
             return Vec::new();
         };
-        let Ok(channel) = self.peers.channel(&listen, Lane::Urgent) else {
-            return Vec::new();
-        };
         let request = OpenInodesRequest {
             log_index: 0,
             inodes: inodes.to_vec(),
             surely_open: true,
         };
-        let mut client = MetaClient::new(channel);
-        match tokio::time::timeout(OPEN_INODES_TIMEOUT, client.open_inodes(request)).await {
-            Ok(Ok(response)) => response.into_inner().open,
-            _ => Vec::new(),
-        }
+        let answer = self.peers.call(&listen, OPEN_INODES_TIMEOUT, request).await;
+        answer.unwrap_or_default().open
     }
 }
 
@@ -63,17 +53,13 @@ impl Nodes for VolumeHost {
         volume: &str,
         directory: Option<&str>,
     ) -> Option<VolumeContainers> {
-        let channel = self
-            .peers
-            .channel(&self.directory.listen(node)?, Lane::Urgent)
-            .ok()?;
-        let mut client = ClusterClient::new(channel);
+        let listen = self.directory.listen(node)?;
         let request = VolumeContainersRequest {
             volume: volume.to_owned(),
             directory: directory.unwrap_or_default().to_owned(),
         };
-        let answer = tokio::time::timeout(CONTAINERS_TIMEOUT, client.volume_containers(request)).await;
-        let VolumeContainersResponse { active, stopped } = answer.ok()?.ok()?.into_inner();
+        let answer = self.peers.call(&listen, CONTAINERS_TIMEOUT, request).await;
+        let VolumeContainersResponse { active, stopped } = answer.ok()?;
         Some(VolumeContainers { active, stopped })
     }
 
@@ -88,10 +74,9 @@ impl Nodes for VolumeHost {
         };
         let mut problems = Vec::new();
         for node in nodes {
-            let report = view.nodes.iter().find(|report| report.node_id == node.id);
-            let silent_ms = report.and_then(|report| report.silent_ms);
+            let report = view.live_nodes().find(|report| report.node_id == node.id);
             let stats = report.and_then(|report| report.stats.as_ref());
-            if silent_ms.is_none_or(|silent_ms| silent_ms > DOWN_AFTER_MS) {
+            if report.is_none() {
                 problems.push(format!("{} is down", node.name));
             } else if !stats.is_some_and(|stats| stats.chunks_complete) {
                 problems.push(format!("{} is copying", node.name));

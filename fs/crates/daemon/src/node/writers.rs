@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_cluster::client::directory::Directory;
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::server::meta::UNCOMMITTED_WAIT;
 use bramble_posix::watches::RemoteWriters;
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{UncommittedInodesRequest, UnfinishedFilesRequest};
 use raftstore::meta::{Ino, MetaStore, NodeId};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -23,25 +21,13 @@ pub(super) struct PeerWriters {
     pub(super) peers: Arc<Peers>,
 }
 
-impl PeerWriters {
-    fn client(&self, node: NodeId) -> Option<MetaClient<Channel>> {
-        let listen = self.directory.listen(node)?;
-        self.peers
-            .channel(&listen, Lane::Urgent)
-            .ok()
-            .map(MetaClient::new)
-    }
-}
-
 #[async_trait]
 impl RemoteWriters for PeerWriters {
     async fn uncommitted(&self, node: NodeId) -> Option<Vec<(Ino, bool)>> {
-        let mut client = self.client(node)?;
-        let answer = timeout(
-            UNCOMMITTED_WAIT + ANSWER_TIMEOUT,
-            client.uncommitted_inodes(UncommittedInodesRequest {}),
-        );
-        let answer = answer.await.ok()?.ok()?.into_inner();
+        let listen = self.directory.listen(node)?;
+        let limit = UNCOMMITTED_WAIT + ANSWER_TIMEOUT;
+        let answer = self.peers.call(&listen, limit, UncommittedInodesRequest {});
+        let answer = answer.await.ok()?;
         let closed = BTreeSet::from_iter(answer.closed);
         Some(
             answer
@@ -53,12 +39,12 @@ impl RemoteWriters for PeerWriters {
     }
 
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>> {
-        let mut client = self.client(node)?;
+        let listen = self.directory.listen(node)?;
         let ask = async {
             let request = UnfinishedFilesRequest {
                 inodes: inodes.to_vec(),
             };
-            let answer = client.unfinished_files(request).await.ok()?.into_inner();
+            let answer = self.peers.call(&listen, ANSWER_TIMEOUT, request).await.ok()?;
             self.meta
                 .applied()
                 .wait_for(|applied| *applied >= answer.log_index)

@@ -5,9 +5,9 @@ use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::client::wire::{WireError, decode, encode};
 use bramble_cluster::frames::{self, FrameProtocol};
 use bramble_cluster::leader::leadership::{Decided, system_proposal};
+use bramble_cluster::system_changes::CHANGE_TIMEOUT;
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::cluster_client::ClusterClient;
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{AddTemporaryNodeRequest, ProposeRequest, RejoinRequest, RemoveTemporaryNodeRequest};
 use futures::StreamExt as _;
 use raftstore::clock::SystemClock;
@@ -34,8 +34,14 @@ async fn a_member_cannot_act_for_another() {
             proposal: encode(&proposal).unwrap(),
             ..ProposeRequest::default()
         };
-        let call = |channel| async { MetaClient::new(channel).propose(request.clone()).await };
-        decode(&peers.ask_leader(&record.listen, call).await.unwrap().reply).unwrap()
+        decode(
+            &peers
+                .call_leader(&record.listen, CHANGE_TIMEOUT, request)
+                .await
+                .unwrap()
+                .reply,
+        )
+        .unwrap()
     };
     let foreign = propose(session, Op::ReserveInodes { count: 1 }).await;
     assert_eq!(foreign, Err(MetaError::SessionExpired(session)));
@@ -103,12 +109,11 @@ async fn a_member_cannot_act_for_another() {
     assert_eq!(other.backend().session(), session);
     assert_eq!(other.meta().reader().nodes().unwrap(), nodes);
 
-    let own = |channel| async {
-        ClusterClient::new(channel)
-            .add_temporary_node(temporary(caller.id()))
-            .await
-    };
-    peers.ask_leader(&record.listen, own).await.unwrap();
+    let own = temporary(caller.id());
+    peers
+        .call_leader(&record.listen, CHANGE_TIMEOUT, own)
+        .await
+        .unwrap();
     for node in [first, caller, other] {
         node.abort().await;
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
+use bramble_cluster::system_changes::CHANGE_TIMEOUT;
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::RejoinRequest;
-use bramble_proto::cluster_client::ClusterClient;
 use raftstore::disk::RealDisk;
 use raftstore::meta::FEATURE_LEVEL;
 
@@ -32,10 +32,10 @@ async fn a_removed_id_can_only_repeat_its_own_rejoin() {
     let rejoin = async || {
         let mut answer = Ok(0);
         until("a final answer", async || {
-            let call = |channel| async { ClusterClient::new(channel).rejoin(request.clone()).await };
             answer = peers
-                .ask_leader(&peer.to_string(), call)
+                .call_leader(&peer.to_string(), CHANGE_TIMEOUT, request.clone())
                 .await
+                .map_err(WireError::from)
                 .map(|answer| answer.node_id);
             matches!(answer, Ok(_) | Err(WireError::Removed | WireError::Refused(_)))
         })

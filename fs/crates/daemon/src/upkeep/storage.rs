@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_chunk::store::{ChunkStore, StoreIdentity as ChunkStoreIdentity, StoreOptions};
+use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use bramble_cluster::client::snapshot_frames;
 use bramble_cluster::client::wire::WireError;
@@ -12,7 +13,6 @@ use bramble_cluster::journal_check;
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::{self, Store, StoreError};
 use bramble_data_dir::tls::{Credentials, TlsError};
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::raft_client::RaftClient;
 use bramble_proto::{FetchSnapshotRequest, RejoinRequest};
 use raftstore::clock::Clock;
@@ -362,14 +362,12 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     let ask = async {
         loop {
             for Member { name, listen } in &others {
-                let asked = peers.ask_leader(listen, |channel| async {
-                    ClusterClient::new(channel).rejoin(request.clone()).await
-                });
-                last_error = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
-                    Ok(Ok(response)) => return Ok(response.node_id),
-                    Ok(Err(error @ (WireError::Removed | WireError::Refused(_)))) => return Err(error),
-                    Ok(Err(error)) => format!("{name}: {error}"),
-                    Err(_) => format!("{name}: no answer in time"),
+                last_error = match peers.call_leader(listen, PEER_TIMEOUT, request.clone()).await {
+                    Ok(response) => return Ok(response.node_id),
+                    Err(CallError::Failed(error @ (WireError::Removed | WireError::Refused(_)))) => {
+                        return Err(error);
+                    }
+                    Err(error) => format!("{name}: {error}"),
                 };
             }
             tracing::warn!(last_error, "waiting for the cluster to take this node back");

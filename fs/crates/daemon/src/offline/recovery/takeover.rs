@@ -8,13 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::address_overrides;
 use bramble_data_dir::layout::{Store, Takeover};
 use bramble_data_dir::tls::{Credentials, TlsError};
 use bramble_proto::MembersRequest;
-use bramble_proto::cluster_client::ClusterClient;
 use openraft::Membership;
 use openraft::alias::CommittedLeaderIdOf;
 use openraft::entry::RaftEntry;
@@ -41,29 +40,25 @@ pub enum TakeoverError {
 }
 
 /// Those of `members` whose daemons answer now, as "NAME at IP:PORT".
-pub async fn running_members(store: &Store, members: Vec<(NodeId, Member)>) -> Result<Vec<String>, TlsError> {
+pub async fn running_members(
+    store: &Store,
+    mut members: Vec<(NodeId, Member)>,
+) -> Result<Vec<String>, TlsError> {
     let peers = Peers::new(Credentials::load(&store.layout)?.client_config());
-    let others = members
-        .into_iter()
-        .filter(|(id, _)| *id != store.identity.node_id);
-    let calls = others.map(|(_, member)| {
-        let channel = peers.channel(&member.listen, Lane::Urgent);
-        async move {
-            let mut client = ClusterClient::new(channel.ok()?);
-            let call = client.members(MembersRequest {});
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await.ok()?;
-            let note = match answer.map_err(WireError::from) {
-                Err(error) if error.is_other_authority() => {
-                    " (with another authority: see `bramble rekey --help`)"
-                }
-                Err(WireError::Unreachable(_) | WireError::Unknown(_)) => return None,
-                _ => "",
-            };
-            Some(format!("{} at {}{note}", member.name, member.listen))
-        }
+    members.retain(|(id, _)| *id != store.identity.node_id);
+    let listens = members.iter().map(|(_, member)| &*member.listen).collect();
+    let answers = peers.call_all(listens, ANSWER_TIMEOUT, MembersRequest {}).await;
+    let running = members.iter().zip(answers).filter_map(|((_, member), answer)| {
+        let note = match answer.map_err(WireError::from) {
+            Err(error) if error.is_other_authority() => {
+                " (with another authority: see `bramble rekey --help`)"
+            }
+            Err(WireError::Unreachable(_) | WireError::Unknown(_)) => return None,
+            _ => "",
+        };
+        Some(format!("{} at {}{note}", member.name, member.listen))
     });
-    let answers = futures::future::join_all(calls).await;
-    Ok(answers.into_iter().flatten().collect())
+    Ok(running.collect())
 }
 
 /// The members according to the metadata, at the addresses that the administrator has set.

@@ -1,0 +1,129 @@
+//! Sends one request to one node or to several, and waits a limited time for the answer.
+
+use std::time::Duration;
+
+use bramble_proto::cluster_client::ClusterClient;
+use bramble_proto::meta_client::MetaClient;
+use bramble_proto::raft_client::RaftClient;
+use futures::future::{BoxFuture, join_all};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::peers::{Lane, Peers};
+use super::wire::WireError;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The callee may still do what was requested.
+    #[error("no answer in time")]
+    TimedOut,
+    #[error("it runs an older version")]
+    Unsupported,
+    #[error(transparent)]
+    Failed(#[from] WireError),
+}
+
+impl From<CallError> for WireError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::TimedOut => Self::Unknown(error.to_string()),
+            CallError::Unsupported => Self::Malformed(error.to_string()),
+            CallError::Failed(error) => error,
+        }
+    }
+}
+
+/// A request whose type selects the gRPC method and the lane.
+pub trait PeerRequest: Clone {
+    type Answer;
+    const LANE: Lane = Lane::Urgent;
+
+    fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Answer, Status>>;
+}
+
+macro_rules! peer_requests {
+    ($($client:ident.$method:ident($request:ident) -> $answer:ident $(in $lane:expr)?;)*) => {$(
+        impl PeerRequest for bramble_proto::$request {
+            type Answer = bramble_proto::$answer;
+            $(const LANE: Lane = $lane;)?
+
+            fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Answer, Status>> {
+                Box::pin(async move { Ok($client::new(channel).$method(self).await?.into_inner()) })
+            }
+        }
+    )*};
+}
+
+peer_requests! {
+    ClusterClient.add_temporary_node(AddTemporaryNodeRequest) -> AddTemporaryNodeResponse;
+    ClusterClient.compare_journal(CompareJournalRequest) -> CompareJournalResponse;
+    ClusterClient.forecast(ForecastRequest) -> ForecastResponse;
+    ClusterClient.members(MembersRequest) -> MembersResponse;
+    ClusterClient.path_users(PathUsersRequest) -> PathUsersResponse;
+    ClusterClient.rejoin(RejoinRequest) -> RejoinResponse;
+    ClusterClient.remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+    ClusterClient.remove_temporary_node(RemoveTemporaryNodeRequest) -> RemoveTemporaryNodeResponse;
+    ClusterClient.set_node_data(SetNodeDataRequest) -> SetNodeDataResponse;
+    ClusterClient.start_new_program(StartNewProgramRequest) -> StartNewProgramResponse;
+    ClusterClient.swarm_look(SwarmLookRequest) -> SwarmLookResponse;
+    ClusterClient.swarm_remove(SwarmRemoveRequest) -> SwarmRemoveResponse;
+    ClusterClient.virtual_address(VirtualAddressRequest) -> VirtualAddressResponse;
+    ClusterClient.vitals(VitalsRequest) -> VitalsResponse;
+    ClusterClient.volume_containers(VolumeContainersRequest) -> VolumeContainersResponse;
+    MetaClient.guard_files(GuardFilesRequest) -> GuardFilesResponse;
+    MetaClient.keep_alive(KeepAliveRequest) -> KeepAliveResponse;
+    MetaClient.open_inodes(OpenInodesRequest) -> OpenInodesResponse;
+    MetaClient.propose(ProposeRequest) -> ProposeResponse;
+    MetaClient.read_index(ReadIndexRequest) -> ReadIndexResponse;
+    MetaClient.uncommitted_inodes(UncommittedInodesRequest) -> UncommittedInodesResponse;
+    MetaClient.unfinished_files(UnfinishedFilesRequest) -> UnfinishedFilesResponse;
+    MetaClient.written_files(WrittenFilesRequest) -> WrittenFilesResponse;
+    RaftClient.last_contact(LastContactRequest) -> LastContactResponse;
+    MetaClient.probe(LinkProbe) -> LinkProbe in Lane::Probes;
+}
+
+pub type CallResult<R> = Result<<R as PeerRequest>::Answer, CallError>;
+
+impl Peers {
+    /// Calls the node on `listen`.
+    pub async fn call<R: PeerRequest>(&self, listen: &str, limit: Duration, request: R) -> CallResult<R> {
+        match tokio::time::timeout(limit, request.send(self.channel(listen, R::LANE)?)).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Err(CallError::Unsupported),
+            Ok(Err(status)) => Err(CallError::Failed(status.into())),
+            Err(_) => Err(CallError::TimedOut),
+        }
+    }
+
+    /// Calls all nodes at once. The results have the order of `listens`.
+    pub async fn call_all<R: PeerRequest>(
+        &self,
+        listens: Vec<&str>,
+        limit: Duration,
+        request: R,
+    ) -> Vec<CallResult<R>> {
+        join_all(
+            listens
+                .iter()
+                .map(|listen| self.call(listen, limit, request.clone())),
+        )
+        .await
+    }
+
+    /// Calls the node on `listen`, and then the leader if that node names it.
+    pub async fn call_leader<R: PeerRequest>(
+        &self,
+        listen: &str,
+        limit: Duration,
+        request: R,
+    ) -> CallResult<R> {
+        let begun = tokio::time::Instant::now();
+        match self.call(listen, limit, request.clone()).await {
+            Err(CallError::Failed(WireError::NotLeader(Some((_, leader))))) => {
+                self.call(&leader, limit.saturating_sub(begun.elapsed()), request)
+                    .await
+            }
+            answer => answer,
+        }
+    }
+}
