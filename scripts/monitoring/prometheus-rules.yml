@@ -1,5 +1,6 @@
 # Alerting rules for Bramble. The name of the scrape job must begin with "bramble". Use one job for each cluster.
 # Every node reports on the whole cluster, so the rules merge the targets of a job.
+# The generated parts come from fs/crates/status/src/findings/kinds.rs.
 groups:
   - name: bramble
     rules:
@@ -10,6 +11,14 @@ groups:
         annotations:
           summary: "No node serves metrics"
           description: "Check that the nodes run. `bramble status --verbose` shows the address of the metrics."
+      - alert: BrambleDeviceCriticallyFull
+        expr: min by (job, node) (bramble_device_available_bytes / bramble_device_capacity_bytes) <= 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The device of {{ $labels.node }} is 95 % full"
+          description: "It will soon take no more data. `bramble df` shows what fills it."
+      # generated:begin
       - alert: BrambleNoQuorum
         expr: max by (job) (bramble_finding{name="no_quorum"})
         for: 1m
@@ -24,6 +33,13 @@ groups:
         annotations:
           summary: "Former nodes run a second cluster"
           description: "`bramble status` says how to keep one cluster."
+      - alert: BrambleNoSpace
+        expr: max by (job) (bramble_finding{name="no_space"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Programs cannot write"
+          description: "Files have reserved the free space. `bramble df` shows their sizes."
       - alert: BrambleDataUnreachable
         expr: max by (job) (bramble_finding{name="data_unreachable"})
         for: 1m
@@ -31,6 +47,48 @@ groups:
         annotations:
           summary: "All nodes with a part of the data are away"
           description: "`bramble status` names the nodes to start."
+      - alert: BrambleNodeAway
+        expr: max by (job, subject) (bramble_finding{name="node_away"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} is away"
+          description: "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine."
+      - alert: BrambleNodeSlow
+        expr: max by (job, subject) (bramble_finding{name="node_slow"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} does not keep up with the other nodes"
+          description: "`bramble status` says what to check."
+      - alert: BrambleLinkDown
+        expr: max by (job, subject) (bramble_finding{name="link_down"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} does not reach another node"
+          description: "`bramble status` says what to check."
+      - alert: BrambleNotMounted
+        expr: max by (job, subject) (bramble_finding{name="not_mounted"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The filesystem is not mounted on {{ $labels.subject }}"
+          description: "`journalctl -u bramble` on that node says why."
+      - alert: BrambleContainersCutOff
+        expr: max by (job, subject) (bramble_finding{name="containers_cut_off"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Containers on {{ $labels.subject }} cannot use their files"
+          description: "Restart them. `bramble status` names them."
+      - alert: BrambleVolumeShadowed
+        expr: max by (job, subject) (bramble_finding{name="volume_shadowed"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A local volume on {{ $labels.subject }} hides a volume of the cluster"
+          description: "Run `bramble status` on that node."
       - alert: BrambleDeviceFailed
         expr: max by (job, subject) (bramble_finding{name="device_failed"})
         for: 1m
@@ -45,6 +103,18 @@ groups:
         annotations:
           summary: "The store of {{ $labels.subject }} lies in memory"
           description: "A power cut loses its synced data. Run `bramble status`."
+      - alert: BrambleNodeUnstable
+        expr: max by (job, subject) (bramble_finding{name="node_unstable"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} fails again and again"
+          description: "Check its power supply and its cable. `bramble events` lists the failures."
+      - alert: BrambleFilesystemErrors
+        expr: max by (job, subject) (bramble_finding{name="filesystem_errors"})
+        labels: {severity: warning}
+        annotations:
+          summary: "ext4 has recorded errors on the device of {{ $labels.subject }}"
+          description: "Run `bramble status`. The device may be failing."
       - alert: BrambleLowVoltage
         expr: max by (job, subject) (bramble_finding{name="low_voltage"})
         labels: {severity: warning}
@@ -58,34 +128,6 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.subject }} differs from the others"
           description: "Check the time with `timedatectl`."
-      - alert: BrambleNodeAway
-        expr: max by (job, subject) (bramble_finding{name="node_away"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.subject }} is away"
-          description: "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine."
-      - alert: BrambleNotMounted
-        expr: max by (job, subject) (bramble_finding{name="not_mounted"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "The filesystem is not mounted on {{ $labels.subject }}"
-          description: "`journalctl -u bramble` on that node says why."
-      - alert: BrambleChunksDamaged
-        expr: max by (job, subject) (bramble_finding{name="chunks_damaged"})
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.subject }} cannot repair damaged chunks"
-          description: "The device is full, or no node that answers has a good copy."
-      - alert: BrambleFilesDamaged
-        expr: max by (job, subject) (bramble_finding{name="files_damaged"})
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.subject }} has found files without a good copy"
-          description: "Restore them from a backup. `bramble status` says how to find them."
       - alert: BrambleDeviceFull
         expr: max by (job, subject) (bramble_finding{name="device_full"})
         for: 10m
@@ -93,20 +135,6 @@ groups:
         annotations:
           summary: "The device of {{ $labels.subject }} will soon be full"
           description: "Run `bramble df` to see what fills it."
-      - alert: BrambleDeviceCriticallyFull
-        expr: min by (job, node) (bramble_device_available_bytes / bramble_device_capacity_bytes) <= 0.05
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: "The device of {{ $labels.node }} is 95 % full"
-          description: "It will soon take no more data. `bramble df` shows what fills it."
-      - alert: BrambleNoSpace
-        expr: max by (job) (bramble_finding{name="no_space"})
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "Programs cannot write"
-          description: "Files have reserved the free space. `bramble df` shows their sizes."
       - alert: BrambleVolumeFull
         expr: max by (job, subject) (bramble_finding{name="volume_full"})
         for: 10m
@@ -139,6 +167,20 @@ groups:
         annotations:
           summary: "The device of {{ $labels.subject }} is worn out"
           description: "Order a new device."
+      - alert: BrambleChunksDamaged
+        expr: max by (job, subject) (bramble_finding{name="chunks_damaged"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} cannot repair damaged chunks"
+          description: "The device is full, or no node that answers has a good copy."
+      - alert: BrambleFilesDamaged
+        expr: max by (job, subject) (bramble_finding{name="files_damaged"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} has found files without a good copy"
+          description: "Restore them from a backup. `bramble status` says how to find them."
       - alert: BrambleAlertsFailing
         expr: max by (job) (bramble_finding{name="alerts_failing"})
         for: 1d
@@ -174,32 +216,6 @@ groups:
         annotations:
           summary: "Files outside of volumes have no backup"
           description: "`bramble status` names them, and says what to do."
-      - alert: BrambleContainersCutOff
-        expr: max by (job, subject) (bramble_finding{name="containers_cut_off"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "Containers on {{ $labels.subject }} cannot use their files"
-          description: "Restart them. `bramble status` names them."
-      - alert: BrambleVolumeShadowed
-        expr: max by (job, subject) (bramble_finding{name="volume_shadowed"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "A local volume on {{ $labels.subject }} hides a volume of the cluster"
-          description: "Run `bramble status` on that node."
-      - alert: BrambleNodeUnstable
-        expr: max by (job, subject) (bramble_finding{name="node_unstable"})
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.subject }} fails again and again"
-          description: "Check its power supply and its cable. `bramble events` lists the failures."
-      - alert: BrambleFilesystemErrors
-        expr: max by (job, subject) (bramble_finding{name="filesystem_errors"})
-        labels: {severity: warning}
-        annotations:
-          summary: "ext4 has recorded errors on the device of {{ $labels.subject }}"
-          description: "Run `bramble status`. The device may be failing."
       - alert: BrambleDockerDown
         expr: max by (job, subject) (bramble_finding{name="docker_down"})
         for: 10m
@@ -242,37 +258,28 @@ groups:
         annotations:
           summary: "{{ $labels.subject }} cannot take the virtual address"
           description: "Run `bramble bootstrap --no-swarm` there."
-      - alert: BrambleNodeSlow
-        expr: max by (job, subject) (bramble_finding{name="node_slow"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.subject }} does not keep up with the other nodes"
-          description: "`bramble status` says what to check."
-      - alert: BrambleLinkDown
-        expr: max by (job, subject) (bramble_finding{name="link_down"})
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.subject }} does not reach another node"
-          description: "`bramble status` says what to check."
       - alert: BrambleBlackouts
         expr: max by (job) (bramble_finding{name="blackouts"})
         labels: {severity: warning}
         annotations:
           summary: "The nodes lose power together again and again"
           description: "Check what they share: socket, power strip and power supply."
+      # generated:end
       # The last rules cover each finding that has no rule above, also one of a newer Bramble.
       - record: other:bramble_finding_urgency:max
+        # generated:begin
         expr: |
           max by (job, name, subject) (bramble_finding_urgency{
-            name!~"alerts_failing|backup_failing|backup_overdue|backup_unproven|chunks_damaged|clock_differs",
-            name!~"containers_cut_off|damage_repeated|data_unreachable|device_failed|device_full|device_slow",
-            name!~"device_worn|files_damaged|files_not_saved|filesystem_errors|low_voltage|no_quorum|node_away",
-            name!~"no_space|node_unstable|not_mounted|second_cluster|snapshots_given_up|store_in_memory|volume_full",
-            name!~"link_down|node_slow|volume_shadowed",
-            name!~"address_down|blackouts|docker_down|keepalived_down|service_down|swarm_degraded|swarm_down",
+            name!~"no_quorum|second_cluster|no_space|data_unreachable|node_away",
+            name!~"node_slow|link_down|not_mounted|containers_cut_off|volume_shadowed",
+            name!~"device_failed|store_in_memory|node_unstable|filesystem_errors|low_voltage",
+            name!~"clock_differs|device_full|volume_full|snapshots_given_up|damage_repeated",
+            name!~"device_slow|device_worn|chunks_damaged|files_damaged|alerts_failing",
+            name!~"backup_failing|backup_overdue|backup_unproven|files_not_saved|docker_down",
+            name!~"swarm_down|swarm_degraded|service_down|address_down|keepalived_down",
+            name!~"blackouts"
           })
+        # generated:end
       - alert: BrambleOtherFinding
         expr: other:bramble_finding_urgency:max
         for: 1d

@@ -3,6 +3,7 @@
 # A trigger with a delay also checks the last value before that delay. After a gap in the data, min() alone would fire
 # on a single value. Discovery keeps only the names, so it writes to Zabbix's database only when they change.
 # A sum of 0 is discarded, because it stands for a node that does not answer. A mean without any call has no value.
+# The generated parts come from fs/crates/status/src/findings/kinds.rs.
 zabbix_export:
   version: '6.0'
   groups:
@@ -106,10 +107,11 @@ zabbix_export:
               parameters: [bramble_data_bytes, value, '']
               error_handler: DISCARD_VALUE
             - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
-        - uuid: a8cd55940fe74df79be0c0d53ed1b9b3
+        # generated:begin
+        - uuid: 'a8cd55940fe74df79be0c0d53ed1b9b3'
           name: 'Bramble: Finding no_quorum'
           type: DEPENDENT
-          key: bramble.finding.no_quorum
+          key: 'bramble.finding.no_quorum'
           tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
@@ -119,17 +121,17 @@ zabbix_export:
             - type: PROMETHEUS_PATTERN
               parameters: ['bramble_finding{name="no_quorum"}', function, count]
           triggers:
-            - uuid: c2ecf01d4902466aa0df33148819a9af
-              name: 'Bramble: No quorum, programs wait'
+            - uuid: 'c2ecf01d4902466aa0df33148819a9af'
+              name: "Bramble: No quorum, programs wait"
               expression: 'min(/Bramble by HTTP/bramble.finding.no_quorum,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.no_quorum,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: Are the nodes powered and connected? Run `bramble status`.
+              description: "Are the nodes powered and connected? Run `bramble status`."
               manual_close: 'YES'
         - uuid: '28d8ecd0f0044901872e59acb566a9a2'
           name: 'Bramble: Finding second_cluster'
           type: DEPENDENT
-          key: bramble.finding.second_cluster
+          key: 'bramble.finding.second_cluster'
           tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
@@ -139,17 +141,17 @@ zabbix_export:
             - type: PROMETHEUS_PATTERN
               parameters: ['bramble_finding{name="second_cluster"}', function, count]
           triggers:
-            - uuid: c9bf14362c57434f93adc03edc46bf3e
-              name: 'Bramble: Former nodes run a second cluster'
+            - uuid: 'c9bf14362c57434f93adc03edc46bf3e'
+              name: "Bramble: Former nodes run a second cluster"
               expression: 'min(/Bramble by HTTP/bramble.finding.second_cluster,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.second_cluster,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: '`bramble status` says how to keep one cluster.'
+              description: "`bramble status` says how to keep one cluster."
               manual_close: 'YES'
         - uuid: '2af15c9d49f24ef6bcdc55f7355a196e'
           name: 'Bramble: Finding no_space'
           type: DEPENDENT
-          key: bramble.finding.no_space
+          key: 'bramble.finding.no_space'
           tags: [{tag: component, value: health}]
           delay: '0'
           history: '7d'
@@ -160,11 +162,151 @@ zabbix_export:
               parameters: ['bramble_finding{name="no_space"}', function, count]
           triggers:
             - uuid: 'cc7a05e50a9a480fae630fc19e5bba84'
-              name: 'Bramble: Programs cannot write'
+              name: "Bramble: Programs cannot write"
               expression: 'min(/Bramble by HTTP/bramble.finding.no_space,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.no_space,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: 'Files have reserved the free space. `bramble df` shows their sizes.'
+              description: "Files have reserved the free space. `bramble df` shows their sizes."
+              manual_close: 'YES'
+        - uuid: '234014b307474acb8855c040fd0ed466'
+          name: 'Bramble: Finding data_unreachable'
+          type: DEPENDENT
+          key: 'bramble.finding.data_unreachable'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="data_unreachable"}', function, count]
+          triggers:
+            - uuid: '6c42f66d3be844eabef6f0b24272318d'
+              name: "Bramble: All nodes with a part of the data are away"
+              expression: 'min(/Bramble by HTTP/bramble.finding.data_unreachable,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.data_unreachable,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+              tags: [{tag: scope, value: availability}]
+              priority: HIGH
+              description: "`bramble status` names the nodes to start."
+              manual_close: 'YES'
+        - uuid: '2b1932e8acdd454f8039778a08525487'
+          name: 'Bramble: Finding snapshots_given_up'
+          type: DEPENDENT
+          key: 'bramble.finding.snapshots_given_up'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="snapshots_given_up"}', function, count]
+          triggers:
+            - uuid: 'a891739424014dd3b1a88ee68971daa0'
+              name: "Bramble: The schedules give up snapshots"
+              expression: 'min(/Bramble by HTTP/bramble.finding.snapshots_given_up,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.snapshots_given_up,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: capacity}]
+              priority: WARNING
+              description: "Keep more room on the devices."
+              manual_close: 'YES'
+        - uuid: 'b70a13577c184cd09fc58f9bb10ad432'
+          name: 'Bramble: Finding alerts_failing'
+          type: DEPENDENT
+          key: 'bramble.finding.alerts_failing'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="alerts_failing"}', function, count]
+          triggers:
+            - uuid: '932e69d2ae5749938e0e2b2831a3e21c'
+              name: "Bramble: Alerts do not arrive"
+              expression: 'min(/Bramble by HTTP/bramble.finding.alerts_failing,1d)>0 and last(/Bramble by HTTP/bramble.finding.alerts_failing,#1:now-1d)>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "Run `bramble alert test`."
+              manual_close: 'YES'
+        - uuid: '0d0ede5be3774be2b732b9b4c3fb6404'
+          name: 'Bramble: Finding backup_failing'
+          type: DEPENDENT
+          key: 'bramble.finding.backup_failing'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_failing"}', function, count]
+          triggers:
+            - uuid: 'e26c05878bc84b9eb56116ee2477b6d0'
+              name: "Bramble: The last backup has failed"
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_failing,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_failing,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "`bramble status` says why. `bramble backup now` tries again."
+              manual_close: 'YES'
+        - uuid: '31209f07a09e4c3cbbb8e90c4139a26f'
+          name: 'Bramble: Finding backup_overdue'
+          type: DEPENDENT
+          key: 'bramble.finding.backup_overdue'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_overdue"}', function, count]
+          triggers:
+            - uuid: 'd457aaf36dcd4fad8c74ac60206ec198'
+              name: "Bramble: A volume has had no backup for two days"
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_overdue,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_overdue,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "Run `bramble backup now`."
+              manual_close: 'YES'
+        - uuid: 'd7944784529744339f85e418d6a6a0b2'
+          name: 'Bramble: Finding backup_unproven'
+          type: DEPENDENT
+          key: 'bramble.finding.backup_unproven'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="backup_unproven"}', function, count]
+          triggers:
+            - uuid: '17fe40b6dee64811ab0ffa83d1061d99'
+              name: "Bramble: A trial restore has failed, or is overdue"
+              expression: 'min(/Bramble by HTTP/bramble.finding.backup_unproven,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_unproven,#1:now-2h)>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "Run `bramble backup test`."
+              manual_close: 'YES'
+        - uuid: '1789f1957dd542a6b6f4300f34e4e405'
+          name: 'Bramble: Finding files_not_saved'
+          type: DEPENDENT
+          key: 'bramble.finding.files_not_saved'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="files_not_saved"}', function, count]
+          triggers:
+            - uuid: 'a5cb01c08ccd47fdb9dfc67b6ec22ca4'
+              name: "Bramble: Files outside of volumes have no backup"
+              expression: 'min(/Bramble by HTTP/bramble.finding.files_not_saved,1d)>0 and last(/Bramble by HTTP/bramble.finding.files_not_saved,#1:now-1d)>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "`bramble status` names them, and says what to do."
               manual_close: 'YES'
         - uuid: '4c1a4b16207d470bad35327b24709dce'
           name: 'Bramble: Finding swarm_down'
@@ -180,11 +322,11 @@ zabbix_export:
               parameters: ['bramble_finding{name="swarm_down"}', function, count]
           triggers:
             - uuid: '9b5c7e638f7d4430bc80881e65b58fcd'
-              name: 'Bramble: No manager of Swarm works'
+              name: "Bramble: No manager of Swarm works"
               expression: 'min(/Bramble by HTTP/bramble.finding.swarm_down,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.swarm_down,#1:now-{$BRAMBLE.DELAY.LONG})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: 'Docker must run on most managers.'
+              description: "Docker must run on most managers."
               manual_close: 'YES'
         - uuid: '36a684b9ee274f50b6e6fa83c9f289e1'
           name: 'Bramble: Finding swarm_degraded'
@@ -200,11 +342,11 @@ zabbix_export:
               parameters: ['bramble_finding{name="swarm_degraded"}', function, count]
           triggers:
             - uuid: '5dd9c8b80995405691f68f661ecffd28'
-              name: 'Bramble: Swarm lacks a machine or a manager'
+              name: "Bramble: Swarm lacks a machine or a manager"
               expression: 'min(/Bramble by HTTP/bramble.finding.swarm_degraded,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.swarm_degraded,#1:now-{$BRAMBLE.DELAY.LONG})>0'
               tags: [{tag: scope, value: availability}]
               priority: AVERAGE
-              description: '`bramble status` says what to do.'
+              description: "`bramble status` says what to do."
               manual_close: 'YES'
         - uuid: 'fce585c070f04c3b9a89beba3e8b0d48'
           name: 'Bramble: Finding service_down'
@@ -220,11 +362,11 @@ zabbix_export:
               parameters: ['bramble_finding{name="service_down"}', function, count]
           triggers:
             - uuid: '92029ce0425b4421a85aa3aa4e038771'
-              name: 'Bramble: A service lacks replicas'
+              name: "Bramble: A service lacks replicas"
               expression: 'min(/Bramble by HTTP/bramble.finding.service_down,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.service_down,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: '`bramble status` names it.'
+              description: "`bramble status` names it."
               manual_close: 'YES'
         - uuid: 'f526b2db798941f59ab4fe24e41e31d4'
           name: 'Bramble: Finding address_down'
@@ -240,11 +382,11 @@ zabbix_export:
               parameters: ['bramble_finding{name="address_down"}', function, count]
           triggers:
             - uuid: '678935e81eec4e2d9cff122a9f9820e0'
-              name: 'Bramble: The virtual address does not work'
+              name: "Bramble: The virtual address does not work"
               expression: 'min(/Bramble by HTTP/bramble.finding.address_down,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.address_down,#1:now-{$BRAMBLE.DELAY.LONG})>0'
               tags: [{tag: scope, value: availability}]
               priority: HIGH
-              description: '`bramble status` says why.'
+              description: "`bramble status` says why."
               manual_close: 'YES'
         - uuid: '04e05d49b4fe4a18a0f2051170f1bfe4'
           name: 'Bramble: Finding blackouts'
@@ -260,152 +402,13 @@ zabbix_export:
               parameters: ['bramble_finding{name="blackouts"}', function, count]
           triggers:
             - uuid: '9d04283f0b70455baff349601bb94a6c'
-              name: 'Bramble: The nodes lose power together again and again'
+              name: "Bramble: The nodes lose power together again and again"
               expression: 'last(/Bramble by HTTP/bramble.finding.blackouts)>0'
               tags: [{tag: scope, value: availability}]
               priority: AVERAGE
-              description: 'Check what they share: socket, power strip and power supply.'
+              description: "Check what they share: socket, power strip and power supply."
               manual_close: 'YES'
-        - uuid: '2b1932e8acdd454f8039778a08525487'
-          name: 'Bramble: Finding snapshots_given_up'
-          type: DEPENDENT
-          key: bramble.finding.snapshots_given_up
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="snapshots_given_up"}', function, count]
-          triggers:
-            - uuid: 'a891739424014dd3b1a88ee68971daa0'
-              name: 'Bramble: The schedules give up snapshots'
-              expression: 'min(/Bramble by HTTP/bramble.finding.snapshots_given_up,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.snapshots_given_up,#1:now-{$BRAMBLE.DELAY.LONG})>0'
-              tags: [{tag: scope, value: capacity}]
-              priority: WARNING
-              description: Keep more room on the devices.
-              manual_close: 'YES'
-        - uuid: '234014b307474acb8855c040fd0ed466'
-          name: 'Bramble: Finding data_unreachable'
-          type: DEPENDENT
-          key: bramble.finding.data_unreachable
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="data_unreachable"}', function, count]
-          triggers:
-            - uuid: '6c42f66d3be844eabef6f0b24272318d'
-              name: 'Bramble: All nodes with a part of the data are away'
-              expression: 'min(/Bramble by HTTP/bramble.finding.data_unreachable,{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.data_unreachable,#1:now-{$BRAMBLE.DELAY.SHORT})>0'
-              tags: [{tag: scope, value: availability}]
-              priority: HIGH
-              description: '`bramble status` names the nodes to start.'
-              manual_close: 'YES'
-        - uuid: b70a13577c184cd09fc58f9bb10ad432
-          name: 'Bramble: Finding alerts_failing'
-          type: DEPENDENT
-          key: bramble.finding.alerts_failing
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="alerts_failing"}', function, count]
-          triggers:
-            - uuid: '932e69d2ae5749938e0e2b2831a3e21c'
-              name: 'Bramble: Alerts do not arrive'
-              expression: 'min(/Bramble by HTTP/bramble.finding.alerts_failing,1d)>0 and last(/Bramble by HTTP/bramble.finding.alerts_failing,#1:now-1d)>0'
-              tags: [{tag: scope, value: notice}]
-              priority: WARNING
-              description: Run `bramble alert test`.
-              manual_close: 'YES'
-        - uuid: '0d0ede5be3774be2b732b9b4c3fb6404'
-          name: 'Bramble: Finding backup_failing'
-          type: DEPENDENT
-          key: bramble.finding.backup_failing
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="backup_failing"}', function, count]
-          triggers:
-            - uuid: 'e26c05878bc84b9eb56116ee2477b6d0'
-              name: 'Bramble: The last backup has failed'
-              expression: 'min(/Bramble by HTTP/bramble.finding.backup_failing,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_failing,#1:now-2h)>0'
-              tags: [{tag: scope, value: notice}]
-              priority: WARNING
-              description: '`bramble status` says why. `bramble backup now` tries again.'
-              manual_close: 'YES'
-        - uuid: '31209f07a09e4c3cbbb8e90c4139a26f'
-          name: 'Bramble: Finding backup_overdue'
-          type: DEPENDENT
-          key: bramble.finding.backup_overdue
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="backup_overdue"}', function, count]
-          triggers:
-            - uuid: 'd457aaf36dcd4fad8c74ac60206ec198'
-              name: 'Bramble: A volume has had no backup for two days'
-              expression: 'min(/Bramble by HTTP/bramble.finding.backup_overdue,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_overdue,#1:now-2h)>0'
-              tags: [{tag: scope, value: notice}]
-              priority: WARNING
-              description: 'Run `bramble backup now`.'
-              manual_close: 'YES'
-        - uuid: 'd7944784529744339f85e418d6a6a0b2'
-          name: 'Bramble: Finding backup_unproven'
-          type: DEPENDENT
-          key: bramble.finding.backup_unproven
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="backup_unproven"}', function, count]
-          triggers:
-            - uuid: '17fe40b6dee64811ab0ffa83d1061d99'
-              name: 'Bramble: A trial restore has failed, or is overdue'
-              expression: 'min(/Bramble by HTTP/bramble.finding.backup_unproven,2h)>0 and last(/Bramble by HTTP/bramble.finding.backup_unproven,#1:now-2h)>0'
-              tags: [{tag: scope, value: notice}]
-              priority: WARNING
-              description: 'Run `bramble backup test`.'
-              manual_close: 'YES'
-        - uuid: '1789f1957dd542a6b6f4300f34e4e405'
-          name: 'Bramble: Finding files_not_saved'
-          type: DEPENDENT
-          key: bramble.finding.files_not_saved
-          tags: [{tag: component, value: health}]
-          delay: '0'
-          history: '7d'
-          trends: '0'
-          master_item: {key: bramble.metrics}
-          preprocessing:
-            - type: PROMETHEUS_PATTERN
-              parameters: ['bramble_finding{name="files_not_saved"}', function, count]
-          triggers:
-            - uuid: 'a5cb01c08ccd47fdb9dfc67b6ec22ca4'
-              name: 'Bramble: Files outside of volumes have no backup'
-              expression: 'min(/Bramble by HTTP/bramble.finding.files_not_saved,1d)>0 and last(/Bramble by HTTP/bramble.finding.files_not_saved,#1:now-1d)>0'
-              tags: [{tag: scope, value: notice}]
-              priority: WARNING
-              description: '`bramble status` names them, and says what to do.'
-              manual_close: 'YES'
+        # generated:end
         - uuid: '02ab892383db4aab8302b019725110b0'
           name: 'Bramble: Room for more data'
           type: DEPENDENT
@@ -607,6 +610,127 @@ zabbix_export:
                   parameters: ['bramble_device_sync_new_seconds{node="{#NODE}"}', value, '']
                   error_handler: DISCARD_VALUE
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+            # generated:begin
+            - uuid: 'cc8ef7fe90a041efb3c45c6d0631c3c2'
+              name: 'Node {#NODE}: Finding node_away'
+              type: DEPENDENT
+              key: 'bramble.finding.node_away[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="node_away",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'bd8d2b90e62f4a8a9f270fb392c9e443'
+                  name: "Bramble: {#NODE} is away"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine."
+                  manual_close: 'YES'
+            - uuid: '20151fc313204dc0863e498b3b257000'
+              name: 'Node {#NODE}: Finding node_slow'
+              type: DEPENDENT
+              key: 'bramble.finding.node_slow[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="node_slow",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '0bee7ee4f8ed45fc83d25923a09484df'
+                  name: "Bramble: {#NODE} does not keep up with the other nodes"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "`bramble status` says what to check."
+                  manual_close: 'YES'
+            - uuid: '628878cb06ff4838bbf7b47752e66959'
+              name: 'Node {#NODE}: Finding link_down'
+              type: DEPENDENT
+              key: 'bramble.finding.link_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="link_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'e1279a7c957b47b4848f260b156eb398'
+                  name: "Bramble: {#NODE} does not reach another node"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "`bramble status` says what to check."
+                  manual_close: 'YES'
+            - uuid: 'cc2afaba7c6541cf9059ccdc2b89e10a'
+              name: 'Node {#NODE}: Finding not_mounted'
+              type: DEPENDENT
+              key: 'bramble.finding.not_mounted[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="not_mounted",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '1facfcdea17e4016a5088e1aba637fee'
+                  name: "Bramble: The filesystem is not mounted on {#NODE}"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "`journalctl -u bramble` on that node says why."
+                  manual_close: 'YES'
+            - uuid: '69b01cb7303e4adb9795210bba3f8f60'
+              name: 'Node {#NODE}: Finding containers_cut_off'
+              type: DEPENDENT
+              key: 'bramble.finding.containers_cut_off[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="containers_cut_off",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '7d671451a1c74424a2eb1283a34ab0b0'
+                  name: "Bramble: Containers on {#NODE} cannot use their files"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "Restart them. `bramble status` names them."
+                  manual_close: 'YES'
+            - uuid: '415faf45154149408cffa52ebe456198'
+              name: 'Node {#NODE}: Finding volume_shadowed'
+              type: DEPENDENT
+              key: 'bramble.finding.volume_shadowed[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="volume_shadowed",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'ccc495e04b204077b4cedad4e9d29fdd'
+                  name: "Bramble: A local volume on {#NODE} hides a volume of the cluster"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: AVERAGE
+                  description: "Run `bramble status` on that node."
+                  manual_close: 'YES'
             - uuid: '5252520ac8284dd1a25052b3d0843a29'
               name: 'Node {#NODE}: Finding device_failed'
               type: DEPENDENT
@@ -621,11 +745,73 @@ zabbix_export:
                   parameters: ['bramble_finding{name="device_failed",subject="{#NODE}"}', function, count]
               trigger_prototypes:
                 - uuid: '6dd3ee324b8c4e8583e21572ad51718c'
-                  name: 'Bramble: The device of {#NODE} has failed'
+                  name: "Bramble: The device of {#NODE} has failed"
                   expression: 'min(/Bramble by HTTP/bramble.finding.device_failed[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.device_failed[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
                   tags: [{tag: scope, value: availability}]
                   priority: AVERAGE
-                  description: Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`.
+                  description: "Plug it in again, or replace it with `bramble bootstrap --disk DEVICE`."
+                  manual_close: 'YES'
+            - uuid: '34863ceaa6d240f7ae91760bdecd47b3'
+              name: 'Node {#NODE}: Finding store_in_memory'
+              type: DEPENDENT
+              key: 'bramble.finding.store_in_memory[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="store_in_memory",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '383f9e32b3b4435691043fc113dcf14b'
+                  name: "Bramble: The store of {#NODE} lies in memory"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: HIGH
+                  description: "A power cut loses its synced data. Run `bramble status`."
+                  manual_close: 'YES'
+            - uuid: 'c9d9b8227c264af397636aefef33e3db'
+              name: 'Node {#NODE}: Finding node_unstable'
+              type: DEPENDENT
+              key: 'bramble.finding.node_unstable[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="node_unstable",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: '1f233d84e4be4309b1c1346bdf627600'
+                  name: "Bramble: {#NODE} fails again and again"
+                  expression: 'last(/Bramble by HTTP/bramble.finding.node_unstable[{#NODE}])>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: WARNING
+                  description: "Check its power supply and its cable. `bramble events` lists the failures."
+                  manual_close: 'YES'
+            - uuid: 'a17a76cd0edf4adb8315069174b8f8a9'
+              name: 'Node {#NODE}: Finding filesystem_errors'
+              type: DEPENDENT
+              key: 'bramble.finding.filesystem_errors[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="filesystem_errors",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: '94df0533ea4a4f7f9403e31b8b629c69'
+                  name: "Bramble: ext4 has recorded errors on the device of {#NODE}"
+                  expression: 'last(/Bramble by HTTP/bramble.finding.filesystem_errors[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: WARNING
+                  description: "Run `bramble status`. The device may be failing."
                   manual_close: 'YES'
             - uuid: '4b0b0b88d647409d8e0a40d776bbb5e2'
               name: 'Node {#NODE}: Finding low_voltage'
@@ -642,11 +828,11 @@ zabbix_export:
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
               trigger_prototypes:
                 - uuid: 'ff97eeef3f92431d8808d8332bd46c12'
-                  name: 'Bramble: The voltage of {#NODE} was too low'
+                  name: "Bramble: The voltage of {#NODE} was too low"
                   expression: 'last(/Bramble by HTTP/bramble.finding.low_voltage[{#NODE}])>0'
                   tags: [{tag: scope, value: notice}]
                   priority: WARNING
-                  description: Use the official power supply, or give the disk a powered hub.
+                  description: "Use the official power supply, or give the disk a powered hub."
                   manual_close: 'YES'
             - uuid: 'e59204a04eaf4e4486eac228c0e972a3'
               name: 'Node {#NODE}: Finding clock_differs'
@@ -662,111 +848,11 @@ zabbix_export:
                   parameters: ['bramble_finding{name="clock_differs",subject="{#NODE}"}', function, count]
               trigger_prototypes:
                 - uuid: '0cd8648dabb94c2c8e896a302bda4ccd'
-                  name: 'Bramble: The clock of {#NODE} differs from the others'
+                  name: "Bramble: The clock of {#NODE} differs from the others"
                   expression: 'min(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.clock_differs[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
                   tags: [{tag: scope, value: notice}]
                   priority: WARNING
-                  description: Check the time with `timedatectl`.
-                  manual_close: 'YES'
-            - uuid: '34863ceaa6d240f7ae91760bdecd47b3'
-              name: 'Node {#NODE}: Finding store_in_memory'
-              type: DEPENDENT
-              key: 'bramble.finding.store_in_memory[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="store_in_memory",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '383f9e32b3b4435691043fc113dcf14b'
-                  name: 'Bramble: The store of {#NODE} lies in memory'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.store_in_memory[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
-                  tags: [{tag: scope, value: notice}]
-                  priority: HIGH
-                  description: A power cut loses its synced data. Run `bramble status`.
-                  manual_close: 'YES'
-            - uuid: cc8ef7fe90a041efb3c45c6d0631c3c2
-              name: 'Node {#NODE}: Finding node_away'
-              type: DEPENDENT
-              key: 'bramble.finding.node_away[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="node_away",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: bd8d2b90e62f4a8a9f270fb392c9e443
-                  name: 'Bramble: {#NODE} is away'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_away[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine.
-                  manual_close: 'YES'
-            - uuid: cc2afaba7c6541cf9059ccdc2b89e10a
-              name: 'Node {#NODE}: Finding not_mounted'
-              type: DEPENDENT
-              key: 'bramble.finding.not_mounted[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="not_mounted",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '1facfcdea17e4016a5088e1aba637fee'
-                  name: 'Bramble: The filesystem is not mounted on {#NODE}'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.not_mounted[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: '`journalctl -u bramble` on that node says why.'
-                  manual_close: 'YES'
-            - uuid: 'c5b9c95c61ff49c887e15decc177952e'
-              name: 'Node {#NODE}: Finding chunks_damaged'
-              type: DEPENDENT
-              key: 'bramble.finding.chunks_damaged[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="chunks_damaged",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '824e873743ba4138a8ff594f38dcf7ce'
-                  name: 'Bramble: {#NODE} cannot repair damaged chunks'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: HIGH
-                  description: The device is full, or no node that answers has a good copy.
-                  manual_close: 'YES'
-            - uuid: a54052a4937048b99e9eba6a5959951c
-              name: 'Node {#NODE}: Finding files_damaged'
-              type: DEPENDENT
-              key: 'bramble.finding.files_damaged[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="files_damaged",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '992d3bd0b49e48a3a5161abbebd253ae'
-                  name: 'Bramble: {#NODE} has found files without a good copy'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: HIGH
-                  description: Restore them from a backup. `bramble status` says how to find them.
+                  description: "Check the time with `timedatectl`."
                   manual_close: 'YES'
             - uuid: '2aed3d946c834a368e1bddb4c26b1866'
               name: 'Node {#NODE}: Finding device_full'
@@ -781,14 +867,14 @@ zabbix_export:
                 - type: PROMETHEUS_PATTERN
                   parameters: ['bramble_finding{name="device_full",subject="{#NODE}"}', function, count]
               trigger_prototypes:
-                - uuid: a40569ac66e042038044c0c51279f5bf
-                  name: 'Bramble: The device of {#NODE} will soon be full'
+                - uuid: 'a40569ac66e042038044c0c51279f5bf'
+                  name: "Bramble: The device of {#NODE} will soon be full"
                   expression: 'min(/Bramble by HTTP/bramble.finding.device_full[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.device_full[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
                   tags: [{tag: scope, value: capacity}]
                   priority: WARNING
-                  description: Run `bramble df` to see what fills it.
+                  description: "Run `bramble df` to see what fills it."
                   manual_close: 'YES'
-            - uuid: fcb2f52920bf4e108551960dc655fe60
+            - uuid: 'fcb2f52920bf4e108551960dc655fe60'
               name: 'Node {#NODE}: Finding damage_repeated'
               type: DEPENDENT
               key: 'bramble.finding.damage_repeated[{#NODE}]'
@@ -803,11 +889,11 @@ zabbix_export:
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
               trigger_prototypes:
                 - uuid: '1dd5aa85ec6440b0ab25420f421e3f60'
-                  name: 'Bramble: {#NODE} has repaired damage again'
+                  name: "Bramble: {#NODE} has repaired damage again"
                   expression: 'last(/Bramble by HTTP/bramble.finding.damage_repeated[{#NODE}])>0'
                   tags: [{tag: scope, value: notice}]
                   priority: WARNING
-                  description: Order a new device, and run `bramble scrub --now`.
+                  description: "Order a new device, and run `bramble scrub --now`."
                   manual_close: 'YES'
             - uuid: '908d5173adf04e73a40b9717db4c8706'
               name: 'Node {#NODE}: Finding device_slow'
@@ -823,12 +909,12 @@ zabbix_export:
                   parameters: ['bramble_finding{name="device_slow",subject="{#NODE}"}', function, count]
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
               trigger_prototypes:
-                - uuid: f375f304481d43f8b3adf7f7580306ea
-                  name: 'Bramble: The device of {#NODE} is slow'
+                - uuid: 'f375f304481d43f8b3adf7f7580306ea'
+                  name: "Bramble: The device of {#NODE} is slow"
                   expression: 'last(/Bramble by HTTP/bramble.finding.device_slow[{#NODE}])>0'
                   tags: [{tag: scope, value: performance}]
                   priority: WARNING
-                  description: Run `bramble top`. If no other program uses the device, order a new one.
+                  description: "Run `bramble top`. If no other program uses the device, order a new one."
                   manual_close: 'YES'
             - uuid: '219715e27c56494db50a50501300b1e3'
               name: 'Node {#NODE}: Finding device_worn'
@@ -845,12 +931,93 @@ zabbix_export:
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
               trigger_prototypes:
                 - uuid: '260a47e8675447e6aa8851b7c191a33f'
-                  name: 'Bramble: The device of {#NODE} is worn out'
+                  name: "Bramble: The device of {#NODE} is worn out"
                   expression: 'last(/Bramble by HTTP/bramble.finding.device_worn[{#NODE}])>0'
                   tags: [{tag: scope, value: notice}]
                   priority: WARNING
-                  description: Order a new device.
+                  description: "Order a new device."
                   manual_close: 'YES'
+            - uuid: 'c5b9c95c61ff49c887e15decc177952e'
+              name: 'Node {#NODE}: Finding chunks_damaged'
+              type: DEPENDENT
+              key: 'bramble.finding.chunks_damaged[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="chunks_damaged",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '824e873743ba4138a8ff594f38dcf7ce'
+                  name: "Bramble: {#NODE} cannot repair damaged chunks"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.chunks_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: HIGH
+                  description: "The device is full, or no node that answers has a good copy."
+                  manual_close: 'YES'
+            - uuid: 'a54052a4937048b99e9eba6a5959951c'
+              name: 'Node {#NODE}: Finding files_damaged'
+              type: DEPENDENT
+              key: 'bramble.finding.files_damaged[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="files_damaged",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '992d3bd0b49e48a3a5161abbebd253ae'
+                  name: "Bramble: {#NODE} has found files without a good copy"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.files_damaged[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: HIGH
+                  description: "Restore them from a backup. `bramble status` says how to find them."
+                  manual_close: 'YES'
+            - uuid: 'ef2c4196d67845a89f7c55f30e7ac1ca'
+              name: 'Node {#NODE}: Finding docker_down'
+              type: DEPENDENT
+              key: 'bramble.finding.docker_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="docker_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'baa4ad99836f40ef84ed68c48d497591'
+                  name: "Bramble: Docker does not work on {#NODE}"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "Run `systemctl restart docker` there."
+                  manual_close: 'YES'
+            - uuid: '9e07bc26a1964657a2efdb0501ca0c8d'
+              name: 'Node {#NODE}: Finding keepalived_down'
+              type: DEPENDENT
+              key: 'bramble.finding.keepalived_down[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="keepalived_down",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '91600353e064491aae67404a97ac3861'
+                  name: "Bramble: {#NODE} cannot take the virtual address"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "Run `bramble bootstrap --no-swarm` there."
+                  manual_close: 'YES'
+            # generated:end
             - uuid: '84e1bae9efe14f62848130aed92bc4f2'
               name: 'Node {#NODE}: Syncs a second'
               type: DEPENDENT
@@ -1056,168 +1223,6 @@ zabbix_export:
                   parameters: ['bramble_device_used_bytes{node="{#NODE}",part="other_programs"}', value, '']
                   error_handler: DISCARD_VALUE
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
-            - uuid: 'ef2c4196d67845a89f7c55f30e7ac1ca'
-              name: 'Node {#NODE}: Finding docker_down'
-              type: DEPENDENT
-              key: 'bramble.finding.docker_down[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="docker_down",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: 'baa4ad99836f40ef84ed68c48d497591'
-                  name: 'Bramble: Docker does not work on {#NODE}'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.docker_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: 'Run `systemctl restart docker` there.'
-                  manual_close: 'YES'
-            - uuid: '9e07bc26a1964657a2efdb0501ca0c8d'
-              name: 'Node {#NODE}: Finding keepalived_down'
-              type: DEPENDENT
-              key: 'bramble.finding.keepalived_down[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="keepalived_down",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '91600353e064491aae67404a97ac3861'
-                  name: 'Bramble: {#NODE} cannot take the virtual address'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.keepalived_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: 'Run `bramble bootstrap --no-swarm` there.'
-                  manual_close: 'YES'
-            - uuid: '20151fc313204dc0863e498b3b257000'
-              name: 'Node {#NODE}: Finding node_slow'
-              type: DEPENDENT
-              key: 'bramble.finding.node_slow[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="node_slow",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '0bee7ee4f8ed45fc83d25923a09484df'
-                  name: 'Bramble: {#NODE} does not keep up with the other nodes'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.node_slow[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: '`bramble status` says what to check.'
-                  manual_close: 'YES'
-            - uuid: '628878cb06ff4838bbf7b47752e66959'
-              name: 'Node {#NODE}: Finding link_down'
-              type: DEPENDENT
-              key: 'bramble.finding.link_down[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="link_down",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: 'e1279a7c957b47b4848f260b156eb398'
-                  name: 'Bramble: {#NODE} does not reach another node'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.link_down[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: '`bramble status` says what to check.'
-                  manual_close: 'YES'
-            - uuid: '69b01cb7303e4adb9795210bba3f8f60'
-              name: 'Node {#NODE}: Finding containers_cut_off'
-              type: DEPENDENT
-              key: 'bramble.finding.containers_cut_off[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="containers_cut_off",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: '7d671451a1c74424a2eb1283a34ab0b0'
-                  name: 'Bramble: Containers on {#NODE} cannot use their files'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: AVERAGE
-                  description: Restart them. `bramble status` names them.
-                  manual_close: 'YES'
-            - uuid: '415faf45154149408cffa52ebe456198'
-              name: 'Node {#NODE}: Finding volume_shadowed'
-              type: DEPENDENT
-              key: 'bramble.finding.volume_shadowed[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="volume_shadowed",subject="{#NODE}"}', function, count]
-              trigger_prototypes:
-                - uuid: 'ccc495e04b204077b4cedad4e9d29fdd'
-                  name: 'Bramble: A local volume on {#NODE} hides a volume of the cluster'
-                  expression: 'min(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_shadowed[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
-                  tags: [{tag: scope, value: notice}]
-                  priority: AVERAGE
-                  description: Run `bramble status` on that node.
-                  manual_close: 'YES'
-            - uuid: 'c9d9b8227c264af397636aefef33e3db'
-              name: 'Node {#NODE}: Finding node_unstable'
-              type: DEPENDENT
-              key: 'bramble.finding.node_unstable[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="node_unstable",subject="{#NODE}"}', function, count]
-                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
-              trigger_prototypes:
-                - uuid: '1f233d84e4be4309b1c1346bdf627600'
-                  name: 'Bramble: {#NODE} fails again and again'
-                  expression: 'last(/Bramble by HTTP/bramble.finding.node_unstable[{#NODE}])>0'
-                  tags: [{tag: scope, value: availability}]
-                  priority: WARNING
-                  description: Check its power supply and its cable. `bramble events` lists the failures.
-                  manual_close: 'YES'
-            - uuid: 'a17a76cd0edf4adb8315069174b8f8a9'
-              name: 'Node {#NODE}: Finding filesystem_errors'
-              type: DEPENDENT
-              key: 'bramble.finding.filesystem_errors[{#NODE}]'
-              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
-              delay: '0'
-              history: '7d'
-              trends: '0'
-              master_item: {key: bramble.metrics}
-              preprocessing:
-                - type: PROMETHEUS_PATTERN
-                  parameters: ['bramble_finding{name="filesystem_errors",subject="{#NODE}"}', function, count]
-                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
-              trigger_prototypes:
-                - uuid: '94df0533ea4a4f7f9403e31b8b629c69'
-                  name: 'Bramble: ext4 has recorded errors on the device of {#NODE}'
-                  expression: 'last(/Bramble by HTTP/bramble.finding.filesystem_errors[{#NODE}])>0'
-                  tags: [{tag: scope, value: notice}]
-                  priority: WARNING
-                  description: Run `bramble status`. The device may be failing.
-                  manual_close: 'YES'
           graph_prototypes:
             - uuid: '1236753821274e4c9605f983e668fc67'
               name: 'Node {#NODE}: Waiting times'
@@ -1330,6 +1335,7 @@ zabbix_export:
                   parameters: ['bramble_volume_limit_bytes{volume="{#VOLUME}"}', value, '']
                   error_handler: DISCARD_VALUE
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+            # generated:begin
             - uuid: '59e38e9ba3844328a34e8b81c2bd8325'
               name: 'Volume {#VOLUME}: Finding volume_full'
               type: DEPENDENT
@@ -1343,13 +1349,14 @@ zabbix_export:
                 - type: PROMETHEUS_PATTERN
                   parameters: ['bramble_finding{name="volume_full",subject="{#VOLUME}"}', function, count]
               trigger_prototypes:
-                - uuid: ace37db48cd84a659b7697df5b95f119
-                  name: 'Bramble: Volume {#VOLUME} is nearly full'
+                - uuid: 'ace37db48cd84a659b7697df5b95f119'
+                  name: "Bramble: Volume {#VOLUME} is nearly full"
                   expression: 'min(/Bramble by HTTP/bramble.finding.volume_full[{#VOLUME}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_full[{#VOLUME}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
                   tags: [{tag: scope, value: capacity}]
                   priority: WARNING
-                  description: Delete files in it, or raise its limit with `bramble volume set`.
+                  description: "Delete files in it, or raise its limit with `bramble volume set`."
                   manual_close: 'YES'
+            # generated:end
           graph_prototypes:
             - uuid: '248e5c40a4524ae8afa3c9e9700288d5'
               name: 'Volume {#VOLUME}: Space'
@@ -1471,13 +1478,16 @@ zabbix_export:
               parameters:
                 - |
                   var covered = [
-                    'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven', 'chunks_damaged',
-                    'clock_differs', 'containers_cut_off', 'damage_repeated', 'data_unreachable', 'device_failed',
-                    'device_full', 'device_slow', 'device_worn', 'files_damaged', 'files_not_saved',
-                    'filesystem_errors', 'low_voltage', 'no_quorum', 'node_away', 'node_unstable', 'not_mounted',
-                    'no_space', 'second_cluster', 'snapshots_given_up', 'store_in_memory', 'volume_full', 'volume_shadowed',
-                    'address_down', 'blackouts', 'docker_down', 'keepalived_down', 'service_down',
-                    'swarm_degraded', 'swarm_down', 'link_down', 'node_slow'
+                    // generated:begin
+                    'no_quorum', 'second_cluster', 'no_space', 'data_unreachable', 'node_away',
+                    'node_slow', 'link_down', 'not_mounted', 'containers_cut_off', 'volume_shadowed',
+                    'device_failed', 'store_in_memory', 'node_unstable', 'filesystem_errors', 'low_voltage',
+                    'clock_differs', 'device_full', 'volume_full', 'snapshots_given_up', 'damage_repeated',
+                    'device_slow', 'device_worn', 'chunks_damaged', 'files_damaged', 'alerts_failing',
+                    'backup_failing', 'backup_overdue', 'backup_unproven', 'files_not_saved', 'docker_down',
+                    'swarm_down', 'swarm_degraded', 'service_down', 'address_down', 'keepalived_down',
+                    'blackouts'
+                    // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {
                     return covered.indexOf(sample.labels.name) < 0;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use bramble_status::{MemberStatus, Status};
+use bramble_status::{FindingKind, MemberStatus, Status};
 use clap::Parser as _;
 use clap::error::ErrorKind;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ const FOREIGN_COMMANDS: [&str; 15] = [
     "umount --lazy ",
 ];
 
-/// Each line changes a good status. `2` stands for the second node, `2v` for its vitals, and `2d` for its Docker.
+/// Each line changes a good status. A change is a JSON pointer with a value. One that begins with `2` is about the second node.
 const TROUBLES: &str = r#"
 /cluster/waiting_for="x"
 /cluster/waiting_for="x" 2/reachable=false 3/reachable=false
@@ -44,11 +44,11 @@ const TROUBLES: &str = r#"
 /cluster/free_bytes=0
 1/available_bytes=1
 1/available_bytes=1 1/capacity_bytes=1000
-1v/store_in_memory=true 1v/files_damaged=1 2v/covering_mount="/it's"
-2v/warnings=["these_containers_cannot_use_the_filesystem"]
-1v/presence={"absences":["crash","crash","crash"],"unseen_power_losses":3} 2v/presence={"unseen_power_losses":3}
-1v/wear={"repair_days":2,"repaired_s_ago":1,"sync_new_us":1,"sync_day_us":99999,"life_used_percent":99}
-1v/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}
+1/vitals/store_in_memory=true 1/vitals/files_damaged=1 2/vitals/covering_mount="/it's"
+2/vitals/warnings=["these_containers_cannot_use_the_filesystem"]
+1/vitals/presence={"absences":["crash","crash","crash"],"unseen_power_losses":3} 2/vitals/presence={"unseen_power_losses":3}
+1/vitals/wear={"repair_days":2,"repaired_s_ago":1,"sync_new_us":1,"sync_day_us":99999,"life_used_percent":99}
+1/vitals/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}
 1/machine={"low_voltage_s_ago":0} 2/machine={"clock_s":999}
 /volumes=[{"name":"a","used_bytes":9,"limit_bytes":9},{"name":"b","inodes":9,"inodes_max":9}]
 /snapshot_shortage/is_skipping=true /alerts/targets=[{"label":"a","error":"x"}]
@@ -56,22 +56,20 @@ const TROUBLES: &str = r#"
 /backups={"outside_backup":{"name":"/","trial_error":"x"}}
 /backups/check_error="x"
 /backups/warnings=["x"]
-1d/error="x" 2d/swarm_error="x" 2d/swarm_node_id="b" 3d/outdated_volumes=["a","b"]
-1d/swarm/machines=[{"id":"a"},{"id":"b"},{"id":"c","is_manager":true},{"hostname":"pi-2","is_down":true}]
-1d/swarm/machines=[{"is_manager":true,"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
-1d/swarm/services=[{"name":"a","wanted":1,"lacking_s":999},{"name":"b","wanted":1,"state":"portless"}]
-1v/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}
-1v/host/address={"ip":"::1","is_held":true,"runs_keepalived":true} 2d/swarm_node_id="b"
+1/vitals/host/docker/error="x" 2/vitals/host/docker/swarm_error="x" 2/vitals/host/docker/swarm_node_id="b" 3/vitals/host/docker/outdated_volumes=["a","b"]
+1/vitals/host/docker/swarm/machines=[{"id":"a"},{"id":"b"},{"id":"c","is_manager":true},{"hostname":"pi-2","is_down":true}]
+1/vitals/host/docker/swarm/machines=[{"is_manager":true,"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
+1/vitals/host/docker/swarm/services=[{"name":"a","wanted":1,"lacking_s":999},{"name":"b","wanted":1,"state":"portless"}]
+1/vitals/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}
+1/vitals/host/address={"ip":"::1","is_held":true,"runs_keepalived":true} 2/vitals/host/docker/swarm_node_id="b"
 "#;
 
 fn troubled(changes: &str) -> Status {
     let mut status = Status::default();
-    (
-        status.node.id,
-        status.node.mounted,
-        status.cluster.quorum,
-        status.raft.voters,
-    ) = (1, true, true, 3);
+    status.node.id = 1;
+    status.node.mounted = true;
+    status.cluster.quorum = true;
+    status.raft.voters = 3;
     status.cluster.nodes.extend((1..=3).map(|id| MemberStatus {
         id,
         name: format!("pi-{id}"),
@@ -89,15 +87,10 @@ fn troubled(changes: &str) -> Status {
         let (path, value) = change.split_once('=').unwrap();
         let (start, path) = path.split_once('/').unwrap();
         let mut field: &mut Value = &mut status;
-        if let Some((number, part)) = start.split_at_checked(1) {
-            field = &mut field["cluster"]["nodes"][number.parse::<usize>().unwrap() - 1];
-            field = match part {
-                "v" => &mut field["vitals"],
-                "d" => &mut field["vitals"]["host"]["docker"],
-                _ => field,
-            };
+        if let Ok(number) = start.parse::<usize>() {
+            field = &mut field["cluster"]["nodes"][number - 1];
         }
-        let value = if path == "warnings" {
+        let value = if path.ends_with("warnings") {
             value.replace('_', " ")
         } else {
             value.into()
@@ -151,10 +144,7 @@ fn each_finding_advises_commands_that_parse() {
             quoted.for_each(|command| check(command, false));
         }
     }
-    let names = include_str!("../../crates/status/src/findings/finding.rs")
-        .lines()
-        .filter(|line| line.trim().starts_with("Self::"));
-    let all: BTreeSet<_> = names.filter_map(|line| line.split('"').nth(1)).collect();
+    let all: BTreeSet<_> = FindingKind::ALL.iter().map(|kind| kind.name()).collect();
     assert_eq!(
         Vec::from_iter(all.symmetric_difference(&kinds)),
         [&""; 0],

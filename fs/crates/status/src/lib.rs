@@ -29,6 +29,7 @@ pub mod wear;
 pub mod web;
 
 pub use self::document::*;
+pub use self::findings::FindingKind;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
 pub use self::last_seen::LastSeen;
 pub use self::machine::MachineReader;

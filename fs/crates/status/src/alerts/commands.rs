@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::acknowledge::{self, ACKNOWLEDGEMENTS_MAX};
 use super::message::AlertMessage;
 use super::program::SendError;
-use super::rules::{AlertRule, NEVER_S, OTHER_DELAY_S, RULES, URGENT_DELAY_S_MAX};
+use super::rules::{AlertRule, NEVER_S, OTHER_DELAY_S, URGENT_DELAY_S_MAX};
 use super::sender::AlertSender;
 use super::settings::AlertSettings;
 use super::state::AlertState;
 use super::target::{AlertTarget, WebAddress};
 use crate::document::Status;
+use crate::findings::FindingKind;
 
 const TARGETS_MAX: usize = 16;
 
@@ -236,9 +237,10 @@ fn list(settings: &AlertSettings) -> String {
     let heartbeat = settings.heartbeat.as_ref().map_or("off", |address| &address.0);
     let _ = writeln!(text, "{:<17}{heartbeat}", "heartbeat");
     let changed = settings.delays_s.keys().filter_map(|name| AlertRule::named(name));
-    let rules = RULES
+    let rules = FindingKind::ALL
         .iter()
-        .copied()
+        .map(|kind| AlertRule::of(*kind))
+        .filter(|rule| rule.over.is_some())
         .chain(changed.filter(|rule| rule.over.is_none()));
     let mut rows: Vec<_> = rules
         .map(|rule| [rule.kind.name().into(), when(settings.delay_s(&rule))])

@@ -557,7 +557,11 @@ fn the_manual_and_the_templates_have_each_alert() {
         "scripts/monitoring/zabbix-template.yaml",
     ] {
         let text = std::fs::read_to_string(Path::new("../../..").join(path)).unwrap();
-        for name in rules::RULES.iter().map(|rule| rule.kind.name()) {
+        for name in crate::FindingKind::ALL
+            .iter()
+            .filter(|kind| kind.alert().is_some())
+            .map(|kind| kind.name())
+        {
             assert!(text.contains(name), "{path} lacks {name}");
         }
     }

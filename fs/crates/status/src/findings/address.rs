@@ -2,7 +2,7 @@
 
 use bramble_base::human::human_list;
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{ClusterStatus, MemberStatus};
 
 /// Configures and starts keepalived with the node's own settings, or else with those of the other nodes.

@@ -4,7 +4,7 @@ use bramble_backup::{BackupsStatus, VolumeBackupStatus, shown_backup_name};
 use bramble_base::human::printable;
 use bramble_base::human::{DAY_S, human_time};
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::Status;
 
 /// One missed night causes no finding of this kind.

@@ -2,7 +2,7 @@
 
 use bramble_base::human::human_bytes;
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{Status, TargetStatus};
 
 /// With fewer nodes, none may fail.

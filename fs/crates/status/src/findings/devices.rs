@@ -4,7 +4,7 @@ use bramble_base::device::volatile::IN_MEMORY_ADVICE;
 use bramble_base::human::{DAY_S, human_bytes};
 use bramble_chunk::{ScrubPass, ScrubProgress};
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, owners_suffix, used_percent};
 use crate::document::{MemberStatus, SnapshotUse, Status};
 

@@ -2,7 +2,7 @@
 
 use bramble_base::human::{DAY_S, human_time};
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 use crate::events::EventKind;
 

@@ -2,7 +2,7 @@
 
 use bramble_base::human::{DAY_S, human_time};
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{MachineFacts, MemberStatus, Status};
 
 /// More than a day, so that a drop during each nightly backup stays one alert.

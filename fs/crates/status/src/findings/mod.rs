@@ -7,6 +7,9 @@ mod cluster;
 mod devices;
 mod failures;
 mod finding;
+#[cfg(test)]
+mod generated;
+mod kinds;
 mod machines;
 mod nodes;
 pub(crate) mod pace;
@@ -21,7 +24,8 @@ use std::cmp::Reverse;
 
 pub use self::acknowledgement::Acknowledgement;
 pub(crate) use self::devices::scrub_warning;
-pub use self::finding::{Finding, FindingKind};
+pub use self::finding::Finding;
+pub use self::kinds::FindingKind;
 use super::document::{Status, Urgency};
 
 impl Status {

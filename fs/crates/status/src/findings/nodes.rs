@@ -4,7 +4,7 @@ use bramble_base::human::{human_bytes, human_time};
 
 use super::cluster::{NODES_MIN, other_authority};
 use super::devices::unrepaired;
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 
 /// The first words of two warnings. Nodes of all versions send their warnings as plain text.

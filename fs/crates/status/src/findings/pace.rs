@@ -2,7 +2,7 @@
 
 use bramble_base::human::{human_millis, human_time};
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 
 pub(crate) fn all(status: &Status) -> impl Iterator<Item = Finding> {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use bramble_swarm::{ReplicaState, SwarmNode};
 
 use super::cluster::NODES_MIN;
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::{ClusterStatus, MemberStatus};
 use crate::host::{ServiceReport, SwarmView};
 

@@ -4,7 +4,7 @@ use bramble_base::human::calendar::shown_time;
 use bramble_base::human::human_bytes;
 use bramble_volumes::SnapshotShortage;
 
-use super::finding::{Finding, FindingKind};
+use super::{Finding, FindingKind};
 use crate::document::VolumeUse;
 
 const NEARLY_FULL_PERCENT: u128 = 90;
