@@ -114,11 +114,7 @@ impl Log {
         let new = NewInode {
             kind,
             mode: 0o755,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            target: Bytes::new(),
+            ..NewInode::file()
         };
         let name = Bytes::copy_from_slice(name.as_bytes());
         match self.now(Op::Create {

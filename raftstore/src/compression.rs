@@ -119,13 +119,13 @@ pub fn expand(stored: &[u8], data: &mut [u8]) -> Result<(), Undecodable> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
 
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
-    use crate::clock::{SystemClock, Timestamp};
+    use crate::clock::SystemClock;
+    use crate::testing::ManualClock;
 
     fn text() -> Vec<u8> {
         Vec::from_iter((0..500).flat_map(|row| format!("row {row} has the value {}\n", row * 7).into_bytes()))
@@ -159,26 +159,14 @@ mod tests {
         assert!(shrunk(&data).is_some());
     }
 
-    #[derive(Default)]
-    struct MillisecondClock(AtomicU64);
-
-    impl Clock for MillisecondClock {
-        fn wall(&self) -> Timestamp {
-            Timestamp::default()
-        }
-
-        fn monotonic(&self) -> Duration {
-            Duration::from_millis(self.0.load(Ordering::Relaxed))
-        }
-    }
-
     #[test]
     fn an_encoder_that_is_slower_than_the_device_takes_a_quarter_of_the_time() {
         let encoded_in_100_s = |encoding_ms, writing_ms| {
-            let clock = Arc::new(MillisecondClock::default());
+            let clock = ManualClock::at(0);
             let (mut encoder, mut encoded) = (Encoder::new(clock.clone()), Vec::new());
-            while clock.0.fetch_add(writing_ms, Ordering::Relaxed) < 100_000 {
-                let work = |_: &mut Encoder| clock.0.fetch_add(encoding_ms, Ordering::Relaxed);
+            while clock.monotonic().as_secs() < 100 {
+                clock.advance(writing_ms);
+                let work = |_: &mut Encoder| clock.advance(encoding_ms);
                 encoded.push(encoder.in_spare_time(work).is_some());
             }
             encoded

@@ -20,6 +20,7 @@ pub mod meta;
 pub mod raft;
 pub mod snapshot;
 pub mod state_machine;
+pub mod testing;
 
 pub use raft::TypeConfig;
 pub use state_machine::StateMachine;

@@ -85,6 +85,22 @@ pub struct NewInode {
     pub target: Bytes,
 }
 
+impl NewInode {
+    /// A regular file of root, which all users can read.
+    #[must_use]
+    pub fn file() -> Self {
+        Self {
+            kind: FileKind::Regular,
+            mode: 0o644,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            target: Bytes::new(),
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenameMode {
     /// Replace the entry that has the new name.

@@ -19,7 +19,7 @@ use crate::disk::{Disk, RealDisk, SimDisk};
 use crate::journal::{Journal, JournalOptions, LogStore, StoreIdentity};
 use crate::kv::{EngineKind, EngineOptions, Read, StoreOptions, test_dir};
 use crate::meta::{
-    ClusterInfo, Event, FileKind, NewInode, Observer, Op, OpenedStore, Proposal, ROOT_INO, Reply, SessionId,
+    ClusterInfo, Event, NewInode, Observer, Op, OpenedStore, Proposal, ROOT_INO, Reply, SessionId,
 };
 
 fn open(kind: EngineKind, root: &Path) -> Arc<MetaStore> {
@@ -141,15 +141,7 @@ impl TestLog {
     }
 
     fn create(&mut self, name: &str) -> crate::raft::Answer {
-        let new = NewInode {
-            kind: FileKind::Regular,
-            mode: 0o644,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            target: Bytes::new(),
-        };
+        let new = NewInode::file();
         self.push(Op::Create {
             parent: ROOT_INO,
             name: Bytes::copy_from_slice(name.as_bytes()),

@@ -4,7 +4,6 @@ pub mod backoff;
 pub mod boot;
 pub mod device;
 pub mod human;
-pub mod manual_clock;
 pub mod mount;
 pub mod task;
 pub mod tree;

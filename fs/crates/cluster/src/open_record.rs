@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_proto::meta_client::MetaClient;
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest};
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::meta::{Ino, NodeId};
 
 use super::client::directory::Directory;
-use super::client::peers::{Lane, Peers};
+use super::client::peers::Peers;
 
 /// The record has the last files in two generations of this size. It fills a table of 16,384 buckets.
 const GENERATION_FILES_MAX: usize = 14_336;
@@ -106,7 +105,7 @@ impl OpenRecord {
 
 #[cfg(test)]
 mod tests {
-    use bramble_base::manual_clock::ManualClock;
+    use raftstore::testing::ManualClock;
 
     use super::*;
 

@@ -64,18 +64,18 @@ mod tests {
 
     use raftstore::disk::Disk;
 
-    use bramble_base::device::testing::SlowDisk;
+    use bramble_base::device::testing::slow_disk;
 
     #[test]
     fn it_is_measured_once_and_again_if_that_was_lost() {
-        let disk = Arc::new(SlowDisk::new(Duration::from_millis(20), 8 << 20));
+        let disk = Arc::new(slow_disk(Duration::from_millis(20), 8 << 20));
         let root = Path::new("/store");
         disk.create_dir_all(root).unwrap();
         let layout = Layout::new(Arc::clone(&disk) as Arc<dyn Disk>, root);
-        let measured = || device_of(&layout, &*disk.clock());
-        let syncs = || disk.sim().counters().syncs;
+        let measured = || device_of(&layout, &*disk.hook.clock);
+        let syncs = || disk.sim.counters().syncs;
 
-        disk.sim().fail_sync_at(3);
+        disk.sim.fail_sync_at(3);
         assert_eq!(measured(), None);
         assert!(disk.list(root).unwrap().is_empty());
 
@@ -85,7 +85,7 @@ mod tests {
         let so_far = syncs();
         assert_eq!(measured(), Some(first));
         assert_eq!(syncs(), so_far, "it was known");
-        let after_power_cut = disk.sim().crash(1);
+        let after_power_cut = disk.sim.crash(1);
         let kept = after_power_cut.contents(&layout.device()).unwrap();
         assert_eq!(DeviceSpeed::decode(&kept), Some(first));
 
@@ -98,7 +98,7 @@ mod tests {
             );
         }
         let so_far = syncs();
-        disk.sim().flip_bits(&layout.device(), 30, 1).unwrap();
+        disk.sim.flip_bits(&layout.device(), 30, 1).unwrap();
         assert!(measured().is_some());
         assert!(syncs() > so_far, "it was damaged");
         let so_far = syncs();

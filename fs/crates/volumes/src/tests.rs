@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
-use raftstore::meta::{FileKind, Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeChange, VolumeOp};
+use raftstore::meta::{Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeChange, VolumeOp};
 
 mod schedules;
 
@@ -107,15 +106,7 @@ impl Bench {
 
     /// Creates a file of `len` bytes.
     async fn write(&self, directory: &str, name: &str, len: usize) -> Ino {
-        let new = NewInode {
-            kind: FileKind::Regular,
-            mode: 0o644,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            target: Bytes::new(),
-        };
+        let new = NewInode::file();
         let directory = self.ino(directory).await.unwrap();
         let ino = self.vfs.make(directory, name.as_bytes(), new).await.unwrap().ino;
         write_bytes(&self.vfs, ino, len).await;

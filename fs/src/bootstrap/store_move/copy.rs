@@ -210,7 +210,7 @@ fn update_file(source: &File, to: &Path, is_last_time: bool) -> io::Result<u64> 
 
 #[cfg(test)]
 mod tests {
-    use bramble_base::manual_clock::ManualClock;
+    use raftstore::testing::ManualClock;
 
     use super::*;
 

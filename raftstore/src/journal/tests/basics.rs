@@ -1,7 +1,7 @@
 use super::*;
-use crate::clock::Clock;
 use crate::disk::RealDisk;
 use crate::meta::BatchItem;
+use crate::testing::ManualClock;
 
 #[test]
 fn everything_comes_back_after_a_restart() {
@@ -162,23 +162,11 @@ fn all_that_comes_during_a_sync_shares_the_next() {
     );
 }
 
-/// A clock that advances by 8 ms with each reading.
-struct SlowClock;
-
-impl Clock for SlowClock {
-    fn wall(&self) -> Timestamp {
-        Timestamp::default()
-    }
-    fn monotonic(&self) -> std::time::Duration {
-        static TICKS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
-        std::time::Duration::from_millis(TICKS.fetch_add(8, std::sync::atomic::Ordering::Relaxed))
-    }
-}
-
 #[test]
 fn latency_comes_from_the_injected_clock() {
     let disk = Arc::new(SimDisk::new());
-    let (journal, _) = Journal::open(disk, Arc::new(SlowClock), DIR.into(), identity(), options()).unwrap();
+    let clock = ManualClock::stepping(std::time::Duration::from_millis(8));
+    let (journal, _) = Journal::open(disk, clock, DIR.into(), identity(), options()).unwrap();
     fill(&journal, 1, 1..3, 10);
     assert_eq!(journal.stats().sync_latency, std::time::Duration::from_millis(8));
 }

@@ -35,15 +35,7 @@ fn inode(ino: Ino) -> Inode {
 }
 
 fn create(name: &'static str, ino: Option<Ino>) -> Op {
-    let new = NewInode {
-        kind: FileKind::Regular,
-        mode: 0o644,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
-    };
+    let new = NewInode::file();
     Op::Create {
         parent: 1,
         name: Bytes::from_static(name.as_bytes()),

@@ -112,14 +112,14 @@ fn noise(len: usize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::device::testing::SlowDisk;
+    use crate::device::testing::{SlowDisk, slow_disk};
 
     const TRIAL: &str = "/store/trial";
 
     fn measured(sync: Duration, bytes_per_s: u64) -> (DeviceSpeed, SlowDisk) {
-        let disk = SlowDisk::new(sync, bytes_per_s);
+        let disk = slow_disk(sync, bytes_per_s);
         disk.create_dir_all(Path::new("/store")).unwrap();
-        let device = measure(&disk, &*disk.clock(), Path::new(TRIAL)).unwrap();
+        let device = measure(&disk, &*disk.hook.clock, Path::new(TRIAL)).unwrap();
         (device, disk)
     }
 
@@ -136,9 +136,9 @@ mod tests {
                 about(device.sync_latency.as_secs_f64(), small.as_secs_f64()),
                 "{device:?} for {small:?}"
             );
-            let took = disk.clock().monotonic();
+            let took = disk.hook.clock.monotonic();
             assert!(took < Duration::from_secs(3), "{took:?} for {bytes_per_s}");
-            assert!(disk.sim().counters().written_bytes < 22 << 20);
+            assert!(disk.sim.counters().written_bytes < 22 << 20);
             assert!(
                 disk.list(Path::new("/store")).unwrap().is_empty(),
                 "nothing is left"
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn small_writes_go_over_bytes_that_were_written_before() {
         let (_, disk) = measured(Duration::from_millis(1), 1 << 30);
-        let counters = disk.sim().counters();
+        let counters = disk.sim.counters();
         let large = LARGE_WRITES.iter().sum::<usize>() as u64;
         let small = (SMALL_WRITES_MAX * SMALL_BYTES) as u64;
         assert_eq!(counters.written_bytes, RECYCLED_BYTES as u64 + small + large);
@@ -158,14 +158,14 @@ mod tests {
 
     #[test]
     fn a_device_without_room_or_that_fails_is_not_measured() {
-        let disk = SlowDisk::new(Duration::from_millis(1), 1 << 30);
+        let disk = slow_disk(Duration::from_millis(1), 1 << 30);
         disk.create_dir_all(Path::new("/store")).unwrap();
-        disk.sim().set_capacity_bytes(1 << 20);
-        let error = measure(&disk, &*disk.clock(), Path::new(TRIAL)).unwrap_err();
+        disk.sim.set_capacity_bytes(1 << 20);
+        let error = measure(&disk, &*disk.hook.clock, Path::new(TRIAL)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        disk.sim().set_capacity_bytes(1 << 30);
-        disk.sim().fail_sync_at(4);
-        measure(&disk, &*disk.clock(), Path::new(TRIAL)).unwrap_err();
+        disk.sim.set_capacity_bytes(1 << 30);
+        disk.sim.fail_sync_at(4);
+        measure(&disk, &*disk.hook.clock, Path::new(TRIAL)).unwrap_err();
         assert!(
             disk.list(Path::new("/store")).unwrap().is_empty(),
             "nothing is left"

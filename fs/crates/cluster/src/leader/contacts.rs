@@ -81,7 +81,7 @@ impl LeaderContacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bramble_base::manual_clock::ManualClock;
+    use raftstore::testing::ManualClock;
 
     #[test]
     fn only_contacts_with_earlier_leaders_count() {

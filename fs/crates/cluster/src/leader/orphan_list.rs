@@ -116,22 +116,14 @@ mod tests {
 
     use bytes::Bytes;
     use raftstore::meta::testing::LocalMeta;
-    use raftstore::meta::{FileKind, NewInode, Op, ROOT_INO};
+    use raftstore::meta::{NewInode, Op, ROOT_INO};
 
     use super::*;
 
     fn make_orphans(local: &LocalMeta, count: usize) {
         for _ in 0..count {
             let (parent, name) = (ROOT_INO, Bytes::from("file"));
-            let new = NewInode {
-                kind: FileKind::Regular,
-                mode: 0o644,
-                umask: 0,
-                uid: 0,
-                gid: 0,
-                rdev: 0,
-                target: Bytes::new(),
-            };
+            let new = NewInode::file();
             let create = Op::Create {
                 parent,
                 name: name.clone(),

@@ -47,7 +47,7 @@ mod tests {
     use bramble_proto::KeepAliveRequest;
 
     use super::*;
-    use bramble_base::manual_clock::ManualClock;
+    use raftstore::testing::ManualClock;
 
     #[test]
     fn only_the_observed_silence_of_a_whole_machine_counts() {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raftstore::clock::SystemClock;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
-use raftstore::meta::{FEATURE_LEVEL, FileKind, NewInode, Op, ROOT_INO, Reply};
+use raftstore::meta::{FEATURE_LEVEL, NewInode, Op, ROOT_INO, Reply};
 use tokio::net::TcpSocket;
 
 use super::node::RunningNode;
@@ -184,15 +184,7 @@ async fn start(store: &Path) -> RunningNode {
 
 /// Makes an empty file in the root directory.
 fn create_op(name: &str) -> Op {
-    let new = NewInode {
-        kind: FileKind::Regular,
-        mode: 0o644,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
-    };
+    let new = NewInode::file();
     Op::Create {
         parent: ROOT_INO,
         name: name.to_owned().into(),

@@ -28,7 +28,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::recording_disk::{Cut, Phase, RecordingDisk, WorkloadProgress};
+use super::recording_disk::{Cut, Phase, Recording, RecordingDisk, WorkloadProgress};
 use super::{Lab, PATIENCE, create_op, environment, until};
 use crate::node::RunningNode;
 use crate::node::environment::Environment;
@@ -163,15 +163,15 @@ impl TestSetup {
     }
 
     fn init(&self, disk: &Arc<RecordingDisk>, store: &Path) {
-        disk.update(|progress| progress.phase = Phase::Making);
+        disk.hook.update(|progress| progress.phase = Phase::Making);
         let valid = Duration::from_secs(3600);
         let token = create::init(Arc::clone(disk) as Arc<dyn Disk>, store, &self.config(), valid).unwrap();
-        disk.update(|progress| progress.token = Some(token.hash()));
+        disk.hook.update(|progress| progress.token = Some(token.hash()));
     }
 
     /// Starts the node, and waits until it serves.
     async fn start(&self, disk: &Arc<RecordingDisk>, store: &Path, interval: Duration) -> RunningNode {
-        disk.update(|progress| progress.phase = Phase::Starting);
+        disk.hook.update(|progress| progress.phase = Phase::Starting);
         let store = crate::embedded::open_in_memory(Arc::clone(disk) as Arc<dyn Disk>, store).unwrap();
         let environment = Environment {
             housekeeping_interval: interval,
@@ -183,7 +183,7 @@ impl TestSetup {
             .await
             .expect("no session in time")
             .unwrap();
-        disk.update(|progress| progress.phase = Phase::Working);
+        disk.hook.update(|progress| progress.phase = Phase::Working);
         node
     }
 }
@@ -313,16 +313,16 @@ impl Worker {
 
     /// Makes changes, all at the same time.
     async fn step(&mut self, node: &RunningNode, changes: Vec<TreeChange>) {
-        self.disk.update(|progress| progress.begun += 1);
+        self.disk.hook.update(|progress| progress.begun += 1);
         let calls = changes.iter().enumerate().map(async |(number, change)| {
             let order = make(node, change).await;
-            self.disk.update(|progress| progress.acked.insert(number));
+            self.disk.hook.update(|progress| progress.acked.insert(number));
             order
         });
         let orders = join_all(calls).await;
         let place = |order: &u64| orders.iter().filter(|other| *other < order).count();
         self.history.push(&changes, orders.iter().map(place).collect());
-        self.disk.update(|progress| {
+        self.disk.hook.update(|progress| {
             progress.done += 1;
             progress.acked.clear();
         });
@@ -375,7 +375,7 @@ async fn record(setup: &TestSetup) -> (Vec<Cut>, History) {
         begun: 0,
         acked: BTreeSet::new(),
     };
-    let disk = RecordingDisk::new(sim, dir.path(), progress);
+    let disk = Recording::start(sim, dir.path(), progress);
     setup.init(&disk, &store);
     let mut worker = Worker {
         rng: StdRng::seed_from_u64(setup.seed),
@@ -410,7 +410,7 @@ async fn record(setup: &TestSetup) -> (Vec<Cut>, History) {
     }
     let files = disk.list(&store.join("journal")).unwrap().len() as u64;
     assert!(journal_bytes > files << 20, "segments are used again");
-    (disk.take(), worker.history)
+    (disk.hook.take(), worker.history)
 }
 
 /// Counts the power cuts and their effects.
@@ -452,18 +452,18 @@ async fn survive(
     std::fs::create_dir(&store).unwrap();
     sim.rename(&cut.root, root).unwrap();
     sim.sync_dir(root.parent().unwrap()).unwrap();
-    let disk = RecordingDisk::new(sim, root, cut.progress.clone());
+    let disk = Recording::start(sim, root, cut.progress.clone());
     match Store::open(Arc::clone(&disk) as Arc<dyn Disk>, &store) {
         Ok(_) => {}
         Err(StoreError::Missing(_)) if cut.progress.token.is_none() => setup.init(&disk, &store),
         Err(error) => panic!("{what}: {error}"),
     }
     let node = setup.start(&disk, &store, housekeeping::INTERVAL).await;
-    let cuts = disk.take();
+    let cuts = disk.hook.take();
     node.backend().refresh(ReadSet::whole(&[ROOT_INO])).await.unwrap();
     check(&node, history, &cut.progress, what).await;
     assert!(
-        disk.update(|progress| progress.token).is_none_or(|token| {
+        disk.hook.update(|progress| progress.token).is_none_or(|token| {
             let tokens = node.backend().reader().tokens().unwrap();
             tokens.iter().any(|(hash, _)| *hash == token)
         }),

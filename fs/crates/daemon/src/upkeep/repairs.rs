@@ -135,36 +135,20 @@ impl<'a> Repairs<'a> {
 mod tests {
     use std::path::Path;
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicI64, Ordering};
-    use std::time::Duration;
 
-    use raftstore::clock::Timestamp;
     use raftstore::disk::{Disk, SimDisk};
+    use raftstore::testing::ManualClock;
 
     use super::*;
 
-    struct Wall(AtomicI64);
-    impl Clock for Wall {
-        fn wall(&self) -> Timestamp {
-            Timestamp {
-                sec: self.0.load(Ordering::Relaxed),
-                nsec: 0,
-            }
-        }
-        fn monotonic(&self) -> Duration {
-            Duration::ZERO
-        }
-    }
-
     #[test]
     fn the_fourth_repair_in_a_week_is_refused() {
-        let (disk, clock) = (SimDisk::new(), Wall(AtomicI64::new(1_800_000_000)));
+        let disk = SimDisk::new();
+        let clock = ManualClock::at_wall(1_800_000_000);
         disk.create_dir_all(Path::new("/store")).unwrap();
         let layout = Layout::new(Arc::new(disk.clone()), Path::new("/store"));
-        let repairs = Repairs::new(&layout, &clock);
-        let days = |days: i64| {
-            clock.0.fetch_add(days * 24 * 60 * 60, Ordering::Relaxed);
-        };
+        let repairs = Repairs::new(&layout, &*clock);
+        let days = |days: i64| clock.shift_wall(days * 24 * 60 * 60);
         for (count, what) in ["metadata", "journal", "metadata again"].into_iter().enumerate() {
             assert_eq!(repairs.has_spare(), count < 2);
             // The other nodes were away at first.

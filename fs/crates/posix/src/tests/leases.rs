@@ -10,12 +10,12 @@ use bramble_backend::mount_log::MountLog;
 use bramble_backend::{
     AnswerKind, Backend, CachedAnswer, KernelEntry, KernelNotifier, Propose, QuorumTimeout, ReadSet,
 };
-use bramble_base::manual_clock::ManualClock;
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
+use raftstore::testing::ManualClock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::*;

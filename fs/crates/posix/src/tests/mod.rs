@@ -86,10 +86,7 @@ fn new(kind: FileKind, mode: u32) -> NewInode {
         kind,
         mode,
         umask: 0o022,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
+        ..NewInode::file()
     }
 }
 

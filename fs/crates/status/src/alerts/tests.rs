@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use raftstore::clock::{Clock, Timestamp};
 use raftstore::disk::{Disk as _, SimDisk};
 use raftstore::meta::{SHARED_RECORD_BYTES_MAX, SharedRecord};
+use raftstore::testing::ManualClock;
 
 use super::message::AlertMessage;
 use super::program::SendError;
@@ -26,26 +27,12 @@ struct World(Mutex<WorldState>);
 
 #[derive(Default)]
 struct WorldState {
-    now_s: u64,
     records: BTreeMap<String, SharedRecord>,
     /// The cluster commits only this many more changes.
     commits_left: Option<u32>,
     is_offline: bool,
     attempts: u32,
     received: Vec<AlertMessage>,
-}
-
-impl Clock for World {
-    fn wall(&self) -> Timestamp {
-        Timestamp {
-            sec: self.0.lock().now_s.try_into().unwrap(),
-            nsec: 0,
-        }
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_secs(self.0.lock().now_s)
-    }
 }
 
 #[async_trait::async_trait]
@@ -97,6 +84,7 @@ impl AlertSender for World {
 
 struct Lab {
     world: Arc<World>,
+    clock: Arc<ManualClock>,
     stores: [Layout; 3],
     nodes: Vec<(Arc<AlertState>, AlertWatch)>,
 }
@@ -110,6 +98,7 @@ impl Lab {
         });
         let mut lab = Self {
             world: Arc::default(),
+            clock: Arc::default(),
             stores,
             nodes: Vec::new(),
         };
@@ -126,7 +115,7 @@ impl Lab {
             let state = Arc::new(AlertState::load(self.world.clone(), store.clone()));
             (
                 state.clone(),
-                AlertWatch::new(state, self.world.clone(), self.world.clone()),
+                AlertWatch::new(state, self.world.clone(), self.clock.clone()),
             )
         };
         self.nodes = self.stores.iter().map(start).collect();
@@ -151,7 +140,7 @@ impl Lab {
     async fn pass(&mut self, minutes: u64, status: &Status) -> String {
         self.world.0.lock().received.clear();
         for _ in 0..minutes {
-            self.world.0.lock().now_s += 60;
+            self.clock.advance(60_000);
             let mut seen = self.completed(status);
             for ((_, watch), node) in self.nodes.iter_mut().zip(&status.cluster.nodes) {
                 (seen.node.id, seen.node.name, seen.node.draining) =
@@ -176,7 +165,7 @@ impl Lab {
         status.alerts = self.nodes[0].0.status();
         for ((state, _), node) in self.nodes.iter().zip(&mut status.cluster.nodes) {
             if let Some(vitals) = &mut node.vitals {
-                vitals.majority = state.majority_report(self.world.0.lock().now_s);
+                vitals.majority = state.majority_report(self.clock.monotonic().as_secs());
             }
         }
         status
@@ -447,7 +436,7 @@ async fn the_alert_waits_for_the_election_when_the_network_returns() {
     let mut lab = Lab::new().await;
     lab.pass_offline(2, &first_alone()).await;
     for messages in [0, 0, 1] {
-        lab.world.0.lock().now_s += 20;
+        lab.clock.advance(20_000);
         lab.nodes[0].1.check(&first_alone()).await;
         assert_eq!(lab.world.0.lock().received.len(), messages);
     }

@@ -6,30 +6,14 @@ use std::time::Duration;
 
 use bramble_base::human::DAY_S;
 use bramble_data_dir::layout::Layout;
-use parking_lot::Mutex;
-use raftstore::clock::{Clock, Timestamp};
+use raftstore::clock::Clock;
 use raftstore::disk::{Disk as _, SimDisk};
+use raftstore::testing::ManualClock;
 
 use super::set::OF_KIND_MAX;
 use super::*;
 use crate::document::{NodeVitals, Status};
 use crate::testing::{switch_off, three, vitals_of};
-
-/// The monotonic time, and the wall clock at its start.
-struct SteppedClock(Mutex<(u64, i64)>);
-
-impl Clock for SteppedClock {
-    fn wall(&self) -> Timestamp {
-        let (now_s, start_s) = *self.0.lock();
-        Timestamp {
-            sec: start_s + now_s.cast_signed(),
-            nsec: 0,
-        }
-    }
-    fn monotonic(&self) -> Duration {
-        Duration::from_secs(self.0.lock().0)
-    }
-}
 
 struct RackNode {
     layout: Layout,
@@ -43,7 +27,7 @@ struct RackNode {
 }
 
 struct Rack {
-    clock: Arc<SteppedClock>,
+    clock: Arc<ManualClock>,
     nodes: [RackNode; 3],
 }
 
@@ -70,7 +54,7 @@ impl Rack {
             chunks_repaired: 0,
         });
         let mut rack = Self {
-            clock: Arc::new(SteppedClock(Mutex::new((0, 1_800_000_000)))),
+            clock: ManualClock::at_wall(1_800_000_000),
             nodes,
         };
         (0..3).for_each(|index| rack.start(index, StoreOrigin::Empty));
@@ -105,7 +89,7 @@ impl Rack {
 
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.clock.0.lock().0 += 1;
+            self.clock.pass(Duration::from_secs(1));
             let (now, answering) = (self.clock.monotonic(), self.answering());
             for index in answering.iter().filter(|_| answering.len() > 1) {
                 self.nodes[*index].answered = Some(now);
@@ -259,7 +243,7 @@ fn the_third_loss_of_power_is_a_finding_for_a_day_or_until_a_replacement() {
             rack.nodes[2].layout = blank_store();
             rack.start(2, StoreOrigin::Empty);
         } else {
-            rack.clock.0.lock().0 += DAY_S;
+            rack.clock.pass(Duration::from_secs(DAY_S));
         }
         assert_eq!(rack.findings(), "");
         assert!(
@@ -274,9 +258,9 @@ fn the_third_loss_of_power_is_a_finding_for_a_day_or_until_a_replacement() {
 #[test]
 fn a_blackout_is_one_event_and_gets_its_time_when_the_clocks_are_set() {
     let mut rack = Rack::new();
-    rack.clock.0.lock().1 -= 1_000_000;
+    rack.clock.shift_wall(-1_000_000);
     rack.restart(&[0, 1, 2], RunState::Running, true);
-    rack.clock.0.lock().1 += 1_000_000;
+    rack.clock.shift_wall(1_000_000);
     rack.pass(1);
     assert_eq!(rack.texts(), ["All nodes lost power."]);
     assert_eq!(

@@ -1,6 +1,6 @@
 #![expect(clippy::disallowed_methods, reason = "imitates /sys and /proc")]
 
-use bramble_base::manual_clock::ManualClock;
+use raftstore::testing::ManualClock;
 
 use super::*;
 use crate::document::Urgency;

@@ -4,28 +4,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_backend::ClusterSpace;
-use raftstore::clock::{Clock, Timestamp};
 use raftstore::meta::{FEATURE_LEVEL, SNAPSHOTS_MAX};
+use raftstore::testing::ManualClock;
 
 use super::*;
 
 /// After this many checks, ten seconds apart, a shortage counts as lasting.
 const LASTING_CHECKS: u64 = 18;
 
-/// Seconds since 22 December 2026, 14:00 UTC.
-#[derive(Default)]
-struct MovedClock(AtomicU64);
-
-impl Clock for MovedClock {
-    fn wall(&self) -> Timestamp {
-        let sec = 1_797_948_000 + self.monotonic().as_secs().cast_signed();
-        Timestamp { sec, nsec: 0 }
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_secs(self.0.load(Ordering::Relaxed))
-    }
-}
+/// 22 December 2026, 14:00 UTC.
+const START_S: i64 = 1_797_948_000;
 
 struct ScheduleBench {
     cluster: Arc<LocalCluster>,
@@ -33,7 +21,7 @@ struct ScheduleBench {
     /// In the volume `web`, and empty at first.
     file: Ino,
     volumes: Arc<Volumes>,
-    clock: Arc<MovedClock>,
+    clock: Arc<ManualClock>,
     /// A leader and a follower.
     schedulers: [SnapshotScheduler; 2],
     leader: Arc<AtomicU64>,
@@ -48,7 +36,8 @@ impl ScheduleBench {
             .unwrap();
         bench.create("web", &[("snapshots", schedule)]).await.unwrap();
         let file = bench.write("volumes/web", "file", 0).await;
-        let (volumes, clock) = (Arc::new(bench.volumes), Arc::new(MovedClock::default()));
+        let volumes = Arc::new(bench.volumes);
+        let clock = ManualClock::at_wall(START_S);
         let leader = Arc::new(AtomicU64::new(0));
         let schedulers = [0, 1].map(|node| {
             let leader = Arc::clone(&leader);
@@ -77,7 +66,7 @@ impl ScheduleBench {
                     .system(Op::Volume(VolumeOp::Sweep { rows_max: 100 }))
                     .unwrap();
             }
-            self.clock.0.fetch_add(interval_s, Ordering::Relaxed);
+            self.clock.pass(Duration::from_secs(interval_s));
         }
     }
 

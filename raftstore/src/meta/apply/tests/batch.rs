@@ -14,13 +14,9 @@ fn at(sec: i64, op: Op) -> BatchItem {
 
 fn create(name: &'static str, ino: Ino) -> Op {
     let new = NewInode {
-        kind: FileKind::Regular,
-        mode: 0o644,
-        umask: 0,
         uid: 1,
         gid: 2,
-        rdev: 0,
-        target: Bytes::new(),
+        ..NewInode::file()
     };
     Op::Create {
         parent: ROOT_INO,

@@ -43,13 +43,8 @@ fn samples(bench: &Bench) -> Vec<Op> {
         state: (&reader.inode(ino).unwrap().unwrap()).into(),
     };
     let new = NewInode {
-        kind: FileKind::Regular,
         mode: 0o44,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
+        ..NewInode::file()
     };
     vec![
         Op::Create {

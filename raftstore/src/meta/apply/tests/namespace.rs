@@ -200,10 +200,8 @@ fn symlinks() {
         kind: FileKind::Symlink,
         mode: 0o600,
         umask: 0o77,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
         target,
+        ..NewInode::file()
     };
     let make = |name: &'static str, target: Vec<u8>| {
         bench.submit(Op::Create {

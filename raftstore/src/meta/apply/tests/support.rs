@@ -413,10 +413,6 @@ pub(super) fn owned_by_root(kind: FileKind, mode: u32) -> NewInode {
     NewInode {
         kind,
         mode,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        target: Bytes::new(),
+        ..NewInode::file()
     }
 }

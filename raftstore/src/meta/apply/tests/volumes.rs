@@ -584,11 +584,8 @@ fn attributes_and_link_targets_count_until_they_are_gone() {
             new: NewInode {
                 kind: FileKind::Symlink,
                 mode: 0o777,
-                umask: 0,
-                uid: 0,
-                gid: 0,
-                rdev: 0,
                 target: vec![b'x'; bytes].into(),
+                ..NewInode::file()
             },
             exclusive: true,
             ino: None,

@@ -265,15 +265,7 @@ impl ChunkCluster {
     }
 
     pub fn create_in(&self, node: NodeId, parent: Ino, name: &str) -> Ino {
-        let new = NewInode {
-            kind: FileKind::Regular,
-            mode: 0o644,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            target: Bytes::new(),
-        };
+        let new = NewInode::file();
         let name = Bytes::copy_from_slice(name.as_bytes());
         let op = Op::Create {
             parent,

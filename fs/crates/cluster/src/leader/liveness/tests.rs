@@ -1,4 +1,4 @@
-use bramble_base::manual_clock::ManualClock;
+use raftstore::testing::ManualClock;
 
 use super::*;
 
