@@ -536,6 +536,10 @@ impl ActiveHolder {
     /// The holder was granted a lock under `session`. Returns false if the session has ended since, and the
     /// lock with it.
     pub(super) fn granted(&self, session: SessionId) -> bool {
+        debug_assert!(
+            self.turn.try_lock().is_err(),
+            "a lock request can overtake a release"
+        );
         let mut inner = self.table.lock();
         if session <= inner.last_ended_session {
             return false;
@@ -552,6 +556,10 @@ impl ActiveHolder {
 
     /// The holder has no locks. Must be called in its turn.
     pub(super) fn freed(&self) {
+        debug_assert!(
+            self.turn.try_lock().is_err(),
+            "a release can overtake a lock request"
+        );
         if let Some(held) = self.table.lock().held.get_mut(&self.holder) {
             held.session = None;
         }
@@ -572,6 +580,10 @@ impl Drop for ActiveHolder {
     fn drop(&mut self) {
         let mut inner = self.table.lock();
         if let Some(held) = inner.held.get_mut(&self.holder) {
+            debug_assert!(
+                Arc::ptr_eq(&held.turn, &self.turn),
+                "the table has forgotten a holder during its request"
+            );
             held.users -= 1;
             if held.users == 0 && held.session.is_none() {
                 inner.held.remove(&self.holder);

@@ -496,6 +496,37 @@ impl Pending {
         }
         self.drop_overlay_rows(self.newest_unqueued());
         self.log.batch_done();
+        self.check_queue();
+    }
+
+    /// Checks the tables that refer to the queue.
+    fn check_queue(&self) {
+        let is_queued = |number: &u64| {
+            self.queue
+                .binary_search_by_key(number, |queued| queued.number)
+                .is_ok()
+        };
+        debug_assert!(
+            self.queue.iter().is_sorted_by(|a, b| a.number < b.number),
+            "changes would commit out of order"
+        );
+        debug_assert!(
+            self.committed <= self.newest_unqueued(),
+            "a queued change counts as committed"
+        );
+        debug_assert!(
+            self.touched.values().all(is_queued),
+            "an inode waits for a change that has left the queue"
+        );
+        debug_assert!(
+            self.names.iter().all(|(number, _)| is_queued(number)),
+            "a new name has committed without the file's bytes"
+        );
+        debug_assert_eq!(
+            self.projects.values().map(|usage| usage.changes).sum::<usize>(),
+            self.queue.iter().filter(|queued| queued.effect.is_some()).count(),
+            "the quotas count other changes than the queue has"
+        );
     }
 
     /// Updates `touched` after `queued` has left the queue.

@@ -170,12 +170,7 @@ impl LeaseTable {
         let mut blocking = BTreeMap::new();
         for (&position, request) in self.requests.iter().rev() {
             blocking.extend(self.awaited.iter().map(|session| (*session, position)));
-            for (ino, mode) in &request.leases {
-                let entries = [*ino, range_of(*ino)].map(|key| self.entries.get(&key));
-                let holders = entries.into_iter().flatten().flat_map(|entry| &entry.holders);
-                let in_the_way = holders.filter(|holder| holder.excludes(request.session, *mode));
-                blocking.extend(in_the_way.map(|holder| (holder.session, position)));
-            }
+            blocking.extend(self.in_the_way(request).map(|holder| (holder.session, position)));
         }
         blocking
     }
@@ -343,6 +338,26 @@ impl LeaseTable {
                 self.recall_for(position);
             }
         }
+        debug_assert!(
+            self.oldest_request_awaits_recalls(),
+            "a request waits although no recall is on its way"
+        );
+    }
+
+    /// The oldest request waits only for holders, and each of them has got a recall. Otherwise it would never be granted.
+    fn oldest_request_awaits_recalls(&self) -> bool {
+        self.requests.values().next().is_none_or(|oldest| {
+            self.in_the_way(oldest).next().is_some() && self.in_the_way(oldest).all(|holder| holder.recalled)
+        })
+    }
+
+    /// The leases that conflict with a request.
+    fn in_the_way(&self, request: &QueuedRequest) -> impl Iterator<Item = &SessionLease> {
+        request.leases.iter().flat_map(|(ino, mode)| {
+            let entries = [*ino, range_of(*ino)].map(|key| self.entries.get(&key));
+            let holders = entries.into_iter().flatten().flat_map(|entry| &entry.holders);
+            holders.filter(|holder| holder.excludes(request.session, *mode))
+        })
     }
 
     fn may_grant(&self, position: QueuePosition, request: &QueuedRequest) -> bool {
@@ -371,7 +386,8 @@ impl LeaseTable {
         let Some((request, to_check)) = self.remove_request(position) else {
             return BTreeSet::new();
         };
-        let (session, id) = (request.session, request.id);
+        debug_assert!(self.awaited.is_empty(), "a grant precedes a session's report");
+        let QueuedRequest { session, id, .. } = request;
         for (&ino, &mode) in &request.leases {
             let is_taken = |key| self.has_conflicting_holder(session, key, mode);
             assert!(
@@ -473,6 +489,13 @@ impl LeaseTable {
             to_check.extend(self.waiting(ino));
             self.remove_if_unused(ino);
         }
+        debug_assert!(
+            self.entries
+                .values()
+                .flat_map(|entry| &entry.holders)
+                .all(|holder| holder.session != session),
+            "a lease outlives its session"
+        );
         to_check
     }
 
@@ -528,6 +551,13 @@ fn add_lease(
     grant: u64,
 ) {
     let entry = entries.entry(lease.ino).or_default();
+    debug_assert!(
+        !entry
+            .holders
+            .iter()
+            .any(|holder| holder.excludes(session, lease.mode)),
+        "two sessions hold conflicting leases"
+    );
     let age = state.next_age;
     state.next_age += 1;
     state.by_age.insert(age, lease.ino);

@@ -230,6 +230,10 @@ impl Index {
         if let Some(at) = self.chunks.get_mut(&id)
             && let Some(pack) = self.packs.get_mut(&at.pack)
         {
+            debug_assert!(
+                blocks <= body_blocks(at.len()) + 1,
+                "chunk {id} has more unused blocks than blocks"
+            );
             let old = *at;
             at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
             pack.unused_blocks = pack.unused_blocks - old.garbage_blocks() + at.garbage_blocks();
@@ -304,7 +308,6 @@ impl Index {
         self.empty.retain(|number| match packs.get(number) {
             Some(pack) if pack.live_blocks == 0 && pack.sealed => {
                 assert_eq!(pack.live_chunks, 0, "pack {number} still has chunks");
-                debug_assert!(self.chunks.after(None).all(|(_, at)| at.pack != *number));
                 packs.remove(number);
                 dead.push(*number);
                 false
@@ -313,7 +316,39 @@ impl Index {
             Some(pack) => pack.live_blocks == 0,
             None => false,
         });
+        if cfg!(debug_assertions) && !dead.is_empty() {
+            self.check_counts();
+        }
         dead
+    }
+
+    /// Compares the running counts with the chunks.
+    fn check_counts(&self) {
+        let chunks = || self.chunks.after(None);
+        let mut counts = BTreeMap::<u32, [u32; 2]>::new();
+        for (_, at) in chunks() {
+            let [live, garbage] = counts.entry(at.pack).or_default();
+            *live += at.size().blocks();
+            *garbage += at.garbage_blocks();
+        }
+        for (number, pack) in &self.packs {
+            let counted = counts.remove(number).unwrap_or_default();
+            debug_assert_eq!(
+                [pack.live_blocks, pack.unused_blocks],
+                counted,
+                "pack {number} counts other blocks than its chunks have"
+            );
+            debug_assert!(
+                pack.live_blocks > 0 || self.empty.contains(number),
+                "the empty pack {number} would never be deleted"
+            );
+        }
+        debug_assert!(counts.is_empty(), "a chunk is in a deleted pack");
+        let damaged = chunks().filter(|(_, at)| at.is_damaged()).map(|(id, _)| id);
+        debug_assert!(
+            damaged.eq(self.damaged.iter().copied()),
+            "repair has another list of damaged chunks"
+        );
     }
 
     /// In tests, counts the chunks or packs that a search visits.

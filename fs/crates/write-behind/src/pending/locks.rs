@@ -23,6 +23,10 @@ impl Pending {
             .of_owner(owner, 0, u64::MAX)
             .take(COMPARED_LOCKS_MAX + 1)
             .collect();
+        debug_assert!(
+            held.is_sorted_by(|a, b| a.end < b.start),
+            "the locks of one owner overlap"
+        );
         Ok((held.len() <= COMPARED_LOCKS_MAX).then_some(held))
     }
 
