@@ -6,7 +6,7 @@ install_guests() {
     [ "$(dpkg --print-architecture)" = amd64 ] || die "the guests need an amd64 machine"
     want_packages cpio debian-archive-keyring kmod mmdebstrap xz-utils
     # A change of these files makes new guests.
-    guests=$CARGO_TARGET_DIR/guests/$(cat scripts/testing/guests.sh tests/guest/* | cksum | cut -d ' ' -f 1)
+    guests=$CARGO_TARGET_DIR/guests/$(cat scripts/lib.sh scripts/testing/guests.sh tests/guest/* | cksum | cut -d ' ' -f 1)
     [ -d "$guests" ] || rm -rf "$CARGO_TARGET_DIR/guests"
     mkdir -p "$guests"
     export BRAMBLE_TEST_GUESTS="$guests"

@@ -274,7 +274,7 @@ impl Node {
     pub fn crash(&self) -> u32 {
         assert!(self.has_parent);
         let daemon = self.pid();
-        crate::run::run("kill", ["-9".to_owned(), daemon.to_string()]);
+        signal_process(daemon, "KILL");
         self.wait_for_successor(daemon)
     }
 
@@ -285,7 +285,7 @@ impl Node {
     pub fn restart(&self) -> u32 {
         assert!(self.has_parent);
         let daemon = self.pid();
-        crate::run::run("kill", ["-USR1".to_owned(), self.started_pid().to_string()]);
+        signal_process(self.started_pid(), "USR1");
         self.wait_for_successor(daemon)
     }
 

@@ -111,6 +111,7 @@ pub(super) enum VolumeCommand {
     /// Limit the size of a directory that is not a volume, with everything below it.
     ///
     /// Give --size, --inodes or both. The directory has no other limits afterwards.
+    #[command(mut_args(hide_unless_limit))]
     Quota {
         #[command(flatten)]
         store: StoreArg,
@@ -178,4 +179,12 @@ fn hide_if_fixed(option: clap::Arg) -> clap::Arg {
         "uid" | "gid" | "mode" | "path" | "replicas"
     );
     option.hide(is_fixed)
+}
+
+/// A quota takes only the limits.
+fn hide_unless_limit(option: clap::Arg) -> clap::Arg {
+    match option.get_id().as_str() {
+        "keep" | "snapshots" => option.hide(true),
+        _ => hide_if_fixed(option),
+    }
 }

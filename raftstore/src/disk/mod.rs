@@ -35,11 +35,14 @@ pub fn replace_through(
     file.sync_data()?;
     drop(file);
     disk.rename(draft, path)?;
-    disk.sync_dir(
-        path.parent()
-            .filter(|dir| !dir.as_os_str().is_empty())
-            .unwrap_or(Path::new(".")),
-    )
+    disk.sync_dir(parent(path))
+}
+
+/// The directory that `path` is in.
+#[must_use]
+pub fn parent(path: &Path) -> &Path {
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 /// How [`Disk::open`] treats a missing file.

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
+use bramble_tests::node::signal_process;
 use bramble_tests::{Cluster, Node, Options, outcome, sh, wait_for};
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
@@ -153,7 +154,7 @@ fn a_store_under_an_overlay_in_memory_is_reported() {
         .unwrap();
     cluster.janitor().add_pid(daemon.id());
     let text = wait_for_summary(node, "available and writable");
-    bramble_tests::run("kill", [daemon.id().to_string()]);
+    signal_process(daemon.id(), "TERM");
     daemon.wait().unwrap();
     assert!(
         text.starts_with("ACT: The store of node1 lies in memory")

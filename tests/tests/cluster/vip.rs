@@ -255,10 +255,9 @@ fn the_check_for_the_address_never_hangs() {
         "{asking} ask the mount, {writing} write to it"
     );
     // A stopped daemon does not answer either.
-    let signal = |signal: &str| bramble_tests::run("kill", [signal, &node.pid().to_string()]);
-    signal("-STOP");
+    node.signal("STOP");
     assert!(!check().status.success());
-    signal("-CONT");
+    node.signal("CONT");
     // A daemon that is killed while its filesystem hangs ends, and frees its mount.
     node.kill9();
     (0..3).for_each(|node| cluster.start(node));

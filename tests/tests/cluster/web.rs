@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use bramble_tests::node::signal_process;
 use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Node, Options, OwnCluster, assert_in_time, sh, wait_for};
 
@@ -126,7 +127,7 @@ impl Background {
     }
 
     fn stop(mut self) {
-        bramble_tests::run("kill", [self.0.id().to_string()]);
+        signal_process(self.0.id(), "TERM");
         assert!(self.0.wait().unwrap().success());
     }
 }

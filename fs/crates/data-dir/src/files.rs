@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bramble_base::human::human_bytes;
+pub use raftstore::disk::parent;
 use raftstore::disk::{Disk, DiskFile, Open, replace_through};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,15 +75,6 @@ pub fn visit(disk: &dyn Disk, path: &Path, depth_max: u32, visit_file: &mut dyn 
                 visit_file(&*file);
             }
         }
-    }
-}
-
-/// The directory that `path` is in.
-#[must_use]
-pub fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
     }
 }
 

@@ -339,6 +339,6 @@ fn a_second_daemon_for_a_store_or_a_mount_point_does_no_harm() {
     node.wait_healthy();
     assert!(memory_dir(node).join("parent.sock").exists());
     assert_eq!(fs::read(node.path("file")).unwrap(), b"unsynced");
-    run("kill", [parents[0].id().to_string()]);
+    signal_process(parents[0].id(), "TERM");
     assert!(parents[0].wait().unwrap().success());
 }

@@ -95,7 +95,7 @@ impl ChunkStore {
                 / u64::from(pack.record_blocks.max(1))
         };
         let is_cleaned = |pack: &Pack| {
-            u64::from(pack.dead_blocks()) >= u64::from(pack.unused_blocks) * DEAD_PER_UNUSED_MIN
+            u64::from(pack.dead_blocks()) >= u64::from(pack.inner_garbage_blocks) * DEAD_PER_UNUSED_MIN
         };
         let (number, pack) = match shortage {
             // The cleaner may be unable to work, or may prefer other packs.

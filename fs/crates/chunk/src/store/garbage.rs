@@ -52,15 +52,15 @@ impl Pack {
     }
 
     fn used_blocks(&self) -> u32 {
-        self.live_blocks - self.unused_blocks
+        self.live_blocks - self.inner_garbage_blocks
     }
 
     fn may_have_sparse_chunks(&self) -> bool {
-        self.unused_blocks > 0 && self.used_blocks() > 0
+        self.inner_garbage_blocks > 0 && self.used_blocks() > 0
     }
 
     fn garbage_blocks(&self) -> u32 {
-        let blocks = self.dead_blocks() + self.unused_blocks;
+        let blocks = self.dead_blocks() + self.inner_garbage_blocks;
         if blocks < self.record_blocks / GARBAGE_PARTS_MAX {
             0
         } else {

@@ -131,7 +131,7 @@ pub struct Pack {
     /// The number of these records. It checks `live_blocks` before the file is deleted.
     live_chunks: u32,
     /// The [garbage](Location::garbage_blocks) in these records.
-    pub unused_blocks: u32,
+    pub inner_garbage_blocks: u32,
     /// Nothing more will be appended.
     pub sealed: bool,
 }
@@ -236,7 +236,8 @@ impl Index {
             );
             let old = *at;
             at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
-            pack.unused_blocks = pack.unused_blocks - old.garbage_blocks() + at.garbage_blocks();
+            pack.inner_garbage_blocks =
+                pack.inner_garbage_blocks - old.garbage_blocks() + at.garbage_blocks();
             self.saved_blocks = self.saved_blocks - old.saved_blocks_in_use() + at.saved_blocks_in_use();
         }
     }
@@ -258,7 +259,7 @@ impl Index {
                 old.pack
             );
             pack.live_blocks -= blocks;
-            pack.unused_blocks -= old.garbage_blocks();
+            pack.inner_garbage_blocks -= old.garbage_blocks();
             pack.live_chunks -= 1;
             if pack.live_blocks == 0 {
                 self.empty.insert(old.pack);
@@ -334,7 +335,7 @@ impl Index {
         for (number, pack) in &self.packs {
             let counted = counts.remove(number).unwrap_or_default();
             debug_assert_eq!(
-                [pack.live_blocks, pack.unused_blocks],
+                [pack.live_blocks, pack.inner_garbage_blocks],
                 counted,
                 "pack {number} counts other blocks than its chunks have"
             );
