@@ -43,6 +43,15 @@ fn visible(command: Command) -> Command {
 mod tests {
     use super::*;
 
+    /// Links to the commands, in the groups of `bramble --help`.
+    fn contents() -> String {
+        let line = |(title, names): &(&str, &[&str])| {
+            let links = Vec::from_iter(names.iter().map(|name| format!("[{name}](#{NAME}-{name})")));
+            format!("- **{title}**: {}\n", links.join(", "))
+        };
+        crate::cli::help::GROUPS.iter().map(line).collect()
+    }
+
     /// The help of each command below `parent`, as Markdown.
     fn reference(parent: &mut Command, path: &str) -> String {
         let commands = parent
@@ -69,7 +78,8 @@ mod tests {
         let (mut command, path) = (visible(Cli::command()), "../docs/COMMANDS.md");
         command.build();
         let page = format!(
-            "# Commands\n\nThis page is generated. It shows what `--help` prints.\n{}",
+            "# Commands\n\nThis page is generated. It shows what `--help` prints.\n\n{}{}",
+            contents(),
             reference(&mut command, NAME)
         );
         if std::env::var_os("BRAMBLE_GENERATE").is_some() {

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 6] = [
+pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["demo", "bootstrap", "token", "import", "vip", "card"]),
     ("Monitor", &["status", "top", "df", "events", "alert"]),
     ("Manage files", &["volume", "backup", "undelete"]),

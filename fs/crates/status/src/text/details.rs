@@ -277,11 +277,11 @@ impl WearStatus {
     /// Leaves out the figures that are not known yet.
     pub(crate) fn line(&self) -> String {
         let parts = [
+            Some(format!("watched for {}", human_time(self.running_s))),
             Some(format!(
                 "{} written in the device's life",
                 human_bytes(self.written_bytes)
             )),
-            Some(format!("watched for {}", human_time(self.running_s))),
             self.written_bytes_per_day
                 .map(|bytes| format!("{} a day", human_bytes(bytes))),
             self.sync_day_us

@@ -129,7 +129,7 @@ fn the_bytes_of_a_device_are_not_given_as_those_of_its_store() {
     (history.running_s, history.written_bytes) = (10, 96 * GIB);
     assert_eq!(
         history.status(0).line(),
-        "96 GiB written in the device's life, watched for 10 seconds"
+        "watched for 10 seconds, 96 GiB written in the device's life"
     );
 }
 

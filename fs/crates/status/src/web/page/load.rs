@@ -70,6 +70,7 @@ impl StatusPage<'_> {
     }
 
     fn device_loads(&mut self, load: &LoadView) {
+        let rate = |bytes| format!("{}/s", human_bytes(bytes));
         self.html
             .markup("<div><table><tr><th>Device<th>Sync<th>Busy<th>Bramble writes<th>Others write");
         for device in load.devices.iter().take(NODES_SHOWN) {
@@ -80,8 +81,8 @@ impl StatusPage<'_> {
             for cell in [
                 device.sync_us.map(human_millis),
                 device.busy_percent.map(|percent| format!("{percent} %")),
-                device.bramble_bytes_per_s.map(human_bytes),
-                device.others_bytes_per_s.map(human_bytes),
+                device.bramble_bytes_per_s.map(rate),
+                device.others_bytes_per_s.map(rate),
             ] {
                 self.html.add("<td>{}", &[&cell.as_deref().unwrap_or("–")]);
             }
