@@ -6,6 +6,8 @@ use std::fmt::Arguments;
 use std::io::{self, Write as _};
 use std::sync::OnceLock;
 
+use anyhow::{Result, anyhow};
+
 static FIRST_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 macro_rules! print {
@@ -51,10 +53,10 @@ pub(crate) fn is_closed() -> bool {
 }
 
 /// Fails if output was lost that somebody wanted, such as a key that goes to a file on a full disk.
-pub(crate) fn check() -> Result<(), String> {
+pub(crate) fn check() -> Result<()> {
     match FIRST_ERROR.get() {
         Some(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(format!("cannot write the output: {error}"))
+            Err(anyhow!("cannot write the output: {error}"))
         }
         _ => Ok(()),
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_data_dir::files;
 use bramble_data_dir::memory_dir::MemoryDir;
 
@@ -78,10 +79,10 @@ impl AddressSetup<'_> {
     fn apply(
         &self,
         address: Option<VirtualAddress>,
-        write: impl FnOnce(VipArgs) -> Result<bool, String>,
+        write: impl FnOnce(VipArgs) -> Result<bool>,
     ) -> CommandResult {
         let parent = files::parent(self.output);
-        std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?;
+        std::fs::create_dir_all(parent).map_err(|error| anyhow!("{}: {error}", parent.display()))?;
         let has_changed = write(VipArgs::new(
             self.store,
             address,
@@ -101,9 +102,7 @@ impl AddressSetup<'_> {
             return Ok(());
         }
         if self.machine.run("systemctl", &["cat", UNIT]).is_err() {
-            return Err(
-                "keepalived is not installed: `apt install keepalived`, then repeat this command".into(),
-            );
+            bail!("keepalived is not installed: `apt install keepalived`, then repeat this command");
         }
         self.machine.run("systemctl", &["enable", UNIT])?;
         self.machine.run("systemctl", &["reload-or-restart", UNIT])?;

@@ -1,23 +1,19 @@
 //! Asks the daemons of all nodes about Docker Swarm, over mutual TLS with this node's certificate.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use async_trait::async_trait;
 use bramble_cluster::client::calls::CallError;
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_daemon::parse_swarm_report;
-use bramble_data_dir::layout::Layout;
-use bramble_data_dir::tls::Credentials;
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{SwarmLookRequest, SwarmRemoveRequest};
 use bramble_status::MemberStatus;
-use bramble_swarm::{NodeSwarmReport, SwarmPeers, SwarmReport};
-use raftstore::disk::RealDisk;
+use bramble_swarm::{NodeSwarmReport, SwarmPeers};
 
-use crate::command::{admin, all_nodes, text};
+use crate::command::{admin, all_nodes};
 
 /// Long enough for the other daemon to ask its Docker first.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,19 +28,19 @@ pub(super) struct Daemons<'a> {
 
 impl<'a> Daemons<'a> {
     /// Uses the certificate in `store`.
-    pub(super) fn new(store: &'a Path) -> Result<Self, String> {
+    pub(super) fn new(store: &'a Path) -> Result<Self> {
         let peers = all_nodes::connect(store)?;
         Ok(Self { store, peers })
     }
 
-    async fn members(&self) -> Result<Vec<MemberStatus>, String> {
+    async fn members(&self) -> Result<Vec<MemberStatus>> {
         Ok(admin::status_within(self.store).await?.cluster.nodes)
     }
 }
 
 #[async_trait]
 impl SwarmPeers for Daemons<'_> {
-    async fn reports(&self) -> Result<Vec<NodeSwarmReport>, String> {
+    async fn reports(&self) -> Result<Vec<NodeSwarmReport>> {
         let members = self.members().await?;
         let listens = members.iter().map(|member| &*member.listen).collect();
         let request = SwarmLookRequest { tokens: true };
@@ -64,24 +60,24 @@ impl SwarmPeers for Daemons<'_> {
                     ))),
                     Err(error) => Err(error.into()),
                 }
-                .map_err(text),
+                .map_err(|error| error.to_string()),
             });
         Ok(views.collect())
     }
 
-    async fn remove(&self, via: &str, node_id: &str) -> Result<(), String> {
+    async fn remove(&self, via: &str, node_id: &str) -> Result<()> {
         let members = self.members().await?;
         let member = members.iter().find(|member| member.name == via);
-        let member = member.ok_or_else(|| format!("{via} has left the cluster"))?;
+        let member = member.ok_or_else(|| anyhow!("{via} has left the cluster"))?;
         let request = SwarmRemoveRequest {
             node_id: node_id.to_owned(),
         };
         match self.peers.call(&member.listen, REMOVE_TIMEOUT, request).await {
-            Err(CallError::TimedOut) => Err(format!(
+            Err(CallError::TimedOut) => Err(anyhow!(
                 "{via} did not remove the dead machine from the Swarm within {} s",
                 REMOVE_TIMEOUT.as_secs()
             )),
-            answer => answer.map(drop).map_err(text),
+            answer => Ok(answer.map(drop)?),
         }
     }
 }

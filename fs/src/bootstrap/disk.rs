@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use bramble_base::mount::mount_point;
 use bramble_data_dir::files;
 use raftstore::disk::RealDisk;
 use serde::Deserialize;
 
 use super::machine::Machine;
-use crate::command::{CommandResult, path_error, text};
+use crate::command::{CommandResult, Explain as _};
 
 /// Filesystems on which a store can be.
 const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
@@ -84,10 +85,10 @@ pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn
     }
     check_unmounted(&device, request)?;
     if request.at.join("store/identity").exists() {
-        return Err(format!(
+        bail!(
             "{at} has this node's store, which was left alone. `bramble move --disk {name}` moves it to that disk. If its \
              device has failed, unplug that first"
-        ));
+        );
     }
     check_mount_point(request.at)?;
     let earlier = earlier_mount(machine, request, &device)?;
@@ -124,7 +125,7 @@ fn check_unmounted(device: &Device, request: &DiskRequest) -> CommandResult {
         true => "It has the system or this node's store, so choose",
         false => "Unmount it first, or choose",
     };
-    Err(format!(
+    Err(anyhow!(
         "{name} is in use ({}): it was left alone. {advice} another disk with --disk",
         mounts.join(", ")
     ))
@@ -150,7 +151,7 @@ fn make_empty(
 }
 
 /// Finds the one device that [`prepare`] mounts without erasing anything: it has a store or an empty filesystem.
-pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
+pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf> {
     let (mut usable, mut others) = (Vec::new(), String::new());
     // blkid fails if it finds no device.
     let names = machine
@@ -168,10 +169,10 @@ pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
     }
     match usable.as_slice() {
         [name] => Ok(name.into()),
-        [] => Err(format!(
+        [] => Err(anyhow!(
             "plug in a disk with the node's store or an empty ext4 filesystem{others}"
         )),
-        _ => Err(format!(
+        _ => Err(anyhow!(
             "{} could each hold the store: unplug all but one",
             usable.join(" and ")
         )),
@@ -180,11 +181,7 @@ pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf, String> {
 
 /// Returns fstab's line for the mount point, if the new mount may replace it: it mounts `device`, or an earlier call
 /// has written it for a device that does not exist any more. Fails if another device is mounted there.
-fn earlier_mount(
-    machine: &dyn Machine,
-    request: &DiskRequest,
-    device: &Device,
-) -> Result<Option<String>, String> {
+fn earlier_mount(machine: &dyn Machine, request: &DiskRequest, device: &Device) -> Result<Option<String>> {
     let Some(line) = fstab_line(request)? else {
         return Ok(None);
     };
@@ -193,19 +190,18 @@ fn earlier_mount(
         Ok(found) => found == device.path,
         Err(_) => field(3) == FSTAB_OPTIONS,
     };
-    if !may_replace {
-        return Err(format!(
-            "{} mounts {} at {}: remove that line first. Nothing was written",
-            request.fstab.display(),
-            field(0),
-            request.at.display()
-        ));
-    }
+    ensure!(
+        may_replace,
+        "{} mounts {} at {}: remove that line first. Nothing was written",
+        request.fstab.display(),
+        field(0),
+        request.at.display()
+    );
     Ok(Some(line))
 }
 
 /// Returns fstab's line for the mount point.
-pub(super) fn fstab_line(request: &DiskRequest) -> Result<Option<String>, String> {
+pub(super) fn fstab_line(request: &DiskRequest) -> Result<Option<String>> {
     let mounts_there = |line: &&str| {
         !line.trim_start().starts_with('#')
             && line.split_whitespace().nth(1).map(Path::new) == Some(request.at)
@@ -216,42 +212,41 @@ pub(super) fn fstab_line(request: &DiskRequest) -> Result<Option<String>, String
         .map(str::to_owned))
 }
 
-fn read_fstab(fstab: &Path) -> Result<String, String> {
+fn read_fstab(fstab: &Path) -> Result<String> {
     match std::fs::read_to_string(fstab) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
-        read => read.map_err(|error| format!("cannot read {}: {error}", fstab.display())),
+        read => read.cannot("read", fstab),
     }
 }
 
-pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device, String> {
+pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device> {
     let columns = "PATH,TYPE,SIZE,MOUNTPOINTS";
     // Without --tree, lsblk lists the partitions beside their disk.
     let listed = machine.run(
         "lsblk",
         &["--json", "--tree", "--bytes", "--output", columns, name],
     );
-    let none = |why: String| {
-        format!("{name} is not a disk or partition of this machine ({why}): `lsblk` lists them")
-    };
-    let listed: Lsblk = serde_json::from_str(&listed.map_err(none)?).map_err(|error| none(text(error)))?;
+    let none =
+        |why: Error| anyhow!("{name} is not a disk or partition of this machine ({why}): `lsblk` lists them");
+    let listed: Lsblk = serde_json::from_str(&listed.map_err(none)?).map_err(|error| none(error.into()))?;
     let device = listed.blockdevices.into_iter().next();
-    device.ok_or_else(|| none("lsblk does not list it".into()))
+    device.ok_or_else(|| none(anyhow!("lsblk does not list it")))
 }
 
 /// Refuses a mount point that is in use or not empty: a mount would hide the files in it.
 fn check_mount_point(at: &Path) -> CommandResult {
     std::fs::create_dir_all(at)
-        .map_err(|error| format!("cannot create the directory {}: {error}", at.display()))?;
-    if let Some(kind) = mount_point::mounted(at).map_err(text)? {
-        return Err(format!(
+        .map_err(|error| anyhow!("cannot create the directory {}: {error}", at.display()))?;
+    if let Some(kind) = mount_point::mounted(at)? {
+        bail!(
             "another filesystem ({kind}) is mounted at {}: unmount it first",
             at.display()
-        ));
+        );
     }
-    let mut entries = std::fs::read_dir(at).map_err(path_error("list", at))?;
+    let mut entries = std::fs::read_dir(at).cannot("list", at)?;
     match entries.next() {
         None => Ok(()),
-        Some(_) => Err(format!(
+        Some(_) => Err(anyhow!(
             "{} is not empty, and a disk that is mounted there would hide its files. Move the directory \
              away, or omit --disk to use it as it is",
             at.display()
@@ -259,7 +254,7 @@ fn check_mount_point(at: &Path) -> CommandResult {
     }
 }
 
-fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContents, String> {
+fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContents> {
     if !device.children.is_empty() {
         let parts = device.children.iter().map(|part| part.path.clone());
         return Ok(DiskContents::Data(format!(
@@ -294,8 +289,8 @@ fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContent
 }
 
 /// Mounts a filesystem read-only for a moment to see what is in it.
-fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result<DiskContents, String> {
-    let dir = tempfile::tempdir().map_err(path_error("create a directory in", std::env::temp_dir()))?;
+fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result<DiskContents> {
+    let dir = tempfile::tempdir().cannot("create a directory in", std::env::temp_dir())?;
     let at = dir.path().display().to_string();
     if machine
         .run("mount", &["-o", "ro,nosuid,nodev", device, &at])
@@ -305,7 +300,7 @@ fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result
     }
     let listed = list(dir.path());
     let unmounted = machine.run("umount", &[&at]);
-    let names = listed.map_err(|error| format!("cannot read {device}: {error}"))?;
+    let names = listed.map_err(|error| anyhow!("cannot read {device}: {error}"))?;
     unmounted?;
     Ok(match names.as_slice() {
         [] => DiskContents::Empty,
@@ -351,25 +346,25 @@ fn confirm(
 ) -> CommandResult {
     let name = request.device.display().to_string();
     if machine.is_busy(request.device) {
-        return Err(format!(
+        bail!(
             "{name} is in use, perhaps by a container or a daemon that has its files open: it was left alone"
-        ));
+        );
     }
     if let Some(erase) = request.erase {
         if erase == request.device {
             return Ok(());
         }
-        return Err(format!(
+        bail!(
             "--yes-erase names {}, but --disk names {name}: nothing was written",
             erase.display()
-        ));
+        );
     }
     for part in &device.children {
         if detect_contents(machine, part)? == DiskContents::Store {
-            return Err(format!(
+            bail!(
                 "{0} holds a store, so {name} was left alone. Give that partition: --disk {0}",
                 part.path
-            ));
+            );
         }
     }
     let holds = match found {
@@ -384,8 +379,8 @@ fn confirm(
     let question = format!("{holds}.\nAll data on it ({size}) will be erased. To confirm, type {name}:");
     match machine.ask(&question) {
         Some(answer) if answer == name => Ok(()),
-        Some(_) => Err(format!("the answer was not {name}: nothing was written")),
-        None => Err(format!(
+        Some(_) => Err(anyhow!("the answer was not {name}: nothing was written")),
+        None => Err(anyhow!(
             "{holds}. Nothing was written. To erase all data on it ({size}), add --yes-erase {name}"
         )),
     }
@@ -442,11 +437,7 @@ pub(super) fn write_fstab(
 
 /// Makes `line` name the mounted filesystem by its UUID. A label or a device's name can lead to another disk after a boot.
 /// Returns the new line.
-pub(super) fn pin_fstab_line(
-    machine: &dyn Machine,
-    request: &DiskRequest,
-    line: &str,
-) -> Result<String, String> {
+pub(super) fn pin_fstab_line(machine: &dyn Machine, request: &DiskRequest, line: &str) -> Result<String> {
     let mut fields = line.split_whitespace();
     let (named, options) = (
         fields.next().unwrap_or_default(),
@@ -480,5 +471,5 @@ fn replace_fstab_line(fstab: &Path, earlier: Option<&str>, line: &str) -> Comman
     let mut new: Vec<&str> = kept.collect();
     new.push(line);
     let written = files::replace_file(&RealDisk, fstab, (new.join("\n") + "\n").as_bytes(), 0o644);
-    written.map_err(|error| format!("cannot write {}: {error}", fstab.display()))
+    written.cannot("write", fstab)
 }

@@ -3,9 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use bramble_base::mount::mount_point;
 
-use crate::command::{CommandResult, text};
+use crate::command::CommandResult;
 use crate::vip;
 
 /// The drop-ins of Docker's service.
@@ -14,23 +15,23 @@ pub(super) const DOCKER_DROP_INS: &str = "/etc/systemd/system/docker.service.d";
 /// Fails if another filesystem is mounted at `mount`, if Docker needs GlusterFS, or if another program has written
 /// the file `keepalived`.
 pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> CommandResult {
-    if let Some(kind) = mount_point::mounted(mount).map_err(text)?
+    if let Some(kind) = mount_point::mounted(mount)?
         && kind != mount_point::MOUNT_TYPE
     {
-        return Err(format!(
+        bail!(
             "a {kind} filesystem is mounted at {0}: unmount it and remove it from /etc/fstab, or choose another \
              directory with --mount. Nothing was changed",
             mount.display()
-        ));
+        );
     }
     if let Some(file) = needs_gluster(docker) {
-        return Err(format!(
+        bail!(
             "{0} makes Docker depend on GlusterFS: remove it, and run `systemctl daemon-reload`. Nothing was changed",
             file.display()
-        ));
+        );
     }
     match keepalived {
-        Some(file) if vip::is_foreign(file)? => Err(format!(
+        Some(file) if vip::is_foreign(file)? => Err(anyhow!(
             "{0} was not written by `bramble vip`: move it away, or omit --vip. Nothing was changed",
             file.display()
         )),
@@ -64,11 +65,12 @@ mod tests {
     fn leftovers_of_an_earlier_setup_are_named() {
         let dir = tempfile::tempdir().unwrap();
         let (mount, keepalived) = (dir.path().join("mount"), dir.path().join("keepalived.conf"));
-        let failure = |keepalived| check(&mount, dir.path(), keepalived).unwrap_err();
+        let failure = |keepalived| check(&mount, dir.path(), keepalived).unwrap_err().to_string();
         check(&mount, dir.path(), Some(&keepalived)).unwrap();
         assert!(
             check(Path::new("/proc"), dir.path(), None)
                 .unwrap_err()
+                .to_string()
                 .contains("/proc")
         );
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::human::parse;
 use bramble_daemon::offline::create::{CreateError, JoinAttempt};
 use bramble_data_dir::address::NodeAddress;
@@ -13,8 +14,8 @@ use raftstore::disk::RealDisk;
 
 use super::machine::Machine;
 use super::say;
+use crate::command::CommandResult;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, text};
 
 /// How often to try to join. To replace a dead node, this one must wait until the cluster knows that the old
 /// one is dead, and until the others have copied its data.
@@ -36,7 +37,7 @@ pub(super) fn join(
     loop {
         attempts += 1;
         let attempt = JoinAttempt::begin(Arc::new(RealDisk), store, config, peer, token);
-        let attempt = runtime.block_on(attempt).map_err(text)?;
+        let attempt = runtime.block_on(attempt)?;
         if !has_forecast && let Some(forecast) = runtime.block_on(attempt.forecast(keeps_data)) {
             has_forecast = true;
             eprintln!("{}", forecast.message);
@@ -56,13 +57,13 @@ pub(super) fn join(
                 }
                 std::thread::sleep(JOIN_INTERVAL);
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => bail!(error),
         }
     }
 }
 
 /// Returns whether the administrator agrees. `None` without a terminal.
-fn propose_witness(machine: &dyn Machine, name: &str) -> Result<Option<bool>, String> {
+fn propose_witness(machine: &dyn Machine, name: &str) -> Result<Option<bool>> {
     say(&format!(
         "note: the device of {name} is much smaller than the other two. The cluster protects more data if {name} is their \
          witness, which votes but keeps no data"
@@ -73,6 +74,6 @@ fn propose_witness(machine: &dyn Machine, name: &str) -> Result<Option<bool>, St
         ));
         return Ok(None);
     };
-    let unclear = |_| format!("{name} has not joined: answer yes or no, or add --data none or --data all");
+    let unclear = |_| anyhow!("{name} has not joined: answer yes or no, or add --data none or --data all");
     parse::boolean(&answer).map(Some).map_err(unclear)
 }

@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use anyhow::{Result, anyhow};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -11,9 +12,9 @@ use crate::command::terminal;
 
 pub(super) trait Machine {
     /// Runs a program and returns its output. The error contains what it wrote to standard error.
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String>;
+    fn run(&self, program: &str, args: &[&str]) -> Result<String>;
     /// Whether the beginning of a device contains only zeros.
-    fn is_blank(&self, device: &Path) -> Result<bool, String>;
+    fn is_blank(&self, device: &Path) -> Result<bool>;
     /// Whether the kernel still uses a device, for example for a mount that this process does not see.
     fn is_busy(&self, device: &Path) -> bool;
     /// Asks the administrator, and returns the answer. `None` if standard input is not a terminal.
@@ -29,22 +30,22 @@ pub(super) struct ThisMachine;
 const START_BYTES: usize = 4 << 20;
 
 impl Machine for ThisMachine {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
+    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         let output = Command::new(program).args(args).stdin(Stdio::null()).output();
-        let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+        let output = output.map_err(|error| anyhow!("cannot run {program}: {error}"))?;
         let output_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() {
             Ok(output_text(&output.stdout))
         } else {
             let why = output_text(&output.stderr);
-            Err(format!("{program} {}: {why} ({})", args.join(" "), output.status))
+            Err(anyhow!("{program} {}: {why} ({})", args.join(" "), output.status))
         }
     }
 
-    fn is_blank(&self, device: &Path) -> Result<bool, String> {
+    fn is_blank(&self, device: &Path) -> Result<bool> {
         #[expect(clippy::disallowed_methods, reason = "a disk that is none of a store's yet")]
         let file = std::fs::File::open(device);
-        let cannot = |error: std::io::Error| format!("cannot read {}: {error}", device.display());
+        let cannot = |error: std::io::Error| anyhow!("cannot read {}: {error}", device.display());
         let mut start = Vec::new();
         let limit = u64::try_from(START_BYTES).unwrap_or(u64::MAX);
         file.and_then(|file| file.take(limit).read_to_end(&mut start))

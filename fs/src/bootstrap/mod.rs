@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::device::volatile::{self, IN_MEMORY_ADVICE};
 use bramble_base::human::parse;
 use bramble_base::mount::mount_point;
@@ -51,7 +52,7 @@ use crate::command::own_address::{own_address, source_address};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
 use crate::command::token::TokenSource;
-use crate::command::{CommandResult, admin, path_error, text};
+use crate::command::{CommandResult, Explain as _, admin};
 use crate::vip::check::DockerArgs;
 
 const FSTAB: &str = "/etc/fstab";
@@ -117,7 +118,7 @@ pub(crate) struct BootstrapArgs {
 }
 
 pub(crate) fn bootstrap(args: &BootstrapArgs) -> CommandResult {
-    mount_point::check_privileges().map_err(text)?;
+    mount_point::check_privileges()?;
     Bootstrap {
         args,
         machine: &ThisMachine,
@@ -140,13 +141,15 @@ impl Bootstrap<'_> {
         // Arguments are checked before anything is changed.
         let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
         self.check_name()?;
-        MoveGate::check(&MemoryDir::of(&args.store)).map_err(text)?;
+        MoveGate::check(&MemoryDir::of(&args.store))?;
         // These come first, because they can explain why a later step fails or waits.
         advice::print_for_machine();
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
         earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
-        let store = std::path::absolute(&*args.store).map_err(path_error("resolve", &*args.store))?;
-        let parent = store.parent().ok_or("--store must not be the root directory")?;
+        let store = std::path::absolute(&*args.store).cannot("resolve", &*args.store)?;
+        let parent = store
+            .parent()
+            .ok_or_else(|| anyhow!("--store must not be the root directory"))?;
         match &args.disk {
             Some(device) => {
                 let request = disk::DiskRequest {
@@ -158,7 +161,7 @@ impl Bootstrap<'_> {
                 disk::prepare(self.machine, &request, &say)?;
             }
             None => {
-                std::fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?
+                std::fs::create_dir_all(parent).map_err(|error| anyhow!("{}: {error}", parent.display()))?
             }
         }
         if volatile::loses_synced_data(if store.exists() { &store } else { parent }) {
@@ -234,7 +237,7 @@ impl Bootstrap<'_> {
             compression: None,
             limits: bramble_data_dir::config::ResourceLimits::default(),
         };
-        config.validate().map_err(text)
+        Ok(config.validate()?)
     }
 
     /// Creates the store, for the first node of a new cluster or for one that joins.
@@ -243,26 +246,28 @@ impl Bootstrap<'_> {
         let listen = match (&args.listen, &args.peer) {
             (Some(listen), _) => listen.clone(),
             (None, Some(peer)) => {
-                let peer = peer.resolve(&SystemResolver).map_err(text)?;
+                let peer = peer.resolve(&SystemResolver)?;
                 SocketAddr::new(source_address(peer)?, DEFAULT_PORT).into()
             }
             (None, None) => {
-                return Err(
+                bail!(
                     "add the address at which the other nodes reach this one, for example --listen \
                      192.168.1.11. To join a cluster instead, add --peer and --token"
-                        .into(),
                 );
             }
         };
         let config = new_config(store, listen, &args.mount, args.name.clone())?;
         match (&args.peer, token) {
-            (Some(peer), Some(token)) => join::join(self.machine, store, &config, peer, token, args.data.keeps_data()),
-            _ if args.data.keeps_data() == Some(false) => Err(
+            (Some(peer), Some(token)) => {
+                join::join(self.machine, store, &config, peer, token, args.data.keeps_data())
+            }
+            _ if args.data.keeps_data() == Some(false) => Err(anyhow!(
                 "the first node of a cluster must keep data: set up two nodes with data, then add this one with --peer \
-                 and --token".into()),
+                 and --token"
+            )),
             _ => {
                 // This token is never printed, so it need not stay valid.
-                create::init(Arc::new(RealDisk), store, &config, Duration::ZERO).map_err(text)?;
+                create::init(Arc::new(RealDisk), store, &config, Duration::ZERO)?;
                 say(&format!("{} is the first node of a new cluster", config.name));
                 Ok(())
             }
@@ -272,10 +277,10 @@ impl Bootstrap<'_> {
     /// Checks that an existing store belongs to the node and the cluster that the options name.
     fn check_store(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
         let layout = Layout::new(Arc::new(RealDisk), store);
-        let (identity, config) = (Identity::load(&layout).map_err(text)?, config(store)?);
+        let (identity, config) = (Identity::load(&layout)?, config(store)?);
         let args = self.args;
         let differs = |what: &str, has: String, asked: String| {
-            format!(
+            anyhow!(
                 "the store {} belongs to the node {} with the {what} {has}, not {asked}: it was left alone. \
                  To keep this node, repeat the command without that option. To create a new node, stop the \
                  daemon and delete the store",
@@ -291,32 +296,30 @@ impl Bootstrap<'_> {
                 "The address of {} is {}. Change it to {listen}? (yes/no)",
                 config.name, config.listen
             );
-            if self.machine.ask(&question).as_deref().map(parse::boolean) != Some(Ok(true)) {
-                return Err(format!(
-                    "{}. To change the address, run `bramble node address {} {listen}{}`",
-                    differs("address", config.listen.to_string(), listen.to_string()),
-                    config.name,
-                    store_option(store)
-                ));
-            }
-            set_address(&layout, &config.name, listen).map_err(text)?;
+            ensure!(
+                self.machine.ask(&question).as_deref().map(parse::boolean) == Some(Ok(true)),
+                "{}. To change the address, run `bramble node address {} {listen}{}`",
+                differs("address", config.listen.to_string(), listen.to_string()),
+                config.name,
+                store_option(store)
+            );
+            set_address(&layout, &config.name, listen)?;
             say(&format!(
                 "{} will listen on {listen} after its daemon has been restarted",
                 config.name
             ));
         }
         if let Some(token) = token {
-            let own = Credentials::load(&layout).map_err(text)?.authority.fingerprint();
-            if own.map_err(text)? != token.ca_fingerprint {
-                return Err(format!(
-                    "the store {} belongs to another cluster than the token: it was left alone. If it has only \
+            let own = Credentials::load(&layout)?.authority.fingerprint();
+            ensure!(
+                own? == token.ca_fingerprint,
+                "the store {} belongs to another cluster than the token: it was left alone. If it has only \
                      missed `bramble rekey --from FILE`, run that. To leave \
                      that cluster for good, run `bramble node rm {}` there, then stop the daemon and delete \
                      the store here, and repeat this command",
-                    store.display(),
-                    config.name
-                ));
-            }
+                store.display(),
+                config.name
+            );
         }
         say(&format!(
             "{} is already node {} of the cluster {}",
@@ -334,7 +337,7 @@ impl Bootstrap<'_> {
             (Some(false), Some(true)) => ("none", format!("`bramble node set {name} --data all{store}`")),
             _ => return Ok(()),
         };
-        Err(format!(
+        Err(anyhow!(
             "{name} is already a node with --data {has}: it was left alone. Repeat the command without that option, or first \
              run {command}"
         ))
@@ -370,7 +373,7 @@ impl Bootstrap<'_> {
 }
 
 /// Returns false on a machine without Docker.
-fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bool, String> {
+fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bool> {
     let Some(docker) = plugin.docker() else {
         return Ok(false);
     };
@@ -397,7 +400,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bo
     };
     let enrolled = runtime
         .block_on(enroll.run())
-        .map_err(|error| format!("this machine is not in the Swarm yet: {error}"))?;
+        .explain("this machine is not in the Swarm yet")?;
     let role = if enrolled.is_manager { "manager" } else { "worker" };
     say(&format!(
         "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
@@ -407,14 +410,9 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bo
 }
 
 /// Creates the mount point of a new node, and returns its configuration.
-fn new_config(
-    store: &Path,
-    listen: NodeAddress,
-    mount: &Path,
-    name: Option<String>,
-) -> Result<Config, String> {
+fn new_config(store: &Path, listen: NodeAddress, mount: &Path, name: Option<String>) -> Result<Config> {
     std::fs::create_dir_all(mount)
-        .map_err(|error| format!("cannot create the mount point {}: {error}", mount.display()))?;
+        .map_err(|error| anyhow!("cannot create the mount point {}: {error}", mount.display()))?;
     config_of(&MakeArgs {
         store: store.into(),
         listen,
@@ -425,6 +423,6 @@ fn new_config(
     })
 }
 
-fn config(store: &Path) -> Result<Config, String> {
-    Config::load(&Layout::new(Arc::new(RealDisk), store)).map_err(text)
+fn config(store: &Path) -> Result<Config> {
+    Ok(Config::load(&Layout::new(Arc::new(RealDisk), store))?)
 }

@@ -6,13 +6,14 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use async_trait::async_trait;
 use bramble_swarm::{EnrollLock, RECORD_NAME, SwarmRegister};
 use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{path_error, text, tree};
+use crate::command::{Explain as _, tree};
 
 /// Name of the file that a machine locks while it joins the Swarm. The lock is valid in the whole cluster,
 /// and ends with the process and with the node's session.
@@ -58,7 +59,7 @@ impl TreeRegister<'_> {
     }
 
     /// Writes the record durably to a file that only this node uses. Returns the file's name.
-    fn draft(&self, swarm_id: &str) -> Result<String, String> {
+    fn draft(&self, swarm_id: &str) -> Result<String> {
         let record = SwarmRecord {
             swarm_id: swarm_id.to_owned(),
             by: self.name.clone(),
@@ -66,22 +67,22 @@ impl TreeRegister<'_> {
         let draft = format!("{RECORD_NAME}.{}.new", self.name);
         let mut file = self
             .open(&draft, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
-            .map_err(path_error("create", self.mount.join(tree::DIR).join(&draft)))?;
-        let line = serde_json::to_string(&record).map_err(text)?;
+            .cannot("create", self.mount.join(tree::DIR).join(&draft))?;
+        let line = serde_json::to_string(&record)?;
         writeln!(file, "{line}")
             .and_then(|()| file.sync_all())
-            .map_err(path_error("write", self.mount.join(tree::DIR).join(&draft)))?;
+            .cannot("write", self.mount.join(tree::DIR).join(&draft))?;
         Ok(draft)
     }
 }
 
 #[async_trait]
 impl SwarmRegister for TreeRegister<'_> {
-    async fn hold(&self) -> Result<Box<dyn EnrollLock>, String> {
-        let cannot = |why: String| format!("cannot use {}/{LOCK_NAME} in the filesystem: {why}", tree::DIR);
+    async fn hold(&self) -> Result<Box<dyn EnrollLock>> {
+        let failed = format!("cannot use {}/{LOCK_NAME} in the filesystem", tree::DIR);
         let mut file = self
             .open(LOCK_NAME, OFlags::RDWR | OFlags::CREATE)
-            .map_err(|error| cannot(text(error)))?;
+            .explain(&failed)?;
         let mut has_said = false;
         for _ in 0..LOCK_ATTEMPTS_MAX {
             match file.try_lock() {
@@ -93,7 +94,7 @@ impl SwarmRegister for TreeRegister<'_> {
                         .and_then(|()| write!(file, "{}", self.name));
                     return Ok(Box::new(SwarmLock(file)));
                 }
-                Err(TryLockError::Error(error)) => return Err(cannot(error.to_string())),
+                Err(TryLockError::Error(error)) => return Err(error).explain(failed),
                 Err(TryLockError::WouldBlock) if has_said => {}
                 Err(TryLockError::WouldBlock) => {
                     let mut holder = String::new();
@@ -104,40 +105,40 @@ impl SwarmRegister for TreeRegister<'_> {
             }
             tokio::time::sleep(LOCK_INTERVAL).await;
         }
-        Err(
+        Err(anyhow!(
             "another machine has been trying to join the Swarm for ten minutes: check `bramble bootstrap` \
              there, then repeat this command"
-                .into(),
-        )
+        ))
     }
 
-    fn recorded(&self) -> Result<Option<String>, String> {
+    fn recorded(&self) -> Result<Option<String>> {
         let file = match self.open(RECORD_NAME, OFlags::RDONLY) {
             Ok(file) => file,
             Err(Errno::NOENT) => return Ok(None),
-            Err(error) => return Err(format!("cannot read {} in the filesystem: {error}", self.path())),
+            Err(error) => bail!("cannot read {} in the filesystem: {error}", self.path()),
         };
         let mut bytes = Vec::new();
         let read = file.take(RECORD_BYTES_MAX).read_to_end(&mut bytes);
         let damaged = |why: String| {
-            format!(
+            anyhow!(
                 "{} in the filesystem is damaged ({why}): delete it and repeat this command, which then \
                  searches for the Swarm",
                 self.path()
             )
         };
-        read.map_err(|error| damaged(text(error)))?;
-        let record: SwarmRecord = serde_json::from_slice(&bytes).map_err(|error| damaged(text(error)))?;
+        read.map_err(|error| damaged(error.to_string()))?;
+        let record: SwarmRecord =
+            serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if record.swarm_id.is_empty() {
             return Err(damaged("it contains no Swarm's id".into()));
         }
         Ok(Some(record.swarm_id))
     }
 
-    fn record(&self, swarm_id: &str) -> Result<String, String> {
-        let cannot = |why: String| format!("cannot write {} in the filesystem: {why}", self.path());
-        let draft = self.draft(swarm_id).map_err(cannot)?;
-        let root = tree::open(&self.mount).map_err(cannot)?;
+    fn record(&self, swarm_id: &str) -> Result<String> {
+        let failed = format!("cannot write {} in the filesystem", self.path());
+        let draft = self.draft(swarm_id).explain(&failed)?;
+        let root = tree::open(&self.mount).explain(&failed)?;
         let path = |name: &str| format!("{}/{name}", tree::DIR);
         // This machine may have lost the lock meanwhile. `NOREPLACE` still lets only one machine succeed.
         let placed = rustix::fs::renameat_with(
@@ -149,15 +150,15 @@ impl SwarmRegister for TreeRegister<'_> {
         );
         match placed {
             Ok(()) => {
-                rustix::fs::fsync(&root).map_err(|error| cannot(text(error)))?;
+                rustix::fs::fsync(&root).explain(&failed)?;
                 Ok(swarm_id.to_owned())
             }
             Err(Errno::EXIST) => {
                 let _ = rustix::fs::unlinkat(&root, path(&draft), rustix::fs::AtFlags::empty());
                 let recorded = self.recorded()?;
-                recorded.ok_or_else(|| cannot("it has just been removed".into()))
+                recorded.ok_or_else(|| anyhow!("{failed}: it has just been removed"))
             }
-            Err(error) => Err(cannot(text(error))),
+            Err(error) => Err(error).explain(failed),
         }
     }
 }

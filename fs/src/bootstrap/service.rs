@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail, ensure};
 use bramble_data_dir::memory_dir::MemoryDir;
 use bramble_docker::PluginSocket;
 
@@ -63,16 +64,15 @@ fn is_running(store: &Path) -> bool {
 }
 
 fn with_systemd(machine: &dyn Machine, store: &Path, say: &dyn Fn(&str)) -> CommandResult {
-    if store != Path::new(DEFAULT_STORE) {
-        return Err(format!(
-            "{UNIT} always uses the store {DEFAULT_STORE}, not {}. Omit --store (you can put the store on \
+    ensure!(
+        store == Path::new(DEFAULT_STORE),
+        "{UNIT} always uses the store {DEFAULT_STORE}, not {}. Omit --store (you can put the store on \
              another disk with --disk), or add --start other and start the daemon yourself",
-            store.display()
-        ));
-    }
+        store.display()
+    );
     let is = |what: &str| machine.run("systemctl", &["--quiet", what, UNIT]).is_ok();
     if machine.run("systemctl", &["cat", UNIT]).is_err() {
-        return Err(format!("{UNIT} is missing: install Bramble's package first"));
+        bail!("{UNIT} is missing: install Bramble's package first");
     }
     if is("is-enabled") && is("is-active") {
         say(&format!("{UNIT} is already enabled and running"));
@@ -91,7 +91,7 @@ fn in_the_background(
     plugin: &PluginSocket,
     say: &dyn Fn(&str),
 ) -> CommandResult {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let program = std::env::current_exe()?;
     let log = store.with_file_name("bramble.log");
     let plugin = match plugin {
         PluginSocket::Auto => "auto".to_owned(),
@@ -136,7 +136,7 @@ pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> 
         };
         if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
             let why = MemoryDir::of(store).last_error().unwrap_or_else(|| log.into());
-            return Err(format!("the daemon does not run: {why}"));
+            bail!("the daemon does not run: {why}");
         }
         // The message would tell the user to start a daemon that this command has just started.
         let is_starting = absent > 0 && how != StartMode::Other;
@@ -147,7 +147,7 @@ pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> 
         }
         std::thread::sleep(CHECK_INTERVAL);
     }
-    Err(format!(
+    Err(anyhow!(
         "the node is not healthy after {} s: {last_reason}. The daemon continues to try; repeat this command \
          later",
         CHECKS_MAX / 2

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Result;
 use bramble_cluster::leader::membership::voters_wanted;
 use bramble_status::Status;
 
@@ -94,7 +95,7 @@ fn awaited_voters(status: &Status) -> Option<u64> {
 }
 
 /// A new node gets its vote a moment after it has become healthy.
-pub(super) fn wait_for_votes(store: &Path) -> Result<(), String> {
+pub(super) fn wait_for_votes(store: &Path) -> Result<()> {
     for _ in 0..VOTE_CHECKS_MAX {
         if awaited_voters(&admin::parsed_status(store)?).is_none() {
             break;
@@ -105,7 +106,7 @@ pub(super) fn wait_for_votes(store: &Path) -> Result<(), String> {
 }
 
 /// Waits while the cluster is working, without a time limit. Returns the names of nodes that cannot be reached.
-pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>, String> {
+pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>> {
     let (mut last_message, mut steady) = (String::new(), 0);
     let (mut last, mut chunks) = (None, 0);
     let silent = loop {

@@ -4,6 +4,8 @@
 use std::cell::RefCell;
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
+
 use super::disk::{self, DiskRequest};
 use super::machine::Machine;
 use super::service::{self, StartMode};
@@ -55,7 +57,7 @@ impl Fake {
 }
 
 impl Machine for Fake {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
+    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         let line = format!("{program} {}", args.join(" "));
         self.ran.borrow_mut().push(line.clone());
         match program {
@@ -71,7 +73,7 @@ impl Machine for Fake {
             }
             "blkid" if args.contains(&"UUID") => Ok("1234-abcd".into()),
             "blkid" if args.contains(&"TYPE") => Ok("ext4".into()),
-            "blkid" if self.probe.is_empty() => Err("nothing".into()),
+            "blkid" if self.probe.is_empty() => Err(anyhow!("nothing")),
             "blkid" => Ok(self.probe.into()),
             "mount" if args.contains(&"ro,nosuid,nodev") => {
                 let at = Path::new(args[3]);
@@ -88,15 +90,15 @@ impl Machine for Fake {
                 Ok(String::new())
             }
             "findfs" if args[0] == "UUID=1234-abcd" => Ok(DISK.into()),
-            "findfs" if args[0] == "UUID=lost" => Err("unable to resolve".into()),
+            "findfs" if args[0] == "UUID=lost" => Err(anyhow!("unable to resolve")),
             "findfs" => Ok("/dev/sda1".into()),
-            "systemctl" if args[0] == "cat" && !self.unit => Err("no such unit".into()),
-            "systemctl" if args.contains(&"is-enabled") => Err("disabled".into()),
+            "systemctl" if args[0] == "cat" && !self.unit => Err(anyhow!("no such unit")),
+            "systemctl" if args.contains(&"is-enabled") => Err(anyhow!("disabled")),
             _ => Ok(String::new()),
         }
     }
 
-    fn is_blank(&self, _device: &Path) -> Result<bool, String> {
+    fn is_blank(&self, _device: &Path) -> Result<bool> {
         Ok(self.blank)
     }
 
@@ -163,7 +165,7 @@ fn a_disk_with_data_is_left_alone() {
     ];
     for mut fake in with_data {
         let dir = tempfile::tempdir().unwrap();
-        let why = fake.prepare(dir.path(), None).unwrap_err();
+        let why = fake.prepare(dir.path(), None).unwrap_err().to_string();
         assert!(
             why.contains(DISK) && why.contains("--yes-erase /dev/sdz"),
             "{why}"
@@ -195,14 +197,20 @@ fn a_disk_that_is_in_use_is_never_erased() {
         mounted_at: Some("/".into()),
         ..Fake::default()
     };
-    let why = root.prepare(dir.path(), Some(DISK)).unwrap_err();
+    let why = root.prepare(dir.path(), Some(DISK)).unwrap_err().to_string();
     assert!(why.contains("in use") && !root.wrote(), "{why}");
     let swap = Fake {
         kind: "disk",
         children: r#","children":[{"path":"/dev/sdz1","type":"part","size":1,"mountpoints":["[SWAP]"]}]"#,
         ..Fake::default()
     };
-    assert!(swap.prepare(dir.path(), Some(DISK)).unwrap_err().contains("SWAP") && !swap.wrote());
+    assert!(
+        swap.prepare(dir.path(), Some(DISK))
+            .unwrap_err()
+            .to_string()
+            .contains("SWAP")
+            && !swap.wrote()
+    );
     // The mount would hide files.
     std::fs::create_dir_all(dir.path().join("at/store")).unwrap();
     let fake = Fake {
@@ -210,7 +218,13 @@ fn a_disk_that_is_in_use_is_never_erased() {
         blank: true,
         ..Fake::default()
     };
-    assert!(fake.prepare(dir.path(), None).unwrap_err().contains("not empty") && !fake.wrote());
+    assert!(
+        fake.prepare(dir.path(), None)
+            .unwrap_err()
+            .to_string()
+            .contains("not empty")
+            && !fake.wrote()
+    );
 }
 
 #[test]
@@ -259,8 +273,20 @@ fn a_partition_with_nothing_or_a_store_on_it_is_used_and_written_down_once() {
     assert_eq!(done.ran.borrow().len(), 1);
     // fstab mounts another disk there.
     std::fs::write(&fstab, format!("LABEL=old {} ext4 defaults 0 2\n", at.display())).unwrap();
-    assert!(empty.prepare(dir.path(), None).unwrap_err().contains("LABEL=old"));
-    assert!(blank.prepare(dir.path(), None).unwrap_err().contains("LABEL=old"));
+    assert!(
+        empty
+            .prepare(dir.path(), None)
+            .unwrap_err()
+            .to_string()
+            .contains("LABEL=old")
+    );
+    assert!(
+        blank
+            .prepare(dir.path(), None)
+            .unwrap_err()
+            .to_string()
+            .contains("LABEL=old")
+    );
     assert_eq!(
         blank.ran("mkfs.ext4"),
         1,
@@ -327,12 +353,17 @@ fn systemd_starts_the_unit_and_serves_its_store_alone() {
         ),
         (1, 1)
     );
-    assert!(start(&fake, elsewhere).unwrap_err().contains("--start other"));
+    assert!(
+        start(&fake, elsewhere)
+            .unwrap_err()
+            .to_string()
+            .contains("--start other")
+    );
     let bare = Fake {
         systemd: true,
         ..Fake::default()
     };
-    assert!(start(&bare, unit).unwrap_err().contains("package"));
+    assert!(start(&bare, unit).unwrap_err().to_string().contains("package"));
     // Without systemd, the command starts the daemon itself.
     let plain = Fake::default();
     start(&plain, elsewhere).unwrap();
@@ -361,7 +392,7 @@ fn no_question_offers_to_erase_a_store_in_use() {
         ..Fake::default()
     };
     let refusal = |machine: Fake| {
-        let why = machine.prepare(dir.path(), None).unwrap_err();
+        let why = machine.prepare(dir.path(), None).unwrap_err().to_string();
         assert!(!machine.wrote() && !why.contains("--yes-erase"), "{why}");
         why
     };

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow};
 use bramble_base::human::printable;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list};
@@ -45,7 +46,10 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
     let store = &*args.store;
     let list: VolumeList = ask_volumes(store, Action::List(Default::default()))?;
     let status = admin::status_of_this_version(store)?;
-    let mount = status.config.ok_or("the daemon reports no mount point")?.mount;
+    let mount = status
+        .config
+        .ok_or_else(|| anyhow!("the daemon reports no mount point"))?
+        .mount;
     let answers = all_nodes::path_users(store)?;
     let machines = || answers.given.iter().map(|(_, machine)| machine);
     let paths = if args.directories.is_empty() {
@@ -130,9 +134,9 @@ fn bound_paths(machine: &MachinePaths) -> impl Iterator<Item = &Path> {
 }
 
 /// Follows symbolic links. The lookups also make other nodes commit the directories.
-fn below_mount(mount: &Path, path: &Path) -> Result<PathBuf, String> {
+fn below_mount(mount: &Path, path: &Path) -> Result<PathBuf> {
     let path = mount.join(path);
-    let unusable = |why: String| format!("cannot adopt {}: {why}. Nothing was changed", path.display());
+    let unusable = |why: String| anyhow!("cannot adopt {}: {why}. Nothing was changed", path.display());
     let found = path.canonicalize().map_err(|error| unusable(error.to_string()))?;
     found
         .strip_prefix(mount)
@@ -178,7 +182,7 @@ fn carry_out(args: &AdoptArgs, plan: &AdoptionPlan, mut names: BTreeSet<String>)
     }
     match failures {
         0 => Ok(()),
-        _ => Err(format!("{failures} of the directories cannot become volumes")),
+        _ => Err(anyhow!("{failures} of the directories cannot become volumes")),
     }
 }
 

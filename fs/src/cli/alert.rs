@@ -3,16 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::human::parse;
 use bramble_proto::AlertRequest;
 use bramble_status::alerts::{AlertCommand, AlertTarget, MailAccount, NEVER_S, WebAddress, unquoted};
 use clap::{Args, Subcommand};
 use rand::TryRngCore as _;
 
+use crate::command::CommandResult;
 use crate::command::admin::ask;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
-use crate::command::{CommandResult, text};
 
 /// The daemon waits for a quorum, sends a test message, and commits the change.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,10 +97,10 @@ pub(super) struct AccountArgs {
 }
 
 impl AccountArgs {
-    fn apply(self, target: AlertTarget) -> Result<AlertTarget, String> {
+    fn apply(self, target: AlertTarget) -> Result<AlertTarget> {
         let read = |path: PathBuf| match read_secret(&path) {
             Ok(password) => Ok(parse::trim(&password).to_owned()),
-            Err(error) => Err(format!(
+            Err(error) => Err(anyhow!(
                 "cannot read the password from {}: {error}",
                 path.display()
             )),
@@ -108,40 +109,35 @@ impl AccountArgs {
         let login = user.zip(self.password_file.map(read).transpose()?);
         match (target, login) {
             (AlertTarget::Mail { .. }, Some(_)) if self.server.is_none() => {
-                Err("a login for mail needs --server".into())
+                Err(anyhow!("a login for mail needs --server"))
             }
             (AlertTarget::Mail { to, .. }, login) => {
-                let account =
-                    MailAccount::new(self.server.as_deref(), login, self.from.as_deref()).map_err(text)?;
+                let account = MailAccount::new(self.server.as_deref(), login, self.from.as_deref())?;
                 Ok(AlertTarget::Mail { to, account })
             }
-            _ if self.server.is_some() || self.from.is_some() => {
-                Err("--server and --from are only for an address that begins with mail:".into())
-            }
+            _ if self.server.is_some() || self.from.is_some() => Err(anyhow!(
+                "--server and --from are only for an address that begins with mail:"
+            )),
             (target, None) => Ok(target),
-            (AlertTarget::Ntfy(address), Some((user, password))) => address
-                .with_login(&user, &password)
-                .map(AlertTarget::Ntfy)
-                .map_err(text),
-            (AlertTarget::Webhook(address), Some((user, password))) => address
-                .with_login(&user, &password)
-                .map(AlertTarget::Webhook)
-                .map_err(text),
-            (AlertTarget::Program(_), Some(_)) => Err("a program takes no --user".into()),
+            (AlertTarget::Ntfy(address), Some((user, password))) => {
+                Ok(address.with_login(&user, &password).map(AlertTarget::Ntfy)?)
+            }
+            (AlertTarget::Webhook(address), Some((user, password))) => {
+                Ok(address.with_login(&user, &password).map(AlertTarget::Webhook)?)
+            }
+            (AlertTarget::Program(_), Some(_)) => Err(anyhow!("a program takes no --user")),
         }
     }
 }
 
-fn new_target(typed: &str) -> Result<AlertTarget, String> {
+fn new_target(typed: &str) -> Result<AlertTarget> {
     if parse::keyword(typed) == "ntfy" {
-        let secret = rand::rngs::OsRng.try_next_u64().map_err(text)?;
-        return format!("ntfy:bramble-{secret:016x}").parse().map_err(text);
+        let secret = rand::rngs::OsRng.try_next_u64()?;
+        return Ok(format!("ntfy:bramble-{secret:016x}").parse()?);
     }
-    let target: AlertTarget = typed.parse().map_err(text)?;
+    let target: AlertTarget = typed.parse()?;
     if target.is_placeholder() {
-        return Err(
-            "everybody can read the topic of the example: `bramble alert to ntfy` makes a random one".into(),
-        );
+        bail!("everybody can read the topic of the example: `bramble alert to ntfy` makes a random one");
     }
     Ok(target)
 }
@@ -150,11 +146,11 @@ fn is_off(typed: &str) -> bool {
     matches!(parse::keyword(typed).as_str(), "off" | "never" | "none")
 }
 
-fn delay_s(typed: &str) -> Result<Option<u64>, String> {
+fn delay_s(typed: &str) -> Result<Option<u64>> {
     match parse::keyword(typed).as_str() {
         "default" | "on" => Ok(None),
         _ if is_off(typed) => Ok(Some(NEVER_S)),
-        _ => Ok(Some(parse::duration(typed).map_err(text)?.as_secs())),
+        _ => Ok(Some(parse::duration(typed)?.as_secs())),
     }
 }
 
@@ -184,7 +180,7 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
         AlertArgs::Test { store } => (store, AlertCommand::Test),
         AlertArgs::Heartbeat { store, address } => {
             let address = (!is_off(&address)).then(|| address.parse::<WebAddress>());
-            (store, AlertCommand::Heartbeat(address.transpose().map_err(text)?))
+            (store, AlertCommand::Heartbeat(address.transpose()?))
         }
         AlertArgs::Delay {
             store,
@@ -195,7 +191,7 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
             (store, AlertCommand::Delay { finding, delay_s })
         }
     };
-    let json = serde_json::to_string(&command).map_err(text)?;
+    let json = serde_json::to_string(&command)?;
     let answer = ask(&store, ALERT_TIMEOUT, async |mut client| {
         match client.alert(AlertRequest { json }).await {
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
@@ -205,7 +201,9 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
     })?;
     println!(
         "{}",
-        answer.ok_or("the daemon still runs a version without this command: run `bramble upgrade`")?
+        answer.ok_or_else(|| anyhow!(
+            "the daemon still runs a version without this command: run `bramble upgrade`"
+        ))?
     );
     Ok(())
 }

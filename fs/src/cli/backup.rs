@@ -8,8 +8,10 @@ mod target;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Error, Result, anyhow};
 use bramble_backup::client::{self, BackupDaemon, BackupError};
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, RunClaim};
+use bramble_cluster::client::wire::WireError;
 use bramble_proto::BackupRequest;
 use bramble_proto::volume_request::Action;
 use clap::{Args, Subcommand};
@@ -18,9 +20,10 @@ use self::access::SourceArgs;
 use self::request::request;
 use self::restore::{RestoreArgs, list, restore};
 use self::target::{TargetArgs, show_key, switch_off, switch_on};
+use crate::command::CommandResult;
 use crate::command::admin::{self, ask};
+use crate::command::daemon_error::DaemonError;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, text};
 
 /// The daemon waits for a quorum, and commits up to two changes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -74,29 +77,37 @@ pub(super) struct LocalDaemon<'a>(pub(super) &'a Path);
 impl BackupDaemon for LocalDaemon<'_> {
     fn call(&self, call: &BackupCall) -> Result<BackupOverview, BackupError> {
         let ask_daemon = || {
-            let json = serde_json::to_string(call).map_err(text)?;
+            let json = serde_json::to_string(call)?;
             let answer = ask(self.0, CALL_TIMEOUT, async |mut client| {
                 match client.backup(BackupRequest { json }).await {
                     Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
                     answer => Ok(Some(answer?.into_inner().json)),
                 }
             })?;
-            let answer =
-                answer.ok_or("the daemon still runs a version without backups: run `bramble upgrade`")?;
-            serde_json::from_str(&answer).map_err(text)
+            let answer = answer.ok_or_else(|| {
+                anyhow!("the daemon still runs a version without backups: run `bramble upgrade`")
+            })?;
+            Ok(serde_json::from_str(&answer)?)
         };
-        ask_daemon().map_err(BackupError::Daemon)
+        ask_daemon().map_err(backup_error)
     }
 
     fn volume(&self, action: Action) -> Result<String, BackupError> {
         let answer = ask(self.0, admin::TREE_TIMEOUT, async |client| {
             admin::send_volume_action(client, action).await
         });
-        answer.map_err(BackupError::Daemon)
+        answer.map_err(backup_error)
     }
 
     fn flush(&self) -> Result<(), BackupError> {
-        admin::flush(self.0).map_err(BackupError::Daemon)
+        admin::flush(self.0).map_err(backup_error)
+    }
+}
+
+fn backup_error(error: Error) -> BackupError {
+    match error.downcast_ref() {
+        Some(DaemonError::Request(WireError::Refused(_))) => BackupError::Refused(error.to_string()),
+        _ => BackupError::Daemon(error.to_string()),
     }
 }
 

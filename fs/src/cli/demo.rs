@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::mount::mount_point;
 use bramble_daemon::offline::create;
 use bramble_data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
@@ -20,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::trusted_dir;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, path_error, text};
+use crate::command::{CommandResult, Explain as _, admin};
 
 const NODES: usize = 3;
 /// A node that takes longer to start has failed.
@@ -35,10 +36,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const MARKER: &str = ".bramble-demo";
 
 pub(super) fn demo(dir: Option<&Path>) -> CommandResult {
-    mount_point::check_privileges().map_err(text)?;
+    mount_point::check_privileges()?;
     let default = std::env::temp_dir().join("bramble-demo");
-    let dir = std::path::absolute(dir.unwrap_or(&default))
-        .map_err(path_error("resolve", dir.unwrap_or(&default)))?;
+    let dir = std::path::absolute(dir.unwrap_or(&default)).cannot("resolve", dir.unwrap_or(&default))?;
     let runtime = Runtime::new()?;
     let directory = DemoDirectory::take(&dir)?;
     let result = runtime.block_on(run_until_signal(&directory));
@@ -55,9 +55,9 @@ struct DemoDirectory {
 
 impl DemoDirectory {
     /// Locks the directory, and deletes what a killed demo has left in it.
-    fn take(dir: &Path) -> Result<Self, String> {
+    fn take(dir: &Path) -> Result<Self> {
         let made = !dir.exists();
-        trusted_dir::create(dir).map_err(text)?;
+        trusted_dir::create(dir)?;
         let marker = dir.join(MARKER);
         let left_over = marker.exists();
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
@@ -66,12 +66,12 @@ impl DemoDirectory {
             .create(true)
             .truncate(false)
             .open(&marker)
-            .map_err(path_error("open", &marker))?;
+            .cannot("open", &marker)?;
         if lock.try_lock().is_err() {
-            return Err(format!(
+            bail!(
                 "a demo is running in {}: stop it first, or choose another directory",
                 dir.display()
-            ));
+            );
         }
         let directory = Self {
             dir: dir.to_owned(),
@@ -85,10 +85,10 @@ impl DemoDirectory {
             Some(_) if left_over => directory.remove_nodes(),
             Some(path) => {
                 let _ = fs::remove_file(marker);
-                return Err(format!(
+                bail!(
                     "{} exists already, and no demo has created it: choose another directory",
                     path.display()
-                ));
+                );
             }
             None => {}
         }
@@ -148,7 +148,7 @@ struct DemoNode {
 }
 
 async fn run_until_signal(directory: &DemoDirectory) -> CommandResult {
-    let mut terminate = signal(SignalKind::terminate()).map_err(text)?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut nodes = Vec::new();
     let result = tokio::select! {
         result = run_nodes(directory, &mut nodes) => result,
@@ -164,10 +164,9 @@ async fn run_until_signal(directory: &DemoDirectory) -> CommandResult {
 
 async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> CommandResult {
     let reserved: std::io::Result<(Vec<_>, Vec<_>)> = (0..NODES).map(|_| reserve_port()).collect();
-    let (addresses, _sockets) =
-        reserved.map_err(|error| format!("cannot reserve a port on 127.0.0.1: {error}"))?;
+    let (addresses, _sockets) = reserved.explain("cannot reserve a port on 127.0.0.1")?;
     for n in 1..=NODES {
-        fs::create_dir(directory.mount(n)).map_err(path_error("create", directory.mount(n)))?;
+        fs::create_dir(directory.mount(n)).cannot("create", directory.mount(n))?;
         let config = Config {
             name: format!("node{n}"),
             listen: addresses[n - 1].into(),
@@ -184,11 +183,10 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
                 &directory.store(n),
                 &config,
                 Duration::from_secs(60),
-            )
-            .map_err(text)?;
+            )?;
         } else {
             let token = admin::create_token(&directory.store(1), Duration::from_secs(60)).await?;
-            let token = token.parse().map_err(text)?;
+            let token = token.parse()?;
             create::join(
                 Arc::new(RealDisk),
                 &directory.store(n),
@@ -196,8 +194,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
                 &addresses[0].into(),
                 &token,
             )
-            .await
-            .map_err(text)?;
+            .await?;
         }
         nodes.push(DemoNode {
             n,
@@ -233,24 +230,23 @@ fn reserve_port() -> std::io::Result<(SocketAddr, TcpSocket)> {
     Ok((socket.local_addr()?, socket))
 }
 
-fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child, String> {
+fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child> {
     #[expect(clippy::disallowed_methods, reason = "a log for people")]
     let log = fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(directory.log(n))
-        .map_err(path_error("open", directory.log(n)))?;
-    let program = std::env::current_exe().map_err(text)?;
-    Command::new(program)
+        .cannot("open", directory.log(n))?;
+    let program = std::env::current_exe()?;
+    Ok(Command::new(program)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
         .arg(directory.store(n))
         .env(bramble_base::device::volatile::DISPOSABLE_VARIABLE, "yes")
         .env(WEB_VARIABLE, format!("127.0.0.{n}"))
         .stdin(Stdio::null())
-        .stdout(log.try_clone().map_err(text)?)
+        .stdout(log.try_clone()?)
         .stderr(log)
-        .spawn()
-        .map_err(text)
+        .spawn()?)
 }
 
 async fn wait_healthy(directory: &DemoDirectory, nodes: &mut [DemoNode]) -> CommandResult {
@@ -265,14 +261,14 @@ async fn wait_healthy(directory: &DemoDirectory, nodes: &mut [DemoNode]) -> Comm
                 return Ok(());
             }
             if let Ok(Some(status)) = newest.child.try_wait() {
-                return Err(format!("node {n} has ended ({status}). Its log:\n{}", log()));
+                bail!("node {n} has ended ({status}). Its log:\n{}", log());
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     match tokio::time::timeout(START_TIMEOUT, healthy).await {
         Ok(result) => result,
-        Err(_) => Err(format!(
+        Err(_) => Err(anyhow!(
             "node {n} was not healthy within {} s. Its log:\n{}",
             START_TIMEOUT.as_secs(),
             log()

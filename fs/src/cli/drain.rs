@@ -5,12 +5,13 @@ mod swarm;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use bramble_base::human::parse;
 use bramble_status::{MemberStatus, Status};
 use raftstore::clock::{Clock as _, SystemClock};
 
 use self::swarm::SwarmMachine;
-use crate::command::{CommandResult, admin, terminal};
+use crate::command::{CommandResult, Explain as _, admin, terminal};
 
 /// If no other node leads after this time, none can.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,7 +45,7 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         if terminal::ask("Drain this node all the same? (yes/no)")
             .is_some_and(|answer| parse::boolean(&answer) != Ok(true))
         {
-            return Err("this node was not drained".into());
+            bail!("this node was not drained");
         }
     }
     admin::set_draining(store, true)?;
@@ -71,9 +72,8 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         None => println!("this node still leads the cluster, because no other node can lead now"),
     }
     // People call `sync` before they unplug a machine, but Linux does not pass it on to a FUSE filesystem.
-    admin::flush(store).map_err(|error| {
-        format!("files that were just written may be lost if this node is switched off now: {error}")
-    })?;
+    admin::flush(store)
+        .explain("files that were just written may be lost if this node is switched off now")?;
     println!("all changes that programs made here are on the devices of a majority");
     moved_tasks
 }
@@ -101,7 +101,7 @@ fn wait_for_address_to_move(store: &Path) {
         let status = admin::parsed_status(store)?;
         Ok((!status.own_member().is_some_and(MemberStatus::holds_address)).then_some(()))
     };
-    if poll(ADDRESS_TIMEOUT, has_left) == Ok(None) {
+    if let Ok(None) = poll(ADDRESS_TIMEOUT, has_left) {
         eprintln!("WARNING: this machine still has the virtual address. `journalctl -u keepalived` says why");
     }
 }
@@ -129,10 +129,7 @@ fn stop_warning(status: &Status) -> Option<String> {
 }
 
 /// Calls `check` until it returns a value or `limit` has passed.
-fn poll<T>(
-    limit: Duration,
-    mut check: impl FnMut() -> Result<Option<T>, String>,
-) -> Result<Option<T>, String> {
+fn poll<T>(limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<Option<T>> {
     let deadline = SystemClock.monotonic().saturating_add(limit);
     loop {
         match check()? {

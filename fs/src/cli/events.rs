@@ -2,9 +2,9 @@
 
 use bramble_proto::StatusDetails;
 
+use crate::command::CommandResult;
 use crate::command::admin::detailed_status;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, text};
 
 /// Show what has happened in the cluster.
 ///
@@ -28,7 +28,7 @@ pub(super) fn run(args: &EventsArgs) -> CommandResult {
     };
     let report = detailed_status(&args.store, details)?.event_report();
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&report).map_err(text)?);
+        println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         print!("{}", report.to_text(args.all));
     }

@@ -6,20 +6,20 @@ use clap::{Command, CommandFactory as _};
 use clap_complete::Shell;
 
 use super::args::Cli;
-use crate::command::{CommandResult, path_error};
+use crate::command::{CommandResult, Explain as _};
 
 const NAME: &str = "bramble";
 
 pub(super) fn generate(man: Option<&Path>, completions: Option<&Path>) -> CommandResult {
     if let Some(dir) = man {
-        std::fs::create_dir_all(dir).map_err(path_error("create", dir))?;
-        clap_mangen::generate_to(visible(Cli::command()), dir).map_err(path_error("write to", dir))?;
+        std::fs::create_dir_all(dir).cannot("create", dir)?;
+        clap_mangen::generate_to(visible(Cli::command()), dir).cannot("write to", dir)?;
     }
     if let Some(dir) = completions {
-        std::fs::create_dir_all(dir).map_err(path_error("create", dir))?;
+        std::fs::create_dir_all(dir).cannot("create", dir)?;
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             clap_complete::generate_to(shell, &mut visible(Cli::command()), NAME, dir)
-                .map_err(path_error("write to", dir))?;
+                .cannot("write to", dir)?;
         }
     }
     Ok(())

@@ -30,6 +30,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::Error;
 use bramble_base::mount::probe::{self, ProbeTarget};
 use bramble_daemon as daemon;
 use bramble_daemon::offline::create::JoinAttempt;
@@ -42,11 +43,11 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use raftstore::disk::RealDisk;
 
 use self::args::{Cli, Command, NodeCommand};
+use crate::command::CommandResult;
 use crate::command::new_node::{DataArg, MakeArgs, config_of};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::store_option;
 use crate::command::token::TokenSource;
-use crate::command::{CommandResult, text};
 use crate::{bootstrap, import, output, vip};
 
 /// Runs the program with the arguments of this process.
@@ -173,11 +174,11 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Upgrade { store } => upgrade::upgrade(&store),
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
-        Command::ReplayCalls { mount } => replay_process::serve(&mount).map_err(text),
+        Command::ReplayCalls { mount } => Ok(replay_process::serve(&mount)?),
         Command::NotifyKernel => {
             // Recalls wait for this process. If the lock fails, the daemon has reported that already.
             let _ = daemon::process::memory_lock::lock();
-            notify_process::serve().map_err(text)
+            Ok(notify_process::serve()?)
         }
         Command::ProbeMount {
             mount,
@@ -194,7 +195,7 @@ fn dispatch(command: Command) -> CommandResult {
             } else {
                 ProbeTarget::Tree
             };
-            probe::check_mount(&mount, question)
+            probe::check_mount(&mount, question).map_err(Error::msg)
         }
         Command::ProbeWrite { mount, name } => vip::check::probe_write(&mount, &name),
         Command::Recover { store, yes } => recover::recover(&store, yes),
@@ -227,13 +228,12 @@ fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResu
             status => std::process::exit(status),
         }
     }
-    daemon::run::run(store, die_with_parent, plugin).map_err(text)
+    Ok(daemon::run::run(store, die_with_parent, plugin)?)
 }
 
 fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     let config = config_of(&make)?;
-    let token =
-        daemon::offline::create::init(Arc::new(RealDisk), &make.store, &config, token_valid).map_err(text)?;
+    let token = daemon::offline::create::init(Arc::new(RealDisk), &make.store, &config, token_valid)?;
     let option = store_option(&make.store);
     println!(
         "Node {} was created in {}. Start it:\n\n    bramble run{option}\n\nWhile it runs, you can join the \
@@ -251,11 +251,11 @@ fn join(make: MakeArgs, peer: &NodeAddress, token: &TokenSource, data: DataArg) 
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;
     let attempt = JoinAttempt::begin(Arc::new(RealDisk), &make.store, &config, peer, &token);
-    let attempt = runtime.block_on(attempt).map_err(text)?;
+    let attempt = runtime.block_on(attempt)?;
     if let Some(forecast) = runtime.block_on(attempt.forecast(data.keeps_data())) {
         eprintln!("{}", forecast.message);
     }
-    let node = runtime.block_on(attempt.join(data.keeps_data())).map_err(text)?;
+    let node = runtime.block_on(attempt.join(data.keeps_data()))?;
     if MemoryDir::of(&make.store).is_in_use() {
         println!(
             "{} joined the cluster as node {node}. The daemon, which has worked without a device, will use its store {} within \

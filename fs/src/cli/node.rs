@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use bramble_daemon::offline::set_address::{self, ChangedAddress};
 use bramble_daemon::process::variables;
 use bramble_data_dir::address::NodeAddress;
@@ -18,6 +19,7 @@ use bramble_status::Urgency;
 use raftstore::disk::RealDisk;
 use tokio::time::Instant;
 
+use crate::command::CommandResult;
 use crate::command::admin::{
     TIMEOUT, ask, ask_within, detailed_status, explained_health, fetch_status, fresh_docker, is_healthy,
     new_token, parsed_status,
@@ -25,7 +27,6 @@ use crate::command::admin::{
 use crate::command::daemon_error::DaemonError;
 use crate::command::new_node::DataRole;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, text};
 
 /// A change goes on without its forecast after this time.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,7 +37,7 @@ pub(super) fn print_status_json(store: &Path) -> CommandResult {
 }
 
 /// Prints the state of the cluster, and returns how urgently it needs attention.
-pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency, String> {
+pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency> {
     let status = detailed_status(store, fresh_docker())?;
     if verbose {
         print!("{}\n{}", status.headline(), status.to_text());
@@ -122,8 +123,8 @@ pub(super) fn keep(store: &Path, node: String) -> CommandResult {
 /// Sets the address of a node in the store of this node.
 pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> CommandResult {
     let layout = Layout::new(Arc::new(RealDisk), store);
-    Identity::load(&layout).map_err(text)?;
-    let changed = set_address::set_address(&layout, node, listen).map_err(text)?;
+    Identity::load(&layout)?;
+    let changed = set_address::set_address(&layout, node, listen)?;
     if changed == ChangedAddress::Own {
         println!("{node} will listen on {listen} after its daemon has been restarted");
         return Ok(());
@@ -135,9 +136,7 @@ pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> Com
     if let Err(why) = Runtime::new()?.block_on(reload)
         && !matches!(why, DaemonError::NotRunning { .. })
     {
-        return Err(format!(
-            "the address was saved, but the daemon does not use it yet: {why}. Restart the daemon"
-        ));
+        bail!("the address was saved, but the daemon does not use it yet: {why}. Restart the daemon");
     }
     println!("this node now reaches {node} at {listen}");
     Ok(())
@@ -188,7 +187,7 @@ pub(super) fn wait_limit(given: Option<Duration>) -> Duration {
 pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
     let identity = served_layout(store).identity();
     let exists = identity.try_exists();
-    if !exists.map_err(|error| StoreError::io(&identity, error).to_string())?
+    if !exists.map_err(|error| StoreError::io(&identity, error))?
         && MoveGate::check(&MemoryDir::of(store)).is_ok()
     {
         println!("there is no store at {}: nothing to wait for", store.display());

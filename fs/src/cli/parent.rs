@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use anyhow::Result;
 use bramble_daemon::end::RESTART_STATUS;
 use bramble_daemon::process::{failed_starts, fd_store, instance_locks};
 use bramble_data_dir::layout::StoreError;
@@ -23,8 +24,8 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Instant;
 
+use crate::command::Explain as _;
 use crate::command::runtime::Runtime;
-use crate::command::{path_error, text};
 
 /// The daemon's messages are shorter.
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -37,14 +38,14 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 const DIE_WITH_PARENT: &str = "--die-with-parent";
 
 /// Runs the daemon of `store` with the arguments of this process. Returns the exit status.
-pub(super) fn run(store: &Path, die_with_parent: bool) -> Result<i32, String> {
+pub(super) fn run(store: &Path, die_with_parent: bool) -> Result<i32> {
     if die_with_parent {
-        rustix::process::set_parent_process_death_signal(Some(Signal::TERM)).map_err(text)?;
+        rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
     }
     let runtime = Runtime::new()?;
     runtime.block_on(async {
-        let mut parent = Parent::new(store).map_err(path_error("prepare a daemon for", store))?;
-        parent.run().await.map_err(path_error("run a daemon for", store))
+        let mut parent = Parent::new(store).cannot("prepare a daemon for", store)?;
+        parent.run().await.cannot("run a daemon for", store)
     })
 }
 

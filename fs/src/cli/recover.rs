@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
 use bramble_base::human::printable;
@@ -16,9 +17,9 @@ use raftstore::disk::{Disk, RealDisk};
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 
+use crate::command::CommandResult;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{DEFAULT_STORE, store_option};
-use crate::command::{CommandResult, text};
 
 /// The word that the administrator types to confirm.
 const CONFIRMATION: &str = "recover";
@@ -26,25 +27,25 @@ const CONFIRMATION: &str = "recover";
 const SCRATCH_NAME: &str = ".bramble-export";
 
 pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
-    let store = Store::open(Arc::new(RealDisk), path).map_err(text)?;
+    let store = Store::open(Arc::new(RealDisk), path)?;
     let runtime = Runtime::new()?;
     let listed = load_members(&store.layout);
     runtime.block_on(check_stopped(&store, listed.clone()))?;
-    let closed = runtime.block_on(ClosedStore::open(store)).map_err(text)?;
+    let closed = runtime.block_on(ClosedStore::open(store))?;
     // The saved list is empty if its file is damaged.
-    let mut unlisted = recovery::registered_members(&closed).map_err(text)?;
+    let mut unlisted = recovery::registered_members(&closed)?;
     unlisted.retain(|member| !listed.contains(member));
     runtime.block_on(check_stopped(closed.store(), unlisted))?;
-    let survey = runtime.block_on(closed.survey()).map_err(text)?;
+    let survey = runtime.block_on(closed.survey())?;
     print!("{}", describe(&closed, &survey));
-    closed.check_keeps_data().map_err(text)?;
+    closed.check_keeps_data()?;
     println!(
         "\nThe cluster will continue with this store alone. All other nodes are removed for good. The \
          cluster refuses them if they come back, and loses the data that only they have.\nIf another store \
          has survived, first run this command for it, too, without confirming. Recover from the store with \
          the higher last entry."
     );
-    for name in closed.members_without_data().map_err(text)? {
+    for name in closed.members_without_data()? {
         println!(
             "{name} keeps no data, so you cannot recover from its store. If its last entry is higher, first save the \
              newest files: `bramble export --store ITS_STORE --chunks-from {} --to DIR`",
@@ -52,9 +53,9 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
         );
     }
     if !yes && !confirmed()? {
-        return Err("not confirmed: nothing was changed".into());
+        bail!("not confirmed: nothing was changed");
     }
-    recovery::take_over(closed).map_err(text)?;
+    recovery::take_over(closed)?;
     println!(
         "\nDone. Start the daemon (`systemctl start bramble`, or `bramble run{}`). Check your files. Then delete the \
          stores of the other nodes, and have their machines join again.",
@@ -64,33 +65,32 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
 }
 
 async fn check_stopped(store: &Store, members: Vec<(NodeId, Member)>) -> CommandResult {
-    let running = recovery::running_members(store, members).await.map_err(text)?;
-    if !running.is_empty() {
-        return Err(format!(
-            "nothing was changed, because these nodes of the cluster run: {}. If they are a majority, the \
+    let running = recovery::running_members(store, members).await?;
+    ensure!(
+        running.is_empty(),
+        "nothing was changed, because these nodes of the cluster run: {}. If they are a majority, the \
              cluster needs no recovery. Otherwise stop their daemons, and run this command for the store \
              with the highest last entry among the nodes with data",
-            running.join(", ")
-        ));
-    }
+        running.join(", ")
+    );
     Ok(())
 }
 
 /// Asks the administrator on the terminal.
-fn confirmed() -> Result<bool, String> {
+fn confirmed() -> Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
-        return Err("nothing was changed: there is no terminal to ask on. Add --yes to confirm".into());
+        bail!("nothing was changed: there is no terminal to ask on. Add --yes to confirm");
     }
     print!("\nType \"{CONFIRMATION}\" to continue: ");
-    std::io::stdout().flush().map_err(text)?;
+    std::io::stdout().flush()?;
     let mut line = String::new();
-    stdin.lock().read_line(&mut line).map_err(text)?;
+    stdin.lock().read_line(&mut line)?;
     Ok(line.trim() == CONFIRMATION)
 }
 
 /// Takes the path of a store, or that of the card or the disk that has it.
-fn find_store(given: &Path) -> Result<PathBuf, String> {
+fn find_store(given: &Path) -> Result<PathBuf> {
     let mut usual = Path::new(DEFAULT_STORE).components();
     let mut places = vec![given.to_owned()];
     while usual.next().is_some() {
@@ -101,7 +101,7 @@ fn find_store(given: &Path) -> Result<PathBuf, String> {
         .into_iter()
         .find(|place| !matches!(place.join("identity").try_exists(), Ok(false)));
     found.ok_or_else(|| {
-        format!(
+        anyhow!(
             "there is no store at {0}. A store is the directory with the file `identity`: \
              `find {0} -name identity` looks for it. On a Pi's card, it is in the second partition",
             given.display()
@@ -112,38 +112,33 @@ fn find_store(given: &Path) -> Result<PathBuf, String> {
 pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapshots: bool) -> CommandResult {
     let path = &find_store(path)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let store = Store::open_read_only(Arc::clone(&disk), path).map_err(text)?;
-    let at_target = |error| format!("{}: {error}", target.display());
+    let store = Store::open_read_only(Arc::clone(&disk), path)?;
+    let at_target = |error| anyhow!("{}: {error}", target.display());
     disk.create_dir_all(target).map_err(at_target)?;
     let scratch = Scratch(target.join(SCRATCH_NAME));
     // An export that was killed may have left one.
     disk.remove_dir_all(&scratch.0).map_err(at_target)?;
-    if !disk.list(target).map_err(at_target)?.is_empty() {
-        return Err(format!(
-            "{} is not empty: choose a new directory, on a device with enough space for all files",
-            target.display()
-        ));
-    }
+    ensure!(
+        disk.list(target).map_err(at_target)?.is_empty(),
+        "{} is not empty: choose a new directory, on a device with enough space for all files",
+        target.display()
+    );
     // The copy of the metadata has the names and attributes of all files.
     std::fs::DirBuilder::new()
         .mode(0o700)
         .create(&scratch.0)
         .map_err(at_target)?;
     let runtime = Runtime::new()?;
-    let mut closed = runtime
-        .block_on(ClosedStore::open_read_only(store, &scratch.0))
-        .map_err(text)?;
+    let mut closed = runtime.block_on(ClosedStore::open_read_only(store, &scratch.0))?;
     for other in chunks_from {
         let other = &find_store(other)?;
         if other.canonicalize().ok() == path.canonicalize().ok() {
-            return Err("--chunks-from needs the store of another node than --store".into());
+            bail!("--chunks-from needs the store of another node than --store");
         }
-        let other = Store::open_read_only(Arc::clone(&disk), other).map_err(text)?;
-        runtime
-            .block_on(async { closed.add_chunks_from(other) })
-            .map_err(text)?;
+        let other = Store::open_read_only(Arc::clone(&disk), other)?;
+        runtime.block_on(async { closed.add_chunks_from(other) })?;
     }
-    let survey = runtime.block_on(closed.survey()).map_err(text)?;
+    let survey = runtime.block_on(closed.survey())?;
     // A file gets its owner and mode only after its contents. The target gets those of the root directory last.
     let hidden = std::os::unix::fs::chown(target, Some(rustix::process::geteuid().as_raw()), None);
     if let Err(error) = hidden.and_then(|()| disk.set_mode(target, 0o700)) {
@@ -156,7 +151,7 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
     print!("{}", describe(&closed, &survey));
     let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", printable(path));
     let meter = ProgressMeter::new(Arc::new(SystemClock), "export");
-    let report = recovery::export(&closed, target, snapshots, meter, &mut report_problem).map_err(text)?;
+    let report = recovery::export(&closed, target, snapshots, meter, &mut report_problem)?;
     drop(closed);
     drop(scratch);
     println!(
@@ -166,10 +161,11 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
         target.display()
     );
     if report.incomplete + report.failed > 0 {
-        return Err(format!(
+        bail!(
             "{} files are incomplete, and {} could not be copied exactly: they are listed above",
-            report.incomplete, report.failed
-        ));
+            report.incomplete,
+            report.failed
+        );
     }
     Ok(())
 }

@@ -3,14 +3,10 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use bramble_cluster::client::peers::{Lane, Peers};
-use bramble_cluster::client::wire::WireError;
+use anyhow::{Result, anyhow, bail};
 use bramble_daemon::offline::rekey::RekeyFile;
 use bramble_data_dir::files;
-use bramble_data_dir::memory_dir::served_layout;
-use bramble_data_dir::tls::Credentials;
 use bramble_proto::OpenInodesRequest;
-use bramble_proto::meta_client::MetaClient;
 use bramble_status::Status;
 use clap::{ArgGroup, Args};
 use raftstore::disk::RealDisk;
@@ -20,7 +16,7 @@ use crate::command::admin::{TIMEOUT, parsed_status};
 use crate::command::all_nodes;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::{StoreArg, store_option};
-use crate::command::{CommandResult, text, token};
+use crate::command::{CommandResult, token};
 
 /// Replace the cluster's keys, to lock out a stolen machine or a lost card.
 ///
@@ -45,42 +41,40 @@ pub(super) fn run(args: &RekeyArgs) -> CommandResult {
     match (&args.to, &args.from) {
         (Some(file), _) => prepare(&args.store, file),
         (_, Some(file)) => install(&args.store, file),
-        (None, None) => Err("give --to or --from".into()),
+        (None, None) => Err(anyhow!("give --to or --from")),
     }
 }
 
 fn prepare(store: &Path, path: &Path) -> CommandResult {
     let (status, shown) = (parsed_status(store)?, path.display());
     if let Some(why) = &status.cluster.waiting_for {
-        return Err(format!(
+        bail!(
             "the cluster has no majority: {why}. If the other nodes are lost for good, run `bramble recover` first"
-        ));
+        );
     }
     if let Some(node) = status.cluster.nodes.iter().find(|node| node.lacks_device) {
-        return Err(format!(
+        bail!(
             "{} works without its device, and could not start again: replace the device, or remove the node",
             node.name
-        ));
+        );
     }
-    let unwritable = |error| format!("cannot write {shown}: {error}");
+    let unwritable = |error| anyhow!("cannot write {shown}: {error}");
     let directory = files::parent(path).canonicalize().map_err(unwritable)?;
     let mount = status.config.and_then(|config| config.mount.canonicalize().ok());
     if mount.is_some_and(|mount| directory.starts_with(mount)) {
-        return Err(format!(
+        bail!(
             "{shown} is in the cluster's filesystem, which the old keys can read: choose a path such as /root/rekey"
-        ));
+        );
     }
     if path.symlink_metadata().is_ok() {
-        return Err(format!(
-            "{shown} exists. All nodes need the same file: use this one, or choose another path"
-        ));
+        bail!("{shown} exists. All nodes need the same file: use this one, or choose another path");
     }
     // The file gets its name last: with an old token, a finder could fetch the new key.
     let mut draft = NamedTempFile::new_in(directory).map_err(unwritable)?;
     let cluster = remove_tokens(store)?.cluster;
     let members = cluster.nodes.iter().map(|node| (node.id, node.name.clone()));
-    let file = RekeyFile::create(&cluster.id, members.collect()).map_err(text)?;
-    writeln!(draft, "{}", serde_json::to_string_pretty(&file).map_err(text)?)
+    let file = RekeyFile::create(&cluster.id, members.collect())?;
+    writeln!(draft, "{}", serde_json::to_string_pretty(&file)?)
         .and_then(|()| draft.as_file().sync_all())
         .and_then(|()| Ok(draft.persist_noclobber(path)?))
         .and_then(|_| files::sync_parent(&RealDisk, path))
@@ -111,13 +105,13 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
 }
 
 /// Returns the status after the removal. Waits for all running nodes, because each could become the last survivor.
-fn remove_tokens(store: &Path) -> Result<Status, String> {
+fn remove_tokens(store: &Path) -> Result<Status> {
     for listed in token::list(store)? {
         token::remove(store, &listed.id)?;
     }
     // The list also waits until this node has applied the removals.
     if !token::list(store)?.is_empty() {
-        return Err("another command has just created a token: repeat this command".into());
+        bail!("another command has just created a token: repeat this command");
     }
     let (status, runtime) = (parsed_status(store)?, Runtime::new()?);
     let peers = all_nodes::connect(store)?;
@@ -130,7 +124,7 @@ fn remove_tokens(store: &Path) -> Result<Status, String> {
         runtime
             .block_on(peers.call(&node.listen, TIMEOUT, request.clone()))
             .map_err(|why| {
-                format!(
+                anyhow!(
                     "{} has not removed the tokens yet: {why}. Repeat this command",
                     node.name
                 )
@@ -141,10 +135,8 @@ fn remove_tokens(store: &Path) -> Result<Status, String> {
 
 fn install(store: &Path, path: &Path) -> CommandResult {
     let shown = path.display();
-    let bytes = files::read(&RealDisk, path).map_err(|error| format!("cannot read {shown}: {error}"))?;
-    let name = RekeyFile::parse(&bytes)
-        .and_then(|file| file.install(store))
-        .map_err(text)?;
+    let bytes = files::read(&RealDisk, path).map_err(|error| anyhow!("cannot read {shown}: {error}"))?;
+    let name = RekeyFile::parse(&bytes).and_then(|file| file.install(store))?;
     println!("{name} has its new key. When all nodes have theirs, start the daemons, and delete {shown}.");
     Ok(())
 }

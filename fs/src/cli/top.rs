@@ -4,11 +4,12 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Result;
 use bramble_proto::StatusDetails;
 use bramble_status::load::LoadView;
 
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, admin, text};
+use crate::command::{CommandResult, admin};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The nodes identify programs only after a first request.
@@ -42,14 +43,14 @@ pub(super) fn run(args: &TopArgs) -> CommandResult {
     std::thread::sleep(MEASURING_TIME);
     let load = fetch_load(&args.store)?;
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&load).map_err(text)?);
+        println!("{}", serde_json::to_string_pretty(&load)?);
     } else {
         print!("{}", load.text(PRINTED_LINES_MAX));
     }
     Ok(())
 }
 
-fn fetch_load(store: &Path) -> Result<LoadView, String> {
+fn fetch_load(store: &Path) -> Result<LoadView> {
     let details = StatusDetails {
         load: true,
         programs: true,
@@ -59,9 +60,9 @@ fn fetch_load(store: &Path) -> Result<LoadView, String> {
 }
 
 /// Changes no mode of the terminal, so Ctrl-C needs no handler. An error is only shown, because the daemon may return.
-fn draw(load: Result<LoadView, String>) -> std::io::Result<()> {
+fn draw(load: Result<LoadView>) -> std::io::Result<()> {
     let (height, width) = terminal_size().unwrap_or((24, 80));
-    let screen = load.map_or_else(|error| error + "\n", |load| load.screen(height, width));
+    let screen = load.map_or_else(|error| format!("{error}\n"), |load| load.screen(height, width));
     write!(std::io::stdout(), "{CLEAR_SCREEN}{screen}")?;
     std::io::stdout().flush()
 }

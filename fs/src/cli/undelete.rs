@@ -5,6 +5,7 @@ mod versions;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use bramble_backup::BackupCall;
 use bramble_backup::client::{BackupDaemon as _, MountedTree, ResticRepository, VersionStamp};
 use bramble_base::human::calendar::{parse_end_of_day, shown_time};
@@ -20,7 +21,7 @@ use raftstore::disk::{Disk as _, RealDisk};
 use self::versions::{VersionSearch, VersionSource, stamp_of};
 use super::backup::LocalDaemon;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, path_error, text, tree};
+use crate::command::{CommandResult, Explain as _, tree};
 use crate::import::path_copier::PathCopier;
 
 /// Bring back a file or a directory that was deleted or overwritten.
@@ -54,27 +55,24 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
     let daemon = LocalDaemon(&args.store);
     let overview = daemon.call(&BackupCall::Read)?;
     tree::open_root(&overview.mount)?;
-    let mount = overview
-        .mount
-        .canonicalize()
-        .map_err(path_error("resolve", &overview.mount))?;
-    let (path, files) = (resolve(&args.path, &mount)?, PathCopier::new().map_err(text)?);
+    let mount = overview.mount.canonicalize().cannot("resolve", &overview.mount)?;
+    let (path, files) = (resolve(&args.path, &mount)?, PathCopier::new()?);
     let inside = path.strip_prefix(&mount).ok().filter(|_| path != mount);
     let search = VersionSearch {
         overview: &overview,
-        volumes: serde_json::from_str(&daemon.volume(Action::List(ListRequest {}))?).map_err(text)?,
+        volumes: serde_json::from_str(&daemon.volume(Action::List(ListRequest {}))?)?,
         repository: ResticRepository::new(overview.settings.clone(), &args.store),
         files: &files,
         mount: &mount,
         path: inside.ok_or_else(|| {
-            format!(
+            anyhow!(
                 "{} is not below {}: give the path that the file had there",
                 path.display(),
                 mount.display()
             )
         })?,
     };
-    let present = files.metadata(&path).map_err(text)?.as_ref().map(stamp_of);
+    let present = files.metadata(&path)?.as_ref().map(stamp_of);
     if args.list {
         return args.list(&search, present);
     }
@@ -119,7 +117,10 @@ impl UndeleteArgs {
     fn list(&self, search: &VersionSearch<'_>, present: Option<VersionStamp>) -> CommandResult {
         let (mut versions, mut errors) = (Vec::new(), Vec::new());
         for version in search.versions(|source| self.accepts(source)) {
-            version.map_or_else(|error| errors.push(error), |version| versions.push(version));
+            version.map_or_else(
+                |error| errors.push(error.to_string()),
+                |version| versions.push(version),
+            );
         }
         let mut rows = vec![["CHANGED", "SIZE", "SAVED", "IN", "ID", ""].map(String::from)];
         for equal in versions.chunk_by(|one, next| is_same_file(&one.1, Some(next.1))) {
@@ -143,20 +144,21 @@ impl UndeleteArgs {
         if !versions.is_empty() {
             print!("{}", human_table(&rows, "  "));
         } else if errors.is_empty() {
-            return Err(self.not_found());
+            bail!(self.not_found());
         }
-        errors.is_empty().then_some(()).ok_or_else(|| errors.join("\n"))
+        ensure!(errors.is_empty(), errors.join("\n"));
+        Ok(())
     }
 
     /// Returns whether the restore replaces a file.
-    fn check_target(&self, files: &PathCopier, target: &Path) -> Result<bool, String> {
-        let advice = match files.metadata(target).map_err(text)? {
+    fn check_target(&self, files: &PathCopier, target: &Path) -> Result<bool> {
+        let advice = match files.metadata(target)? {
             None => return Ok(false),
             Some(found) if found.is_dir() => "name a file in it",
             Some(_) if self.replace => return Ok(true),
             Some(_) => "add --replace",
         };
-        Err(format!(
+        Err(anyhow!(
             "{} exists, and nothing was changed. Restore a copy with --as NEW-PATH, or {advice}. --list shows the versions",
             target.display()
         ))
@@ -166,18 +168,18 @@ impl UndeleteArgs {
         &self,
         search: &VersionSearch<'_>,
         present: Option<VersionStamp>,
-    ) -> Result<(VersionSource, VersionStamp), String> {
+    ) -> Result<(VersionSource, VersionStamp)> {
         let (mut has_gap, mut has_same) = (false, false);
         for version in search.versions(|source| self.accepts(source)) {
             match version {
                 // A snapshot can have followed the mistake.
                 Ok((_, stamp)) if !self.has_choice() && is_same_file(&stamp, present) => has_same = true,
                 Ok((source, _)) if has_gap && self.id.is_none() => {
-                    return Err(format!(
+                    bail!(
                         "a newer version may exist, so nothing was changed. To take {}, use --id {}",
                         source.describe(),
                         source.id
-                    ));
+                    );
                 }
                 Ok(version) => return Ok(version),
                 Err(error) => {
@@ -186,7 +188,7 @@ impl UndeleteArgs {
                 }
             }
         }
-        Err(match (has_gap, has_same) {
+        bail!(match (has_gap, has_same) {
             (true, _) => "no version was found, but the search was incomplete".into(),
             (_, true) => {
                 "all versions have the size and the time of the present file. Choose one with --date or --id"
@@ -205,29 +207,22 @@ impl UndeleteArgs {
     ) -> CommandResult {
         // A plain directory in its place would prevent the restore of the volume.
         if self.copy.is_none() && !search.mount.join(&source.directory).exists() {
-            return Err(format!(
+            bail!(
                 "the volume {} is gone. Restore a copy of this path with --as NEW-PATH, or the volume with `bramble volume restore` or `bramble backup restore`",
                 source.volume
-            ));
+            );
         }
         let _lock = tree::lock(&search.overview.mount, "undelete")?;
         let meter = |label| ProgressMeter::new(Arc::new(SystemClock), label);
         let copy = |from: &Path| {
             if self.copy.is_none() {
-                search.files.copy_parents(from, target).map_err(text)?;
+                search.files.copy_parents(from, target)?;
             }
-            search
-                .files
-                .copy(from, target, self.replace, meter("copy"))
-                .map_err(text)
+            Ok(search.files.copy(from, target, self.replace, meter("copy"))?)
         };
         // restic follows symbolic links, so it must not write where a container can create one.
         let download = search.mount.join(tree::DIR).join("undelete");
-        let remove_download = || {
-            RealDisk
-                .remove_dir_all(&download)
-                .map_err(|error| format!("cannot remove {}: {error}", download.display()))
-        };
+        let remove_download = || RealDisk.remove_dir_all(&download).cannot("remove", &download);
         remove_download()?;
         let Some(backup) = &source.backup else {
             return copy(&source.path);
@@ -240,10 +235,8 @@ impl UndeleteArgs {
             &|bytes| meter.lock().update(bytes, size_bytes),
         );
         drop(meter);
-        fetched
-            .map_err(text)
-            .and_then(|from| copy(&from))
-            .and(remove_download())
+        let copied = fetched.map_err(Error::from).and_then(|from| copy(&from));
+        copied.and(remove_download())
     }
 }
 
@@ -261,19 +254,16 @@ fn size_text(stamp: &VersionStamp) -> String {
 }
 
 /// Returns an absolute path without symbolic links above its last name. The path need not exist.
-fn resolve(given: &Path, mount: &Path) -> Result<PathBuf, String> {
+fn resolve(given: &Path, mount: &Path) -> Result<PathBuf> {
     let mut path = PathBuf::new();
-    for part in std::path::absolute(given)
-        .map_err(path_error("resolve", given))?
-        .components()
-    {
+    for part in std::path::absolute(given).cannot("resolve", given)?.components() {
         if path.is_symlink() {
             let shown = path.display();
             // A container could send the file to any place on this machine.
             if path.starts_with(mount) {
-                return Err(format!("{shown} is a symbolic link: give the path without it"));
+                bail!("{shown} is a symbolic link: give the path without it");
             }
-            path = path.canonicalize().map_err(|error| format!("{shown}: {error}"))?;
+            path = path.canonicalize().map_err(|error| anyhow!("{shown}: {error}"))?;
         }
         match part {
             Component::ParentDir => drop(path.pop()),

@@ -3,20 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::client::wire::WireError;
-use bramble_data_dir::memory_dir::served_layout;
-use bramble_data_dir::tls::Credentials;
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
 use bramble_status::Status;
-use tonic::Code;
 
 use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
-use crate::command::all_nodes;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, text};
+use crate::command::{CommandResult, admin};
+use crate::command::{Explain as _, all_nodes};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A node answers a request within this time.
@@ -40,25 +37,23 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     let peers = all_nodes::connect(store)?;
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
-        .map_err(|why| format!("an upgrade needs a cluster without problems: {why}"))?;
+        .explain("an upgrade needs a cluster without problems")?;
     let mut started = 0;
     for member in order(&status) {
         let name = &member.name;
         let begun = runtime
             .block_on(start_new_program(&peers, &member))
-            .map_err(|why| format!("{name}: {why}. {started} nodes run a new program now"))?;
+            .map_err(|why| anyhow!("{name}: {why}. {started} nodes run a new program now"))?;
         let Some(version) = begun else {
             println!("{name} already runs the installed program");
             continue;
         };
         started += 1;
         println!("{name} runs the new program ({version}); its programs had to wait for a moment");
-        complete(COMPLETE_TIMEOUT).map_err(|why| {
-            format!(
+        complete(COMPLETE_TIMEOUT).map_err(|why| anyhow!(
                 "the cluster is not complete since {name} runs the new program: {why}. No other node was changed. {}",
                 way_back(name)
-            )
-        })?;
+            ))?;
     }
     match started {
         0 => println!("nothing was changed: install the new package on each machine first"),
@@ -87,7 +82,7 @@ fn order(status: &Status) -> Vec<Member> {
 }
 
 /// Waits until nothing is left to do in the cluster.
-async fn wait_complete(store: &Path, limit: Duration) -> Result<Status, String> {
+async fn wait_complete(store: &Path, limit: Duration) -> Result<Status> {
     let mut checks = 0;
     let mut why = String::from("it does not answer");
     let waiting = async {
@@ -98,13 +93,13 @@ async fn wait_complete(store: &Path, limit: Duration) -> Result<Status, String> 
                     ClusterProgress::Clean => checks += 1,
                     other => (checks, why) = (0, describe(other)),
                 },
-                Err(error) => (checks, why) = (0, error),
+                Err(error) => (checks, why) = (0, error.to_string()),
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     let waited = tokio::time::timeout(limit, waiting).await;
-    waited.map_err(|_| why)
+    waited.map_err(|_| anyhow!(why))
 }
 
 fn describe(progress: ClusterProgress) -> String {
@@ -117,12 +112,11 @@ fn describe(progress: ClusterProgress) -> String {
 
 /// Makes a node start the installed program, and waits until that answers. Returns its version, or `None` if it ran
 /// already.
-async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<String>, String> {
-    let Some(answer) = ask(peers, member).await.map_err(text)? else {
-        return Err(
+async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<String>> {
+    let Some(answer) = ask(peers, member).await? else {
+        bail!(
             "its program is too old for this command. Run there: `bramble drain --swarm`, `systemctl restart bramble`, \
              `bramble drain --undo --swarm`"
-                .into(),
         );
     };
     if !answer.starts {
@@ -140,7 +134,7 @@ async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<Stri
     };
     let started = tokio::time::timeout(START_TIMEOUT, starting).await;
     started.map(Some).map_err(|_| {
-        format!(
+        anyhow!(
             "the new program does not answer. No other node was changed. {}",
             way_back(&member.name)
         )

@@ -6,6 +6,7 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
 use bramble_base::human::parse::keyword;
 use bramble_base::human::progress::ProgressMeter;
@@ -57,7 +58,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
         } => {
             let options = options.given()?;
             if options.is_empty() {
-                return Err("nothing to change: give --size, --inodes, --keep or --snapshots".into());
+                bail!("nothing to change: give --size, --inodes, --keep or --snapshots");
             }
             let Some(name) = name.filter(|_| !all) else {
                 return set_default(&store, options);
@@ -104,10 +105,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
         } => {
             let options = options.given()?;
             if options.is_empty() {
-                return Err(
-                    "no limit is given: add --size 10G, for example, or --size none to remove the limit"
-                        .into(),
-                );
+                bail!("no limit is given: add --size 10G, for example, or --size none to remove the limit");
             }
             let Project { usage, limits, .. } =
                 parse_answer(&run(&store, Action::Quota(QuotaSet { path, options }))?)?;
@@ -121,24 +119,24 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
 }
 
 /// Splits VOLUME@SNAPSHOT. The snapshot is empty if `name` is only that of a volume.
-fn split(name: &str) -> Result<(String, String), String> {
+fn split(name: &str) -> Result<(String, String)> {
     let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
     // The daemon takes an empty part for one that was not given. In a script, it is a variable without a value.
     if volume.is_empty() || name.ends_with('@') {
         let part = if volume.is_empty() { "volume" } else { "snapshot" };
-        return Err(format!(
-            "{name:?} lacks the name of the {part}: give VOLUME or VOLUME@SNAPSHOT. Nothing was changed"
-        ));
+        bail!("{name:?} lacks the name of the {part}: give VOLUME or VOLUME@SNAPSHOT. Nothing was changed");
     }
     Ok((volume.to_owned(), snapshot.to_owned()))
 }
 
 /// Takes VOLUME SNAPSHOT or VOLUME@SNAPSHOT.
-fn snapshot_names(first: String, second: Option<String>) -> Result<(String, String), String> {
+fn snapshot_names(first: String, second: Option<String>) -> Result<(String, String)> {
     match (first.contains('@'), second) {
         (true, None) => split(&first),
         (false, Some(snapshot)) => Ok((first, snapshot)),
-        _ => Err("give one snapshot, as VOLUME@SNAPSHOT or VOLUME SNAPSHOT. Nothing was changed".into()),
+        _ => Err(anyhow!(
+            "give one snapshot, as VOLUME@SNAPSHOT or VOLUME SNAPSHOT. Nothing was changed"
+        )),
     }
 }
 
@@ -148,14 +146,14 @@ fn remove_with_snapshots(
     name: &str,
     keep: Option<bool>,
     force: bool,
-) -> Result<Option<VolumeStatus>, String> {
+) -> Result<Option<VolumeStatus>> {
     if name.contains('@') {
-        return Err("--with-snapshots is for volumes: give VOLUME. Nothing was changed".into());
+        bail!("--with-snapshots is for volumes: give VOLUME. Nothing was changed");
     }
     let left_over = || {
         let mut snapshots = ask_volumes::<VolumeList>(store, Action::List(ListRequest {}))?.left_over;
         snapshots.retain(|snapshot| snapshot.volume == name);
-        Ok::<_, String>(snapshots)
+        anyhow::Ok(snapshots)
     };
     let kept = if left_over()?.is_empty() {
         remove(store, name, keep, force)?
@@ -191,17 +189,10 @@ fn explain_border(volume: &VolumeStatus) {
 }
 
 /// Returns the volume if its directory stays.
-fn remove(
-    store: &Path,
-    given: &str,
-    keep: Option<bool>,
-    force: bool,
-) -> Result<Option<VolumeStatus>, String> {
+fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Result<Option<VolumeStatus>> {
     let (name, snapshot) = split(given)?;
     if keep == Some(true) && !snapshot.is_empty() {
-        return Err(
-            "--keep is for volumes: a removed snapshot cannot keep its files. Nothing was changed".into(),
-        );
+        bail!("--keep is for volumes: a removed snapshot cannot keep its files. Nothing was changed");
     }
     let answer = run(
         store,
@@ -247,7 +238,7 @@ fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandRe
 
 impl VolumeOptionArgs {
     /// The options that were given on the command line, by name.
-    fn given(self) -> Result<HashMap<String, String>, String> {
+    fn given(self) -> Result<HashMap<String, String>> {
         let mut given = HashMap::new();
         for option in self.option {
             let (key, value) = option.split_once('=').unwrap_or((&option, ""));
@@ -267,14 +258,14 @@ impl VolumeOptionArgs {
         for (key, value) in named {
             let Some(value) = value else { continue };
             if given.insert(key.to_owned(), value).is_some() {
-                return Err(format!("the option {key} is given twice"));
+                bail!("the option {key} is given twice");
             }
         }
         Ok(given)
     }
 }
 
-fn run(store: &Path, action: Action) -> Result<String, String> {
+fn run(store: &Path, action: Action) -> Result<String> {
     let source = match action.clone() {
         Action::Create(create) if !create.source_volume.is_empty() => {
             Some((create.source_volume, create.source_snapshot))

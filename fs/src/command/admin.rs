@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use bramble_base::human::DAY_S;
 use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
@@ -65,7 +66,7 @@ pub(crate) fn ask<T>(
     store: &Path,
     limit: Duration,
     call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, tonic::Status>,
-) -> Result<T, String> {
+) -> Result<T> {
     let runtime = Runtime::new()?;
     Ok(runtime.block_on(ask_explained(store, limit, call))?)
 }
@@ -165,7 +166,7 @@ async fn status_json(mut client: AdminClient<Channel>) -> Result<String, tonic::
     Ok(client.status(StatusRequest::default()).await?.into_inner().json)
 }
 
-pub(crate) fn fetch_status(store: &Path, details: StatusDetails) -> Result<String, String> {
+pub(crate) fn fetch_status(store: &Path, details: StatusDetails) -> Result<String> {
     let request = StatusRequest {
         details: Some(details),
     };
@@ -189,7 +190,7 @@ pub(crate) async fn send_volume_action(
     Ok(client.volume(request).await?.into_inner().json)
 }
 
-pub(crate) fn ask_volumes<T: DeserializeOwned>(store: &Path, action: Action) -> Result<T, String> {
+pub(crate) fn ask_volumes<T: DeserializeOwned>(store: &Path, action: Action) -> Result<T> {
     parse_answer(&ask(store, volume_timeout(&action), async |client| {
         send_volume_action(client, action).await
     })?)
@@ -202,39 +203,40 @@ pub(crate) async fn next_progress(client: &AdminClient<Channel>) -> VolumeList {
     parse_answer(&json.unwrap_or_default()).unwrap_or_default()
 }
 
-pub(crate) fn parse_answer<T: DeserializeOwned>(json: &str) -> Result<T, String> {
+pub(crate) fn parse_answer<T: DeserializeOwned>(json: &str) -> Result<T> {
     serde_json::from_str(json).map_err(|error| {
-        format!("the daemon has another version than this command: {error}. Restart the daemon")
+        anyhow!("the daemon has another version than this command: {error}. Restart the daemon")
     })
 }
 
-pub(crate) fn parsed_status(store: &Path) -> Result<Status, String> {
+pub(crate) fn parsed_status(store: &Path) -> Result<Status> {
     detailed_status(store, StatusDetails::default())
 }
 
 /// For a command that an older daemon cannot serve.
-pub(crate) fn status_of_this_version(store: &Path) -> Result<Status, String> {
+pub(crate) fn status_of_this_version(store: &Path) -> Result<Status> {
     let status = Some(parsed_status(store)?).filter(|status| status.version == env!("CARGO_PKG_VERSION"));
-    status
-        .ok_or_else(|| "the daemon has another version than this command: run `bramble upgrade` first".into())
+    status.ok_or_else(|| {
+        anyhow!("the daemon has another version than this command: run `bramble upgrade` first")
+    })
 }
 
-pub(crate) fn detailed_status(store: &Path, details: StatusDetails) -> Result<Status, String> {
+pub(crate) fn detailed_status(store: &Path, details: StatusDetails) -> Result<Status> {
     parse_answer(&fetch_status(store, details)?)
 }
 
 /// Like [`parsed_status`], for asynchronous code.
-pub(crate) async fn status_within(store: &Path) -> Result<Status, String> {
+pub(crate) async fn status_within(store: &Path) -> Result<Status> {
     parse_answer(&ask_within(store, TIMEOUT, status_json).await?)
 }
 
 /// Like [`create_token`], for synchronous code.
-pub(crate) fn new_token(store: &Path, valid: Duration) -> Result<String, String> {
+pub(crate) fn new_token(store: &Path, valid: Duration) -> Result<String> {
     let runtime = Runtime::new()?;
     runtime.block_on(create_token(store, valid))
 }
 
-pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String, String> {
+pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String> {
     let request = CreateTokenRequest {
         valid_s: valid.as_secs(),
         for_card: false,
@@ -245,7 +247,7 @@ pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String
 }
 
 /// Like [`explained_health`], for synchronous code.
-pub(crate) fn is_healthy(store: &Path) -> Result<Option<String>, String> {
+pub(crate) fn is_healthy(store: &Path) -> Result<Option<String>> {
     let runtime = Runtime::new()?;
     Ok(runtime.block_on(explained_health(store))?)
 }

@@ -3,19 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Result;
 use bramble_cluster::client::calls::{CallError, PeerRequest};
-use bramble_cluster::client::peers::{Lane, Peers};
+use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::memory_dir::served_layout;
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::PathUsersRequest;
-use bramble_proto::cluster_client::ClusterClient;
 use bramble_status::MemberStatus;
 use bramble_swarm::PathUser;
-use tonic::transport::Channel;
 
+use super::admin;
 use super::runtime::Runtime;
-use super::{admin, text};
 
 /// Long enough for the other daemon to ask its Docker first.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,8 +26,8 @@ pub(crate) struct NodeAnswers<T> {
     pub(crate) missing: Vec<String>,
 }
 
-pub(crate) fn connect(store: &Path) -> Result<Peers, String> {
-    let credentials = Credentials::load(&served_layout(store)).map_err(text)?;
+pub(crate) fn connect(store: &Path) -> Result<Peers> {
+    let credentials = Credentials::load(&served_layout(store))?;
     Ok(Peers::new(credentials.client_config()))
 }
 
@@ -37,7 +36,7 @@ pub(crate) fn ask<R: PeerRequest, T>(
     store: &Path,
     request: R,
     parse: impl Fn(R::Answer) -> Result<T, WireError>,
-) -> Result<NodeAnswers<T>, String> {
+) -> Result<NodeAnswers<T>> {
     let nodes = admin::parsed_status(store)?.cluster.nodes;
     let is_there = |node: &&MemberStatus| node.reachable || node.lacks_device;
     let listens = nodes.iter().filter(is_there).map(|node| &*node.listen).collect();
@@ -63,7 +62,7 @@ pub(crate) struct MachinePaths {
 }
 
 /// The containers, services and local volumes of all machines.
-pub(crate) fn path_users(store: &Path) -> Result<NodeAnswers<MachinePaths>, String> {
+pub(crate) fn path_users(store: &Path) -> Result<NodeAnswers<MachinePaths>> {
     ask(store, PathUsersRequest {}, |answer| {
         Ok(MachinePaths {
             mount: answer.mount.into(),

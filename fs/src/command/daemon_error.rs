@@ -64,12 +64,6 @@ impl DaemonError {
     }
 }
 
-impl From<DaemonError> for String {
-    fn from(error: DaemonError) -> Self {
-        error.to_string()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

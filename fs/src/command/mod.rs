@@ -11,21 +11,31 @@ pub(crate) mod terminal;
 pub(crate) mod token;
 pub(crate) mod tree;
 
-use std::io;
+use std::fmt::Display;
 use std::path::Path;
 
-/// The result of a command. The error is a message for the user.
-pub(crate) type CommandResult = Result<(), String>;
+use anyhow::{Error, Result};
 
-/// For `map_err` after a system call, whose own error names no file. `doing` is a verb, such as `open`.
-pub(crate) fn path_error<E: Into<io::Error>>(
-    doing: &str,
-    path: impl AsRef<Path>,
-) -> impl FnOnce(E) -> String {
-    move |error| format!("cannot {doing} {}: {}", path.as_ref().display(), error.into())
+/// The result of a command. The error's own text is the whole message for the user, with its causes.
+pub(crate) type CommandResult = Result<()>;
+
+/// Adds to the text of an error. Most typed errors quote their cause, so a printed chain of `anyhow` would repeat it.
+pub(crate) trait Explain<T>: Sized {
+    /// Puts `what` and a colon before the text.
+    fn explain(self, what: impl Display) -> Result<T>;
+
+    /// For a system call, whose own error names no file. `doing` is a verb, such as `open`.
+    fn cannot(self, doing: &str, path: impl AsRef<Path>) -> Result<T> {
+        self.explain(format_args!("cannot {doing} {}", path.as_ref().display()))
+    }
 }
 
-/// For an error that names its subject itself.
-pub(crate) fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+impl<T, E: Into<Error>> Explain<T> for Result<T, E> {
+    fn explain(self, what: impl Display) -> Result<T> {
+        self.map_err(|error| {
+            let error = error.into();
+            let text = format!("{what}: {error}");
+            error.context(text)
+        })
+    }
 }

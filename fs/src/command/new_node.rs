@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use bramble_base::mount::mount_point;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
@@ -11,7 +12,6 @@ use clap::Args;
 use raftstore::kv::EngineKind;
 
 use super::store_arg::StoreArg;
-use super::text;
 
 /// The values of `--data`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -60,7 +60,7 @@ pub(crate) struct MakeArgs {
 
 /// Makes the configuration of a new node, and checks that this machine can mount the filesystem with it. If the store
 /// replaces one whose device has failed, the mount is there already, and goes on.
-pub(crate) fn config_of(make: &MakeArgs) -> Result<Config, String> {
+pub(crate) fn config_of(make: &MakeArgs) -> Result<Config> {
     let name = make.name.clone().unwrap_or_else(host_name);
     let config = Config {
         name,
@@ -72,10 +72,10 @@ pub(crate) fn config_of(make: &MakeArgs) -> Result<Config, String> {
         compression: None,
         limits: ResourceLimits::default(),
     };
-    config.validate().map_err(text)?;
-    mount_point::check_privileges().map_err(text)?;
+    config.validate()?;
+    mount_point::check_privileges()?;
     if !MemoryDir::of(&make.store).is_in_use() {
-        mount_point::check_new(&config.mount).map_err(text)?;
+        mount_point::check_new(&config.mount)?;
     }
     Ok(config)
 }

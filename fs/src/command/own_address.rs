@@ -2,18 +2,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use anyhow::{Result, anyhow};
 use bramble_data_dir::address::{NodeAddress, SystemResolver};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::{self, Layout};
-
-use super::text;
 
 /// Reserved for documentation, so only a default route leads there.
 const DISTANT_ADDRESSES: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
 
 /// The node's address for Swarm and keepalived.
-pub(crate) fn own_address(layout: &Layout, config: &Config) -> Result<IpAddr, String> {
-    let resolved = config.listen.resolve(&SystemResolver).map_err(text)?.ip();
+pub(crate) fn own_address(layout: &Layout, config: &Config) -> Result<IpAddr> {
+    let resolved = config.listen.resolve(&SystemResolver)?.ip();
     if !matches!(&config.listen, NodeAddress::Name { host, .. } if host.to_lowercase().ends_with(".local")) {
         return Ok(resolved);
     }
@@ -33,7 +32,7 @@ pub(crate) fn own_address(layout: &Layout, config: &Config) -> Result<IpAddr, St
 
 /// The address from which this machine reaches `peer`. The kernel chooses it when a UDP socket connects, and
 /// sends nothing.
-pub(crate) fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
+pub(crate) fn source_address(peer: SocketAddr) -> Result<IpAddr> {
     let any: SocketAddr = if peer.is_ipv4() {
         ([0, 0, 0, 0], 0).into()
     } else {
@@ -45,5 +44,5 @@ pub(crate) fn source_address(peer: SocketAddr) -> Result<IpAddr, String> {
     });
     asked
         .map(|local| local.ip())
-        .map_err(|error| format!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
+        .map_err(|error| anyhow!("no network route leads to {peer} ({error}): check --peer, or add --listen"))
 }

@@ -2,15 +2,15 @@
 
 use std::pin::Pin;
 
-use super::text;
+use anyhow::Result;
 
 /// Runs one future at a time, on this thread.
 pub(crate) struct Runtime(tokio::runtime::Runtime);
 
 impl Runtime {
-    pub(crate) fn new() -> Result<Self, String> {
+    pub(crate) fn new() -> Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        Ok(Self(builder.enable_all().build().map_err(text)?))
+        Ok(Self(builder.enable_all().build()?))
     }
 
     pub(crate) fn block_on<'a, T>(&self, work: impl Future<Output = T> + 'a) -> T {

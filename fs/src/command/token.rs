@@ -3,13 +3,14 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow};
 use bramble_base::human::parse;
 use bramble_data_dir::token::JoinToken;
 use bramble_proto::{ListTokensRequest, ListedToken, RemoveTokenRequest};
 use clap::Args;
 
+use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
-use super::{CommandResult, text};
 
 /// Far more than a token or a password takes.
 pub(crate) const SECRET_FILE_BYTES_MAX: u64 = 4096;
@@ -26,15 +27,16 @@ pub(crate) struct TokenSource {
 }
 
 impl TokenSource {
-    pub(crate) fn read(&self) -> Result<JoinToken, String> {
+    pub(crate) fn read(&self) -> Result<JoinToken> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
             (None, Some(path)) => read_secret(path)
-                .map_err(|error| format!("cannot read the token from {}: {error}", path.display()))?,
-            (None, None) => std::env::var("BRAMBLE_TOKEN")
-                .map_err(|_| "a join token is needed: add --token or --token-file, or set BRAMBLE_TOKEN")?,
+                .map_err(|error| anyhow!("cannot read the token from {}: {error}", path.display()))?,
+            (None, None) => std::env::var("BRAMBLE_TOKEN").map_err(|_| {
+                anyhow!("a join token is needed: add --token or --token-file, or set BRAMBLE_TOKEN")
+            })?,
         };
-        token.parse().map_err(text)
+        Ok(token.parse()?)
     }
 }
 
@@ -50,7 +52,7 @@ pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
 }
 
-pub(crate) fn list(store: &Path) -> Result<Vec<ListedToken>, String> {
+pub(crate) fn list(store: &Path) -> Result<Vec<ListedToken>> {
     let listed = ask(store, TIMEOUT, async |mut client| {
         client.list_tokens(ListTokensRequest {}).await
     })?;

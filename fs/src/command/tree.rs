@@ -3,10 +3,11 @@
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::mount::mount_point;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
-use super::{path_error, text};
+use super::Explain as _;
 
 /// Directory in the root of the filesystem.
 pub(crate) const DIR: &str = ".bramble";
@@ -14,17 +15,14 @@ pub(crate) const DIR: &str = ".bramble";
 const FUSE_MAGIC: u64 = 0x6573_5546;
 
 /// Opens the root of the filesystem. Fails if it is not mounted, so that nobody writes to the local disk.
-pub(crate) fn open_root(mount: &Path) -> Result<OwnedFd, String> {
+pub(crate) fn open_root(mount: &Path) -> Result<OwnedFd> {
     let dir_flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = rustix::fs::open(mount, dir_flags, Mode::empty()).map_err(path_error("open", mount))?;
-    let is_fuse = u64::try_from(
-        rustix::fs::fstatfs(&root)
-            .map_err(path_error("examine", mount))?
-            .f_type,
-    ) == Ok(FUSE_MAGIC);
-    let kind = mount_point::mounted(mount).map_err(text)?;
+    let root = rustix::fs::open(mount, dir_flags, Mode::empty()).cannot("open", mount)?;
+    let is_fuse =
+        u64::try_from(rustix::fs::fstatfs(&root).cannot("examine", mount)?.f_type) == Ok(FUSE_MAGIC);
+    let kind = mount_point::mounted(mount)?;
     if !is_fuse || kind.as_deref() != Some(mount_point::MOUNT_TYPE) {
-        return Err("the filesystem is not mounted".into());
+        bail!("the filesystem is not mounted");
     }
     Ok(root)
 }
@@ -38,23 +36,21 @@ pub(crate) fn make_dir(root: &OwnedFd) -> rustix::io::Result<()> {
 }
 
 /// Opens the root of the filesystem, and makes sure that [`DIR`] exists.
-pub(crate) fn open(mount: &Path) -> Result<OwnedFd, String> {
+pub(crate) fn open(mount: &Path) -> Result<OwnedFd> {
     let root = open_root(mount)?;
-    make_dir(&root).map_err(path_error("create", mount.join(DIR)))?;
+    make_dir(&root).cannot("create", mount.join(DIR))?;
     Ok(root)
 }
 
 /// Keeps all nodes from starting the same `work`, until the result is dropped.
-pub(crate) fn lock(mount: &Path, work: &str) -> Result<OwnedFd, String> {
+pub(crate) fn lock(mount: &Path, work: &str) -> Result<OwnedFd> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = format!("{DIR}/{work}-lock");
     let file = rustix::fs::openat(open(mount)?, &path, flags, Mode::from_raw_mode(0o600))
-        .map_err(path_error("open", mount.join(&path)))?;
+        .cannot("open", mount.join(&path))?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(format!("another {work} is under way: wait for its end")),
-        locked => locked
-            .map(|()| file)
-            .map_err(path_error("lock", mount.join(&path))),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(anyhow!("another {work} is under way: wait for its end")),
+        locked => locked.map(|()| file).cannot("lock", mount.join(&path)),
     }
 }
 
@@ -64,7 +60,9 @@ mod tests {
 
     #[test]
     fn an_error_names_the_mount_point() {
-        let error = lock(Path::new("/nonexistent/cluster"), "undelete").unwrap_err();
+        let error = lock(Path::new("/nonexistent/cluster"), "undelete")
+            .unwrap_err()
+            .to_string();
         assert!(
             error.starts_with("cannot open /nonexistent/cluster: No such file"),
             "{error}"

@@ -24,7 +24,7 @@ pub(crate) enum ImportError {
     )]
     NotConfirmed,
     #[error("{0}")]
-    Daemon(String),
+    Daemon(anyhow::Error),
     #[error("the source {0} does not exist. Give a directory, or SERVER:/VOLUME for a GlusterFS volume")]
     NoSource(PathBuf),
     #[error("the source {0} is not a directory")]

@@ -26,6 +26,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use bramble_base::human::{human_bytes, parse};
 use bramble_base::tree::OpenTree;
 use bramble_data_dir::config::Config;
@@ -43,7 +44,7 @@ use target::ImportTarget;
 
 use self::output::say;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, admin, text, tree};
+use crate::command::{CommandResult, admin, tree};
 
 /// Limit for the passes while the stack runs.
 const LIVE_PASSES_MAX: u32 = 6;
@@ -99,7 +100,7 @@ fn stop_command(text: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) fn run(args: &ImportArgs) -> CommandResult {
-    import(args, &SystemClock).map_err(text)
+    Ok(import(args, &SystemClock)?)
 }
 
 fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
@@ -170,9 +171,7 @@ impl<'a> RunningImport<'a> {
         // Without a majority, calls on the filesystem would wait without a message.
         admin::is_healthy(&args.store).map_err(ImportError::Daemon)?;
         let config = Config::load(&Layout::new(Arc::new(RealDisk), &args.store));
-        let mount = config
-            .map_err(|error| ImportError::Daemon(error.to_string()))?
-            .mount;
+        let mount = config.map_err(|error| ImportError::Daemon(error.into()))?.mount;
         let directory = args
             .to
             .as_ref()

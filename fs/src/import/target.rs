@@ -118,7 +118,7 @@ pub(super) fn volume_path(name: &str, store: &Path, mount: &Path) -> ImportResul
         }
     };
     let moved = || {
-        ImportError::Daemon(format!(
+        ImportError::Daemon(anyhow::anyhow!(
             "the directory of volume {name} was moved: give it with --to"
         ))
     };

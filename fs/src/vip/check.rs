@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_data_dir::memory_dir::{RUN_DIR, create_run_dir};
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 
 use super::paths::keepalived_path;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, path_error, text, tree};
+use crate::command::{CommandResult, Explain as _, admin, tree};
 
 /// Limit for the daemon and Docker, which are asked at the same time.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
@@ -61,7 +62,7 @@ impl DockerArgs {
     }
 
     /// The same options for a command line, with a leading space.
-    pub(crate) fn to_arguments(&self) -> Result<String, String> {
+    pub(crate) fn to_arguments(&self) -> Result<String> {
         Ok(match &self.docker_socket {
             _ if self.no_docker => " --no-docker".into(),
             Some(socket) => format!(" --docker-socket {}", keepalived_path(socket)?),
@@ -84,7 +85,10 @@ impl DockerArgs {
 /// Checks whether the node of `store` may have the virtual address.
 pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
     let runtime = Runtime::new()?;
-    let daemon = async { admin::explained_health(store).await?.map_or(Ok(()), Err) };
+    let daemon = async {
+        let refusal = admin::explained_health(store).await?;
+        refusal.map_or(Ok(()), |why| bail!(why))
+    };
     runtime.block_on(async {
         let begun = Instant::now();
         tokio::try_join!(
@@ -109,7 +113,7 @@ async fn within(what: &str, end: Instant, check: impl Future<Output = CommandRes
     let limit = end.saturating_duration_since(Instant::now());
     match tokio::time::timeout_at(end, check).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(format!("{what} did not answer within {} ms", limit.as_millis())),
+        Err(_) => Err(anyhow!("{what} did not answer within {} ms", limit.as_millis())),
     }
 }
 
@@ -119,43 +123,42 @@ async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
     let docker = DockerSocket::new(&socket, true);
     if !docker.is_running() && is_service_stopped().await {
         // A connection to systemd's socket would start Docker again.
-        return Err("Docker is stopped".into());
+        bail!("Docker is stopped");
     }
     docker.ping().await.map_err(|error| match error {
-        DockerError::Refused(answer) => format!("Docker is not healthy: it answers {answer:?}"),
-        error => error.to_string(),
+        DockerError::Refused(answer) => anyhow!("Docker is not healthy: it answers {answer:?}"),
+        error => error.into(),
     })
 }
 
 /// Writes and syncs through the mount, unless a recent check did. Another process does it, so that this one
 /// can end if the write hangs. The lock prevents a second write meanwhile.
 async fn write(store: &Path) -> CommandResult {
-    let config = Config::load(&Layout::new(Arc::new(RealDisk), store)).map_err(text)?;
-    let store = std::path::absolute(store).map_err(path_error("resolve", store))?;
+    let config = Config::load(&Layout::new(Arc::new(RealDisk), store))?;
+    let store = std::path::absolute(store).cannot("resolve", store)?;
     let state = tokio::time::timeout(LOCK_LIMIT, StateFile::locked(&store)).await;
-    let state = state.map_err(|_| "an earlier write to the filesystem still hangs")??;
+    let state = state.map_err(|_| anyhow!("an earlier write to the filesystem still hangs"))??;
     if state.is_fresh() {
         return Ok(());
     }
     // The child inherits the locked file as its standard input, and keeps the lock until it ends.
-    let mut child = tokio::process::Command::new(std::env::current_exe().map_err(text)?)
+    let mut child = tokio::process::Command::new(std::env::current_exe()?)
         .args(["probe-write", "--name", &config.name, "--mount"])
         .arg(&config.mount)
         .stdin(Stdio::from(state.0))
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        .spawn()
-        .map_err(text)?;
+        .spawn()?;
     let mut why = String::new();
     if let Some(mut stderr) = child.stderr.take() {
         // Ends when the child does.
         let _ = stderr.read_to_string(&mut why).await;
     }
-    let status = child.wait().await.map_err(text)?;
+    let status = child.wait().await?;
     if status.success() {
         Ok(())
     } else {
-        Err(format!("cannot write to the filesystem: {}", why.trim()))
+        Err(anyhow!("cannot write to the filesystem: {}", why.trim()))
     }
 }
 
@@ -165,7 +168,7 @@ struct StateFile(std::fs::File);
 
 impl StateFile {
     /// Waits until no other process has locked the file for `store`, and locks it.
-    async fn locked(store: &Path) -> Result<Self, String> {
+    async fn locked(store: &Path) -> Result<Self> {
         loop {
             if let Some(state) = Self::open(store)? {
                 return Ok(state);
@@ -175,12 +178,11 @@ impl StateFile {
     }
 
     /// Locks the file for `store`. Returns `None` if another process has locked it.
-    fn open(store: &Path) -> Result<Option<Self>, String> {
+    fn open(store: &Path) -> Result<Option<Self>> {
         let hash = Sha256::digest(store.as_os_str().as_encoded_bytes());
         let name = format!("vip-{:02x}{:02x}{:02x}{:02x}", hash[0], hash[1], hash[2], hash[3]);
         let path = Path::new(RUN_DIR).join(name);
-        let cannot = |error: std::io::Error| format!("cannot use {}: {error}", path.display());
-        create_run_dir(Path::new(RUN_DIR)).map_err(cannot)?;
+        create_run_dir(Path::new(RUN_DIR)).cannot("use", &path)?;
         #[expect(clippy::disallowed_methods, reason = "a hint in /run, gone at the next boot")]
         let file = std::fs::OpenOptions::new()
             .read(true)
@@ -188,12 +190,12 @@ impl StateFile {
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(cannot)?;
-        rustix::fs::fchmod(&file, Mode::RUSR | Mode::WUSR).map_err(|error| cannot(error.into()))?;
+            .cannot("use", &path)?;
+        rustix::fs::fchmod(&file, Mode::RUSR | Mode::WUSR).cannot("use", &path)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Self(file))),
             Err(std::fs::TryLockError::WouldBlock) => Ok(None),
-            Err(std::fs::TryLockError::Error(error)) => Err(cannot(error)),
+            Err(std::fs::TryLockError::Error(error)) => Err(error).cannot("use", &path),
         }
     }
 
@@ -212,19 +214,17 @@ impl StateFile {
 /// Runs in the other process: writes to the filesystem, syncs, and saves the time in the state file, which is
 /// its standard input.
 pub(crate) fn probe_write(mount: &Path, name: &str) -> CommandResult {
-    write_to(mount, name).map_err(|error| format!("{}: {error}", mount.display()))?;
+    write_to(mount, name).map_err(|error| anyhow!("{}: {error}", mount.display()))?;
     let state = std::io::stdin().as_fd().try_clone_to_owned();
-    let mut state = std::fs::File::from(state.map_err(text)?);
+    let mut state = std::fs::File::from(state?);
     let now = format!("{:<20}\n", SystemClock.monotonic().as_secs());
-    state
-        .rewind()
-        .and_then(|()| state.write_all(now.as_bytes()))
-        .map_err(text)
+    state.rewind()?;
+    Ok(state.write_all(now.as_bytes())?)
 }
 
-fn write_to(mount: &Path, name: &str) -> Result<(), String> {
+fn write_to(mount: &Path, name: &str) -> Result<()> {
     let root = tree::open_root(mount)?;
-    accept_full(write_time(&root, name)).map_err(text)
+    Ok(accept_full(write_time(&root, name))?)
 }
 
 /// A full filesystem counts as healthy. Otherwise no node would have the address, and websites that only read
@@ -254,7 +254,12 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_the_tree_is_never_written_to() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(write_to(dir.path(), "a").unwrap_err().contains("not mounted"));
+        assert!(
+            write_to(dir.path(), "a")
+                .unwrap_err()
+                .to_string()
+                .contains("not mounted")
+        );
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 

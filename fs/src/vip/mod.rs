@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::human::parse;
 use bramble_data_dir::address::{NodeAddress, SystemResolver};
 use bramble_data_dir::config::Config;
@@ -28,7 +29,7 @@ pub(crate) use self::shared::SharedVip;
 use crate::command::own_address::own_address;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
-use crate::command::{CommandResult, path_error, text};
+use crate::command::{CommandResult, Explain as _};
 
 pub(crate) const KEEPALIVED_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// First words of a configuration that this command has written. It overwrites no other file.
@@ -143,7 +144,7 @@ pub(crate) fn vip(args: VipArgs) -> CommandResult {
 
 fn remove(args: &VipArgs) -> CommandResult {
     let layout = Layout::new(Arc::new(RealDisk), &args.store);
-    Identity::load(&layout).map_err(text)?;
+    Identity::load(&layout)?;
     let config = args.output.clone().unwrap_or_else(|| KEEPALIVED_CONFIG.into());
     let own_config = (!is_foreign(&config)?).then_some(config);
     for path in own_config
@@ -154,33 +155,33 @@ fn remove(args: &VipArgs) -> CommandResult {
         RealDisk
             .remove(&path)
             .and_then(|()| files::sync_parent(&RealDisk, &path))
-            .map_err(|error| format!("cannot remove {}: {error}", path.display()))?;
+            .cannot("remove", &path)?;
     }
     println!("this node has forgotten the virtual address: now run `systemctl stop keepalived`");
     Ok(())
 }
 
 /// Returns whether the file of `--output` has changed.
-pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
+pub(crate) fn configure(args: &VipArgs) -> Result<bool> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let layout = Layout::new(Arc::clone(&disk), &args.store);
-    let identity = Identity::load(&layout).map_err(text)?;
-    let config = Config::load(&layout).map_err(text)?;
+    let identity = Identity::load(&layout)?;
+    let config = Config::load(&layout)?;
     let own = own_address(&layout, &config)?;
     let mut settings = choose_settings(args, &layout)?;
     settings.password = settings.password_file.as_deref().map(password).transpose()?;
-    let store = std::path::absolute(&*args.store).map_err(path_error("resolve", &*args.store))?;
+    let store = std::path::absolute(&*args.store).cannot("resolve", &*args.store)?;
     let found = interface_of(own);
     let interface = match &settings.interface {
         Some(interface) => interface.clone(),
-        None => found.clone()?.0,
+        None => found.as_ref().map_err(|why| anyhow!("{why}"))?.0.clone(),
     };
     let is_other = |ip: &IpAddr| ip.is_ipv4() == own.is_ipv4() && ![own, settings.address.ip].contains(ip);
     let input = ConfigurationInput {
         is_own_alone: found
             .is_ok_and(|(name, addresses)| name == interface && !addresses.iter().any(is_other)),
         interface,
-        program: keepalived_path(&std::env::current_exe().map_err(text)?)?,
+        program: keepalived_path(&std::env::current_exe()?)?,
         store: keepalived_path(&store)?,
         members: members(&layout, own, identity.node_id)?,
         settings: &settings,
@@ -189,7 +190,7 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
         identity: &identity,
     };
     let new_text = configuration(&input)?;
-    let saved = serde_json::to_vec_pretty(&settings).map_err(text)?;
+    let saved = serde_json::to_vec_pretty(&settings)?;
     let has_changed = match &args.output {
         None => {
             print!("{new_text}");
@@ -198,12 +199,12 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool, String> {
         Some(path) => write_configuration(&*disk, path, &new_text)?,
     };
     files::replace_file(&*disk, &layout.vip(), &saved, 0o600)
-        .map_err(|error| format!("cannot write {}: {error}", layout.vip().display()))?;
+        .map_err(|error| anyhow!("cannot write {}: {error}", layout.vip().display()))?;
     Ok(has_changed)
 }
 
 /// The settings from the command line. Without `--address`, those of the last call.
-fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings, String> {
+fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings> {
     if let Some(address) = args.address {
         return Ok(VipSettings {
             address,
@@ -212,28 +213,28 @@ fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings, Strin
                 .password_file
                 .as_deref()
                 .map(std::path::absolute)
-                .transpose()
-                .map_err(text)?,
+                .transpose()?,
             password: None,
             router_id: args.router_id,
             docker: args.docker.clone(),
         });
     }
     if args.interface.is_some() || args.password_file.is_some() || args.router_id.is_some() {
-        return Err("add --address: the other options are used only together with it".into());
+        bail!("add --address: the other options are used only together with it");
     }
     saved_settings(layout)
 }
 
-fn saved_settings(layout: &Layout) -> Result<VipSettings, String> {
+fn saved_settings(layout: &Layout) -> Result<VipSettings> {
     let saved = files::read(&**layout.disk(), &layout.vip());
     let saved = saved.map_err(|_| {
-        "no virtual address is known: add --address 192.168.1.100/24, for example. Later calls remember \
+        anyhow!(
+            "no virtual address is known: add --address 192.168.1.100/24, for example. Later calls remember \
          it"
-        .to_owned()
+        )
     })?;
     serde_json::from_slice(&saved).map_err(|error| {
-        format!(
+        anyhow!(
             "{} is damaged ({error}): add --address to replace it",
             layout.vip().display()
         )
@@ -241,22 +242,22 @@ fn saved_settings(layout: &Layout) -> Result<VipSettings, String> {
 }
 
 /// All nodes of the cluster, with this one. They are read from the store, so this works without a quorum.
-fn members(layout: &Layout, own_ip: IpAddr, own: NodeId) -> Result<Vec<(NodeId, IpAddr)>, String> {
+fn members(layout: &Layout, own_ip: IpAddr, own: NodeId) -> Result<Vec<(NodeId, IpAddr)>> {
     let mut members = vec![(own, own_ip)];
     for (id, member) in layout::load_members(layout) {
         if id == own {
             continue;
         }
-        let unusable = |why: String| format!("cannot use the address of node {}: {why}", member.name);
-        let listen: NodeAddress = member.listen.parse().map_err(text).map_err(unusable)?;
-        let address = listen.resolve(&SystemResolver).map_err(text).map_err(unusable)?;
+        let unusable = format!("cannot use the address of node {}", member.name);
+        let listen = member.listen.parse::<NodeAddress>().explain(&unusable)?;
+        let address = listen.resolve(&SystemResolver).explain(&unusable)?;
         members.push((id, address.ip()));
     }
     members.sort_unstable_by_key(|(id, _)| *id);
     Ok(members)
 }
 
-fn configuration(input: &ConfigurationInput) -> Result<String, String> {
+fn configuration(input: &ConfigurationInput) -> Result<String> {
     let own = input.own;
     let address = input.settings.address;
     let peers: Vec<IpAddr> = input
@@ -266,32 +267,32 @@ fn configuration(input: &ConfigurationInput) -> Result<String, String> {
         .filter(|ip| *ip != own)
         .collect();
     if own.is_loopback() || input.members.len() - peers.len() != 1 {
-        return Err(format!(
+        bail!(
             "several nodes run on this machine ({own}): a virtual address needs each node on its own machine"
-        ));
+        );
     }
     if input
         .members
         .iter()
         .any(|(_, ip)| ip.is_ipv4() != address.ip.is_ipv4())
     {
-        return Err(format!(
+        bail!(
             "the virtual address {} and the nodes' addresses must all be IPv4, or all IPv6",
             address.ip
-        ));
+        );
     }
     if input.members.iter().any(|(_, ip)| *ip == address.ip) {
-        return Err(format!(
+        bail!(
             "{} is the address of a node: choose a free one as the virtual address",
             address.ip
-        ));
+        );
     }
     let rank = input
         .members
         .iter()
         .position(|(id, _)| *id == input.identity.node_id);
     let priority = rank.and_then(|rank| priority(rank, input.members.len()));
-    let priority = priority.ok_or("the cluster has too many nodes for VRRP's priorities")?;
+    let priority = priority.ok_or_else(|| anyhow!("the cluster has too many nodes for VRRP's priorities"))?;
     let router_id = input
         .settings
         .router_id
@@ -355,16 +356,16 @@ fn router_id(cluster_id: &str) -> u8 {
     u8::try_from(number % 255).unwrap_or(0) + 1
 }
 
-fn password(path: &Path) -> Result<String, String> {
+fn password(path: &Path) -> Result<String> {
     let text = read_secret(path);
-    let text = text.map_err(|error| format!("cannot read the password from {}: {error}", path.display()))?;
+    let text = text.map_err(|error| anyhow!("cannot read the password from {}: {error}", path.display()))?;
     let mut lines = parse::content_lines(&text);
     let (number, line) = lines.next().unwrap_or((1, ""));
     if let Some((number, _)) = lines.next() {
-        return Err(format!(
+        bail!(
             "{} has a second password in line {number}: remove it",
             path.display()
-        ));
+        );
     }
     let password = parse::bare(line);
     let usable = (1..=PASSWORD_BYTES_MAX).contains(&password.len())
@@ -375,7 +376,7 @@ fn password(path: &Path) -> Result<String, String> {
     if usable {
         Ok(password.to_owned())
     } else {
-        Err(format!(
+        Err(anyhow!(
             "the password in {} is not usable: in line {number}, write up to {PASSWORD_BYTES_MAX} letters, digits, \
              '-', '_', '.' or '+'",
             path.display()
@@ -384,7 +385,7 @@ fn password(path: &Path) -> Result<String, String> {
 }
 
 /// The name of the network interface with the address `ip`, and all its addresses.
-fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>), String> {
+fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>)> {
     #[derive(Deserialize)]
     struct Interface {
         ifname: String,
@@ -395,7 +396,7 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>), String> {
         local: Option<IpAddr>,
     }
     let unknown = |why: String| {
-        format!("cannot find the network interface with the address {ip} ({why}): add --interface")
+        anyhow!("cannot find the network interface with the address {ip} ({why}): add --interface")
     };
     let output = Command::new("ip").args(["-json", "address", "show"]).output();
     let output = output.map_err(|error| unknown(format!("ip: {error}")))?;
@@ -411,11 +412,11 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>), String> {
 }
 
 /// Whether another program or an administrator has written this configuration.
-pub(crate) fn is_foreign(path: &Path) -> Result<bool, String> {
+pub(crate) fn is_foreign(path: &Path) -> Result<bool> {
     match files::read_text(&RealDisk, path) {
         Ok(text) => Ok(is_foreign_text(&text)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        Err(error) => Err(anyhow!("cannot read {}: {error}", path.display())),
     }
 }
 
@@ -425,7 +426,7 @@ fn is_foreign_text(text: &str) -> bool {
 
 /// Writes the configuration, unless the file has it already. Only root can read it, because it may contain a
 /// password.
-fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<bool, String> {
+fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<bool> {
     let name = path.display();
     match files::read_text(disk, path) {
         Ok(old) if old == new_text => {
@@ -433,24 +434,24 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<b
             return Ok(false);
         }
         Ok(old) if is_foreign_text(&old) => {
-            return Err(format!(
+            bail!(
                 "{name} was not written by `bramble vip`, and is left as it is: move it away, or add the \
                  output of `bramble vip` to it yourself"
-            ));
+            );
         }
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(format!("cannot read {name}: {error}"));
+            bail!("cannot read {name}: {error}");
         }
         _ => {}
     }
     files::replace_file(disk, path, new_text.as_bytes(), 0o600)
-        .map_err(|error| format!("cannot write {name}: {error}"))?;
+        .map_err(|error| anyhow!("cannot write {name}: {error}"))?;
     Ok(true)
 }
 
 /// Parses an address with its prefix length.
-pub(crate) fn address(text: &str) -> Result<VirtualAddress, String> {
-    let wrong = || "give an IP address with its prefix length, such as 192.168.1.100/24".to_owned();
+pub(crate) fn address(text: &str) -> Result<VirtualAddress> {
+    let wrong = || anyhow!("give an IP address with its prefix length, such as 192.168.1.100/24");
     let (ip, prefix) = parse::bare(text).split_once('/').ok_or_else(wrong)?;
     let (ip, prefix): (IpAddr, u8) = (
         ip.parse().map_err(|_| wrong())?,
@@ -481,7 +482,7 @@ mod tests {
         }
     }
 
-    fn written(listen: &str, virtual_address: &str, members: &[(NodeId, &str)]) -> Result<String, String> {
+    fn written(listen: &str, virtual_address: &str, members: &[(NodeId, &str)]) -> Result<String> {
         let settings = VipSettings {
             address: address(virtual_address).unwrap(),
             interface: None,
@@ -591,6 +592,7 @@ mod tests {
         assert!(
             write_configuration(&RealDisk, &path, &ours)
                 .unwrap_err()
+                .to_string()
                 .contains("move it away")
         );
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow};
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_proto::VirtualAddressRequest;
@@ -10,6 +11,7 @@ use raftstore::disk::RealDisk;
 use serde::{Deserialize, Serialize};
 
 use super::{VipArgs, VipSettings, VirtualAddress, configure, password, saved_settings};
+use crate::command::Explain as _;
 use crate::command::all_nodes;
 
 /// A spare card carries them, and a joining node inherits them.
@@ -35,7 +37,7 @@ impl From<VipSettings> for SharedVip {
 
 impl SharedVip {
     /// `None` if this node has no virtual address.
-    pub(crate) fn load(store: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn load(store: &Path) -> Result<Option<Self>> {
         let layout = Layout::new(Arc::new(RealDisk), store);
         if !layout.vip().exists() {
             return Ok(None);
@@ -46,7 +48,7 @@ impl SharedVip {
     }
 
     /// The settings of the first node that has some.
-    pub(crate) fn of_cluster(store: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn of_cluster(store: &Path) -> Result<Option<Self>> {
         let answers = all_nodes::ask(store, VirtualAddressRequest {}, |answer| Ok(answer.json))?;
         let all = answers
             .given
@@ -56,11 +58,12 @@ impl SharedVip {
             all.partition(|saved| saved.password.is_some() == saved.password_file.is_some());
         match complete.into_iter().next() {
             // Without the password, this node would take the address beside its holder.
-            None if !older.is_empty() => Err("the other nodes have saved no copy of keepalived's password. \
+            None if !older.is_empty() => Err(anyhow!(
+                "the other nodes have saved no copy of keepalived's password. \
                  Run `bramble vip` on one of them"
-                .into()),
+            )),
             // The one answer is this node's own.
-            None if answers.given.len() == 1 && !answers.missing.is_empty() => Err(format!(
+            None if answers.given.len() == 1 && !answers.missing.is_empty() => Err(anyhow!(
                 "it cannot ask {}. If the cluster has an address, add --vip",
                 answers.missing.join(", ")
             )),
@@ -69,7 +72,7 @@ impl SharedVip {
     }
 
     /// Writes keepalived's configuration as `args` say, and the password beside it. Returns whether it has changed.
-    pub(crate) fn configure(&self, mut args: VipArgs) -> Result<bool, String> {
+    pub(crate) fn configure(&self, mut args: VipArgs) -> Result<bool> {
         let interface = self
             .interface
             .clone()
@@ -80,8 +83,7 @@ impl SharedVip {
             let path = args
                 .password_file
                 .insert(output.with_file_name("bramble-password"));
-            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            files::replace_file(&RealDisk, path, password.as_bytes(), 0o600).cannot("write", &path)?;
         }
         configure(&args)
     }

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::shared_records::{SharedRecords, write_conflict};
+use bramble_cluster::shared_records::SharedRecords;
 use raftstore::clock::Clock;
-use raftstore::meta::{MetaStore, RecordCopy, Volume, WHOLE_TREE_LEVEL, record_names};
+use raftstore::meta::{MetaError, MetaStore, RecordCopy, Refusal, Volume, WHOLE_TREE_LEVEL, record_names};
 
 use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
 use super::outside::{self, OUTSIDE_NAME};
@@ -59,9 +59,9 @@ impl BackupService {
             self.records.refresh().await?;
             let mut results = self.results()?;
             let answer = change(&mut results.value, self.clock.wall().sec);
-            match self.records.commit(&mut results).await {
-                Err(error) if error == write_conflict() && attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
-                committed => return committed.map(|()| answer),
+            match self.records.try_commit(&mut results).await? {
+                Err(MetaError::Refused(Refusal::Busy)) if attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
+                committed => return Ok(committed.map(|()| answer)?),
             }
         }
     }
@@ -91,7 +91,7 @@ impl BackupService {
 
                 self.records
                     .write(record_names::SNAPSHOT_SCHEDULES, old.successor(value))
-                    .await?;
+                    .await??;
             }
         }
         self.records.refresh().await?;

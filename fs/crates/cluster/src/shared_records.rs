@@ -1,6 +1,6 @@
 //! Reads and changes shared records whose values are JSON.
 
-use raftstore::meta::{MetaError, RecordCopy, RecordValue, Refusal, SHARED_RECORDS_LEVEL, SharedRecord};
+use raftstore::meta::{MetaError, RecordCopy, RecordValue, SHARED_RECORDS_LEVEL, SharedRecord};
 
 use super::client::wire::WireError;
 use super::system_changes::SystemChanges;
@@ -16,7 +16,7 @@ pub trait SharedRecords: Send + Sync + 'static {
     /// Brings this node's copy up to date.
     async fn refresh(&self) -> Result<(), WireError>;
 
-    async fn write(&self, name: &str, record: SharedRecord) -> Result<(), WireError>;
+    async fn write(&self, name: &str, record: SharedRecord) -> Result<Result<(), MetaError>, WireError>;
 }
 
 #[async_trait::async_trait]
@@ -36,15 +36,9 @@ impl SharedRecords for SystemChanges {
         self.catch_up().await
     }
 
-    async fn write(&self, name: &str, record: SharedRecord) -> Result<(), WireError> {
-        self.commit(record.into_op(name)).await
+    async fn write(&self, name: &str, record: SharedRecord) -> Result<Result<(), MetaError>, WireError> {
+        self.answer_to(record.into_op(name)).await
     }
-}
-
-/// The error of a write that another writer has preceded.
-#[must_use]
-pub fn write_conflict() -> WireError {
-    WireError::Refused(MetaError::Refused(Refusal::Busy).to_string())
 }
 
 impl dyn SharedRecords {
@@ -52,12 +46,20 @@ impl dyn SharedRecords {
         Ok(RecordCopy::decode(name, self.read(name)?)?)
     }
 
-    /// Commits the value if it has changed. Can fail with [`write_conflict`].
+    /// Commits the value if it has changed.
     pub async fn commit<T: RecordValue>(&self, copy: &mut RecordCopy<T>) -> Result<(), WireError> {
-        if let Some(change) = copy.change()? {
-            self.write(copy.name, change.clone()).await?;
-            copy.confirm(change);
-        }
-        Ok(())
+        Ok(self.try_commit(copy).await??)
+    }
+
+    /// Like `commit`, but returns the state machine's refusal. That is `Busy` if another writer was first.
+    pub async fn try_commit<T: RecordValue>(
+        &self,
+        copy: &mut RecordCopy<T>,
+    ) -> Result<Result<(), MetaError>, WireError> {
+        let Some(change) = copy.change()? else {
+            return Ok(Ok(()));
+        };
+        let answer = self.write(copy.name, change.clone()).await?;
+        Ok(answer.map(|()| copy.confirm(change)))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftstore::clock::Clock;
-use raftstore::meta::{MetaStore, Op};
+use raftstore::meta::{MetaError, MetaStore, Op};
 
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
@@ -22,18 +22,23 @@ pub struct SystemChanges {
 impl SystemChanges {
     /// Proposes a change to the current leader, and retries until one accepts it.
     pub async fn commit(&self, op: Op) -> Result<(), WireError> {
+        Ok(self.answer_to(op).await??)
+    }
+
+    /// Like [`SystemChanges::commit`], for a caller that needs to know why the state machine refused.
+    pub(crate) async fn answer_to(&self, op: Op) -> Result<Result<(), MetaError>, WireError> {
         let proposal = system_proposal(op, &*self.clock);
         let propose = async {
             loop {
                 match self.leader.propose(&proposal).await {
-                    Ok((_, answer)) => return answer.map_err(|error| WireError::Refused(error.to_string())),
+                    Ok((_, answer)) => return Ok(answer.map(drop)),
                     Err(error @ (WireError::Stopped(_) | WireError::Removed)) => return Err(error),
                     Err(_) => self.leader.pause().await,
                 }
             }
         };
         let answer = tokio::time::timeout(CHANGE_TIMEOUT, propose).await;
-        answer.map_err(|_| no_quorum())?.map(drop)
+        answer.map_err(|_| no_quorum())?
     }
 
     /// Waits until this node has applied every change that has committed so far.

@@ -25,9 +25,9 @@ const JOINS_MAX: u32 = 5;
 #[async_trait]
 pub trait SwarmPeers: Send + Sync {
     /// Returns what each daemon reports about Swarm on its machine.
-    async fn reports(&self) -> Result<Vec<NodeSwarmReport>, String>;
+    async fn reports(&self) -> anyhow::Result<Vec<NodeSwarmReport>>;
     /// Asks the node `via`, whose machine manages the Swarm, to remove a dead machine.
-    async fn remove(&self, via: &str, node_id: &str) -> Result<(), String>;
+    async fn remove(&self, via: &str, node_id: &str) -> anyhow::Result<()>;
 }
 
 /// While this lock exists, no other machine of the cluster joins or creates a Swarm.
@@ -38,11 +38,11 @@ pub trait EnrollLock: Send {}
 pub trait SwarmRegister: Send + Sync {
     /// Waits until no other machine is joining, and keeps the others from it. The lock ends with this
     /// process, and with this machine.
-    async fn hold(&self) -> Result<Box<dyn EnrollLock>, String>;
+    async fn hold(&self) -> anyhow::Result<Box<dyn EnrollLock>>;
     /// Returns the id of the cluster's Swarm, if one is recorded.
-    fn recorded(&self) -> Result<Option<String>, String>;
+    fn recorded(&self) -> anyhow::Result<Option<String>>;
     /// Records a Swarm, unless one is recorded already. Returns the recorded one.
-    fn record(&self, swarm_id: &str) -> Result<String, String>;
+    fn record(&self, swarm_id: &str) -> anyhow::Result<String>;
 }
 
 /// Why this machine is not in the Swarm.
@@ -54,6 +54,12 @@ pub enum EnrollError {
     /// It is not allowed, or took too long. The text says what to do.
     #[error("{0}")]
     Refused(String),
+}
+
+impl From<anyhow::Error> for EnrollError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Refused(error.to_string())
+    }
 }
 
 /// Brings this machine into the cluster's Swarm.
@@ -79,7 +85,7 @@ impl Enroll<'_> {
     /// [`EnrollError`] says what to do.
     pub async fn run(&self) -> Result<Enrolled, EnrollError> {
         let refused = EnrollError::Refused;
-        let _hold = self.register.hold().await.map_err(refused)?;
+        let _hold = self.register.hold().await?;
         let (mut last_reason, mut checks, mut joins) = (String::new(), 0, 0);
         for _ in 0..STEPS_MAX {
             match self.next(&mut last_reason, &mut checks).await? {
@@ -123,17 +129,16 @@ impl Enroll<'_> {
             Err(error @ DockerError::Silent(..)) => return Ok(EnrollStep::Wait(error.to_string())),
             Err(error) => return Err(error.into()),
         };
-        let recorded = self.register.recorded().map_err(EnrollError::Refused)?;
-        let views = self.peers.reports().await.map_err(EnrollError::Refused)?;
+        let recorded = self.register.recorded()?;
+        let views = self.peers.reports().await?;
         Ok(rules::next_step(self.name, &own, recorded.as_deref(), &views))
     }
 
     async fn carry_out(&self, step: EnrollStep) -> Result<(), EnrollError> {
-        let refused = EnrollError::Refused;
         match step {
             EnrollStep::Done(_) | EnrollStep::Wait(_) | EnrollStep::Refuse(_) => {}
             EnrollStep::Record(id) => {
-                self.register.record(&id).map_err(refused)?;
+                self.register.record(&id)?;
             }
             EnrollStep::Make => self.make().await?,
             EnrollStep::Remove { via, dead } => {
@@ -141,7 +146,7 @@ impl Enroll<'_> {
                     "removing the dead {} ({}) from the Swarm, through {via}",
                     dead.hostname, dead.id
                 ));
-                self.peers.remove(&via, &dead.id).await.map_err(refused)?;
+                self.peers.remove(&via, &dead.id).await?;
             }
             EnrollStep::Join {
                 as_manager,
@@ -173,7 +178,7 @@ impl Enroll<'_> {
         let id = own
             .swarm_id
             .ok_or_else(|| EnrollError::Refused("Docker has made a Swarm that it does not manage".into()))?;
-        let recorded = self.register.record(&id).map_err(EnrollError::Refused)?;
+        let recorded = self.register.record(&id)?;
         if recorded != id {
             (self.say)("another machine has made a Swarm meanwhile: leaving this one");
             self.docker.leave().await?;

@@ -221,7 +221,7 @@ impl Docker for SimulatedMachine {
 
 #[async_trait]
 impl SwarmPeers for SimulatedMachine {
-    async fn reports(&self) -> Result<Vec<NodeSwarmReport>, String> {
+    async fn reports(&self) -> anyhow::Result<Vec<NodeSwarmReport>> {
         tokio::task::yield_now().await;
         let state = self.world.state();
         let view = |name: &String| {
@@ -263,12 +263,12 @@ impl SwarmPeers for SimulatedMachine {
         Ok(views.collect())
     }
 
-    async fn remove(&self, via: &str, node_id: &str) -> Result<(), String> {
+    async fn remove(&self, via: &str, node_id: &str) -> anyhow::Result<()> {
         let mut state = self.world.state();
         let swarm = state.machines[via].swarm.clone().unwrap();
         let nodes = state.swarms.get_mut(&swarm).unwrap();
         let node = nodes.iter().find(|node| node.id == node_id).unwrap();
-        rules::may_remove(nodes, node)?;
+        rules::may_remove(nodes, node).map_err(anyhow::Error::msg)?;
         nodes.retain(|node| node.id != node_id);
         Ok(())
     }
@@ -276,21 +276,21 @@ impl SwarmPeers for SimulatedMachine {
 
 #[async_trait]
 impl SwarmRegister for SimulatedMachine {
-    async fn hold(&self) -> Result<Box<dyn EnrollLock>, String> {
+    async fn hold(&self) -> anyhow::Result<Box<dyn EnrollLock>> {
         let turn = match self.world.no_lock {
             true => None,
             false => Some(Arc::clone(&self.world.lock).lock_owned().await),
         };
         Ok(Box::new(Turn(turn)))
     }
-    fn recorded(&self) -> Result<Option<String>, String> {
+    fn recorded(&self) -> anyhow::Result<Option<String>> {
         Ok(self.world.state().recorded.clone())
     }
-    fn record(&self, swarm_id: &str) -> Result<String, String> {
+    fn record(&self, swarm_id: &str) -> anyhow::Result<String> {
         let mut state = self.world.state();
         if state.dies_after_init.as_deref() == Some(self.name.as_str()) {
             state.dies_after_init = None;
-            return Err("the power is gone".into());
+            anyhow::bail!("the power is gone");
         }
         Ok(state.recorded.get_or_insert_with(|| swarm_id.to_owned()).clone())
     }

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::mount::mount_point;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::files;
@@ -33,14 +34,14 @@ use crate::bootstrap::{
 };
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
-use crate::command::{CommandResult, path_error, text};
+use crate::command::{CommandResult, Explain as _};
 use crate::vip::check::DockerArgs;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn boot() -> CommandResult {
     let (machine, root, store) = (&ThisMachine, Path::new("/"), Path::new(DEFAULT_STORE));
-    let setup: NodeSetup = serde_json::from_slice(&read(&root.join(SETUP_FILE))?).map_err(text)?;
+    let setup: NodeSetup = serde_json::from_slice(&read(&root.join(SETUP_FILE))?)?;
     let layout = Layout::new(Arc::new(RealDisk), store);
     wait_until(|| mount_disk(machine, root, store));
     if !layout.identity().exists() {
@@ -49,13 +50,13 @@ pub(crate) fn boot() -> CommandResult {
         adopt_store(machine, root, &layout, &token)?;
     }
     let config = config(store)?;
-    std::fs::create_dir_all(&config.mount).map_err(path_error("create", &config.mount))?;
+    std::fs::create_dir_all(&config.mount).cannot("create", &config.mount)?;
     service::start(machine, StartMode::Systemd, store, &PluginSocket::Auto, &say)?;
     service::wait_healthy(store, StartMode::Systemd, &say)?;
     discard_token(store, root)?;
     // The Swarm knows the dead machine by its host name.
     save_host_name(root, &config.name, &config.listen)?;
-    rustix::system::sethostname(config.name.as_bytes()).map_err(text)?;
+    rustix::system::sethostname(config.name.as_bytes())?;
 
     // The filesystem comes first, because only the following steps need the internet.
     for package in &setup.packages {
@@ -86,10 +87,10 @@ pub(crate) fn boot() -> CommandResult {
 }
 
 /// Logs a reason only when it changes, because a machine can wait for years.
-fn wait_until<T>(attempt: impl Fn() -> Result<T, String>) -> T {
+fn wait_until<T>(attempt: impl Fn() -> Result<T>) -> T {
     let mut last_reason = String::new();
     loop {
-        match attempt() {
+        match attempt().map_err(|why| why.to_string()) {
             Ok(value) => return value,
             Err(why) if why == last_reason => {}
             Err(why) => {
@@ -101,17 +102,17 @@ fn wait_until<T>(attempt: impl Fn() -> Result<T, String>) -> T {
     }
 }
 
-fn settings(root: &Path) -> Result<CardSettings, String> {
+fn settings(root: &Path) -> Result<CardSettings> {
     CardSettings::parse(&read(&root.join(BOOT_DIR).join(SETTINGS_FILE))?)
 }
 
 fn mount_disk(machine: &dyn Machine, root: &Path, store: &Path) -> CommandResult {
     let at = files::parent(store);
-    if !settings(root)?.separate_disk || mount_point::mounted(at).map_err(text)?.is_some() {
+    if !settings(root)?.separate_disk || mount_point::mounted(at)?.is_some() {
         return Ok(());
     }
     let device = disk::find_usable(machine).map_err(|why| {
-        format!("{why}. To keep the store on this card, write separate-disk = no in {SETTINGS_FILE}")
+        anyhow!("{why}. To keep the store on this card, write separate-disk = no in {SETTINGS_FILE}")
     })?;
     let request = DiskRequest {
         device: &device,
@@ -129,7 +130,7 @@ fn replace_dead_node(machine: &dyn Machine, root: &Path, store: &Path, setup: &N
         let (peer, cluster) = dead_node::ask(&settings.peers, &token)?;
         let own = source_address(peer)?;
         let dead = dead_node::choose(&cluster.nodes, settings.wait, own, dead_node::is_running)?;
-        let port = dead.listen.parse::<NodeAddress>().map_err(text)?.port();
+        let port = dead.listen.parse::<NodeAddress>()?.port();
         Ok((dead.name.clone(), SocketAddr::new(own, port), peer, cluster))
     };
     let (.., cluster) = wait_until(find);
@@ -140,27 +141,26 @@ fn replace_dead_node(machine: &dyn Machine, root: &Path, store: &Path, setup: &N
     let config = new_config(store, listen.into(), &setup.mount, Some(name))?;
     let peer = peer.into();
     let join = create::join(Arc::new(RealDisk), store, &config, &peer, &token);
-    Runtime::new()?.block_on(join).map(drop).map_err(text)
+    Ok(Runtime::new()?.block_on(join).map(drop)?)
 }
 
 /// Continues in the new program, if one is installed.
 fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> CommandResult {
     if packages::follow_upgrade(machine, cluster)? {
         say("Bramble is upgraded, because the cluster is newer than this card");
-        return Err(text(Command::new("bramble").arg("card-boot").exec()));
+        bail!(Command::new("bramble").arg("card-boot").exec());
     }
     Ok(())
 }
 
 /// Prepares for the start of an existing store: only the card of a node has died, and its disk is in this machine.
 fn adopt_store(machine: &dyn Machine, root: &Path, layout: &Layout, token: &JoinToken) -> CommandResult {
-    let authority = Credentials::load(layout).map_err(text)?.authority;
-    if authority.fingerprint().map_err(text)? != token.ca_fingerprint {
-        return Err(
-            "the disk holds a store of another cluster, or only one of card and disk is older than `bramble rekey`: \
-             switch this machine off, and change the disk or prepare the card again".into(),
-        );
-    }
+    let authority = Credentials::load(layout)?.authority;
+    ensure!(
+        authority.fingerprint()? == token.ca_fingerprint,
+        "the disk holds a store of another cluster, or only one of card and disk is older than `bramble rekey`: \
+             switch this machine off, and change the disk or prepare the card again"
+    );
     let peers = settings(root)?.peers;
     // No answer is needed: the cluster may lack a majority until this store is back.
     if let Ok((_, cluster)) = dead_node::ask(&peers, token) {
@@ -171,7 +171,7 @@ fn adopt_store(machine: &dyn Machine, root: &Path, layout: &Layout, token: &Join
     if let NodeAddress::Ip(old) = config.listen {
         let own = wait_until(|| source_address(old));
         if own != old.ip() {
-            set_address(layout, &config.name, &SocketAddr::new(own, old.port()).into()).map_err(text)?;
+            set_address(layout, &config.name, &SocketAddr::new(own, old.port()).into())?;
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
 use bramble_base::human::parse;
 
 use super::read;
@@ -16,7 +17,7 @@ const MEMORY_SETTINGS: [&str; 2] = ["cgroup_enable=memory", "cgroup_memory=1"];
 const CARD_SETTINGS: [&str; 2] = ["root=", "ds="];
 
 /// Returns a line for each setting that still differs.
-pub(super) fn carry_over(node: &Path, card: &Path) -> Result<Vec<String>, String> {
+pub(super) fn carry_over(node: &Path, card: &Path) -> Result<Vec<String>> {
     if !node.join(COMMAND_LINE_FILE).exists() {
         return Ok(Vec::new());
     }
@@ -52,7 +53,7 @@ pub(super) fn write(partition: &Path, file: &str, contents: &str) -> CommandResu
     let new = partition.join("bramble.new");
     std::fs::write(&new, contents)
         .and_then(|()| std::fs::rename(&new, partition.join(file)))
-        .map_err(|error| format!("cannot write {file}: {error}"))
+        .map_err(|error| anyhow!("cannot write {file}: {error}"))
 }
 
 fn merge(of_node: &[String], of_card: &[String]) -> Vec<String> {
@@ -79,7 +80,7 @@ fn merge(of_node: &[String], of_card: &[String]) -> Vec<String> {
 }
 
 /// The firmware reads only the first line.
-fn command_line(partition: &Path) -> Result<Vec<String>, String> {
+fn command_line(partition: &Path) -> Result<Vec<String>> {
     let text = read_edited(&partition.join(COMMAND_LINE_FILE))?.replace("usb_storage.quirks=", QUIRKS);
     let line = text.trim_start().lines().next().unwrap_or_default();
     Ok(line.split_whitespace().map(str::to_owned).collect())
@@ -99,6 +100,6 @@ fn firmware_settings(partition: &Path) -> Vec<String> {
     settings
 }
 
-fn read_edited(path: &Path) -> Result<String, String> {
+fn read_edited(path: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&parse::edited_file(&read(path)?)).into_owned())
 }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::human::human_time;
 use bramble_cluster::client::joiner;
 use bramble_cluster::client::wire::WireError;
@@ -14,15 +15,11 @@ use bramble_proto::{SilentNode, SilentNodesResponse};
 
 use super::SETTINGS_FILE;
 use crate::command::runtime::Runtime;
-use crate::command::text;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the first of `peers` that answers, and the leader's list of silent nodes.
-pub(super) fn ask(
-    peers: &[NodeAddress],
-    token: &JoinToken,
-) -> Result<(SocketAddr, SilentNodesResponse), String> {
+pub(super) fn ask(peers: &[NodeAddress], token: &JoinToken) -> Result<(SocketAddr, SilentNodesResponse)> {
     let runtime = Runtime::new()?;
     let mut reasons = Vec::new();
     for peer in peers {
@@ -31,25 +28,25 @@ pub(super) fn ask(
             Err(why) => reasons.push(format!("{peer}: {why}")),
         }
     }
-    Err(format!(
+    Err(anyhow!(
         "no peer in {SETTINGS_FILE} can admit this machine. {}",
         reasons.join("; ")
     ))
 }
 
-async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, SilentNodesResponse), String> {
-    let peer = peer.resolve(&SystemResolver).map_err(text)?;
+async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, SilentNodesResponse)> {
+    let peer = peer.resolve(&SystemResolver)?;
     let authority = match tls::fetch_authority(peer, token.ca_fingerprint, CONNECT_TIMEOUT).await {
-        Err(TlsError::Unreachable(..)) => return Err("it cannot be reached".into()),
+        Err(TlsError::Unreachable(..)) => bail!("it cannot be reached"),
         Err(TlsError::OtherCluster(_)) => {
-            return Err("it belongs to another cluster, or this card is older than `bramble rekey`".into());
+            bail!("it belongs to another cluster, or this card is older than `bramble rekey`");
         }
-        fetched => fetched.map_err(text)?,
+        fetched => fetched?,
     };
     match joiner::silent_nodes(peer, tls::joiner_config(&authority), token.secret.clone()).await {
         Ok(answer) => Ok((peer, answer)),
-        Err(WireError::Refused(why)) => Err(why),
-        Err(error) => Err(format!("the cluster may have no majority ({error})")),
+        Err(WireError::Refused(why)) => bail!(why),
+        Err(error) => Err(anyhow!("the cluster may have no majority ({error})")),
     }
 }
 
@@ -59,7 +56,7 @@ pub(super) fn choose(
     wait: Duration,
     own: IpAddr,
     is_running: impl Fn(SocketAddr) -> bool,
-) -> Result<&SilentNode, String> {
+) -> Result<&SilentNode> {
     let address = |node: &SilentNode| {
         node.listen
             .parse::<NodeAddress>()
@@ -91,7 +88,7 @@ pub(super) fn choose(
             return Ok(node);
         }
     }
-    Err(reason)
+    bail!(reason)
 }
 
 /// Whether a machine runs at this address. If only its daemon is stopped, its kernel refuses the connection.

@@ -13,12 +13,14 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use bramble_data_dir::files;
 use bramble_data_dir::token::{JoinToken, token_id};
 use raftstore::disk::RealDisk;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CommandResult, text, token};
+use crate::command::Explain as _;
+use crate::command::{CommandResult, token};
 use crate::vip::SharedVip;
 
 // Paths below the card's root directory. scripts/card/ uses them too.
@@ -39,19 +41,16 @@ struct NodeSetup {
     vip: Option<SharedVip>,
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    files::read(&RealDisk, path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+fn read(path: &Path) -> Result<Vec<u8>> {
+    files::read(&RealDisk, path).cannot("read", path)
 }
 
 fn write(path: &Path, contents: &str, mode: u32) -> CommandResult {
-    files::replace_file(&RealDisk, path, contents.as_bytes(), mode)
-        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+    files::replace_file(&RealDisk, path, contents.as_bytes(), mode).cannot("write", path)
 }
 
-fn read_token(root: &Path) -> Result<JoinToken, String> {
-    String::from_utf8_lossy(&read(&root.join(TOKEN_FILE))?)
-        .parse()
-        .map_err(text)
+fn read_token(root: &Path) -> Result<JoinToken> {
+    Ok(String::from_utf8_lossy(&read(&root.join(TOKEN_FILE))?).parse()?)
 }
 
 /// Makes the token on a card invalid, and deletes it.
@@ -64,5 +63,5 @@ fn discard_token(store: &Path, root: &Path) -> CommandResult {
     if token::list(store)?.iter().any(|listed| listed.id == id) {
         token::remove(store, &id)?;
     }
-    std::fs::remove_file(&path).map_err(|error| format!("cannot delete {}: {error}", path.display()))
+    std::fs::remove_file(&path).cannot("delete", &path)
 }

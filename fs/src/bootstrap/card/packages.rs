@@ -1,5 +1,6 @@
 //! Installs Debian packages on a machine that has booted from a card.
 
+use anyhow::{Result, anyhow, bail};
 use bramble_proto::SilentNodesResponse;
 use raftstore::meta::FEATURE_LEVEL;
 
@@ -19,22 +20,21 @@ pub(super) fn install(machine: &dyn Machine, package: &str) -> CommandResult {
     // A source that fails may not be the one of this package.
     let update_error = machine
         .run("apt-get", &["-qq", "update"])
-        .err()
-        .unwrap_or_default();
+        .map_or_else(|error| error.to_string(), |_| String::new());
     let keep_settings = "-oDpkg::Options::=--force-confold";
     let installed = machine.run(
         "apt-get",
         &["-qq", keep_settings, "install", "--fix-broken", package],
     );
     installed.map(drop).map_err(|why| {
-        format!(
+        anyhow!(
             "cannot install {package}, which needs the internet and a correct clock: {why} {update_error}"
         )
     })
 }
 
 /// Upgrades Bramble if the cluster has a newer one. Returns whether another program is installed now.
-pub(super) fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> Result<bool, String> {
+pub(super) fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> Result<bool> {
     let is_required = cluster.feature_level > FEATURE_LEVEL;
     let is_newer = [
         "--compare-versions",
@@ -50,10 +50,10 @@ pub(super) fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesRespons
     let has_changed = installed_version(machine, "bramble") != before;
     if is_required && !has_changed {
         installed?;
-        return Err(format!(
+        bail!(
             "the cluster needs Bramble {}, and apt has no newer package: flash and prepare this card again",
             cluster.version
-        ));
+        );
     }
     Ok(has_changed)
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use bramble_base::human::{human_time, parse};
 use bramble_base::mount::mount_point;
 use bramble_data_dir::files;
@@ -23,7 +24,7 @@ use crate::bootstrap::machine::{Machine, ThisMachine};
 use crate::bootstrap::{config, say};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, admin, path_error, text, token};
+use crate::command::{CommandResult, Explain as _, admin, token};
 use crate::vip::SharedVip;
 
 const COPY_SOFTWARE: &str = "/usr/lib/bramble/card/copy-software";
@@ -43,25 +44,18 @@ pub(crate) struct CardArgs {
 }
 
 pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
-    mount_point::check_privileges().map_err(text)?;
+    mount_point::check_privileges()?;
     let (machine, store, name) = (&ThisMachine, &*args.store, args.device.display().to_string());
-    let refused = |why: String| format!("cannot prepare {name}: {why}. Nothing was written");
+    let refused = |why: Error| anyhow!("cannot prepare {name}: {why}. Nothing was written");
     let (boot, root) = open_card(machine, &name).map_err(refused)?;
-    let (setup, settings) = (
-        node_setup(machine, store).map_err(refused)?,
-        settings(args).map_err(refused)?,
-    );
+    let setup = node_setup(machine, store).map_err(refused)?;
+    let settings = settings(args).map_err(refused)?;
     boot.make_writable()?;
     root.make_writable()?;
     discard_token(store, &root.at)?;
-    files::create_private_dir(&RealDisk, &root.at.join(CARD_DIR))
-        .map_err(path_error("create", root.at.join(CARD_DIR)))?;
+    files::create_private_dir(&RealDisk, &root.at.join(CARD_DIR)).cannot("create", root.at.join(CARD_DIR))?;
     machine.run("sh", &[COPY_SOFTWARE, &root.at.to_string_lossy()])?;
-    write(
-        &root.at.join(SETUP_FILE),
-        &serde_json::to_string(&setup).map_err(text)?,
-        0o600,
-    )?;
+    write(&root.at.join(SETUP_FILE), &serde_json::to_string(&setup)?, 0o600)?;
     boot_partition::write(&boot.at, SETTINGS_FILE, &settings.to_string())?;
     let differences = boot_partition::carry_over(&Path::new("/").join(BOOT_DIR), &boot.at)?;
     machine.run(
@@ -97,7 +91,7 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
 }
 
 /// Returns the token's id.
-fn add_token(store: &Path, root: &Path) -> Result<String, String> {
+fn add_token(store: &Path, root: &Path) -> Result<String> {
     let request = CreateTokenRequest {
         valid_s: 0,
         for_card: true,
@@ -105,7 +99,7 @@ fn add_token(store: &Path, root: &Path) -> Result<String, String> {
     let created = admin::ask(store, admin::TIMEOUT, async |mut client| {
         client.create_token(request).await
     })?;
-    let token: JoinToken = created.into_inner().token.parse().map_err(text)?;
+    let token: JoinToken = created.into_inner().token.parse()?;
     let id = token_id(&token.hash());
     let written = write(&root.join(TOKEN_FILE), &token.to_string(), 0o600);
     if written.is_err() {
@@ -114,7 +108,7 @@ fn add_token(store: &Path, root: &Path) -> Result<String, String> {
     written.map(|()| id)
 }
 
-fn settings(args: &CardArgs) -> Result<CardSettings, String> {
+fn settings(args: &CardArgs) -> Result<CardSettings> {
     let status = admin::parsed_status(&args.store)?;
     let nodes = status.cluster.nodes;
     // With the setting of a witness, the card would ignore the working disk of a dead node.
@@ -123,34 +117,31 @@ fn settings(args: &CardArgs) -> Result<CardSettings, String> {
             .iter()
             .any(|node| node.id == status.node.id && node.without_data)
     {
-        return Err(
+        bail!(
             "this node keeps no data, so its device may not suit the node that the card replaces: add \
                     --separate-disk yes for a store on a USB disk, or --separate-disk no for one on the card"
-                .into(),
         );
     }
-    let has_disk = mount_point::mounted(files::parent(&args.store))
-        .map_err(text)?
-        .is_some();
+    let has_disk = mount_point::mounted(files::parent(&args.store))?.is_some();
     Ok(CardSettings {
         peers: nodes
             .iter()
-            .map(|node| node.listen.parse().map_err(text))
+            .map(|node| node.listen.parse())
             .collect::<Result<_, _>>()?,
         wait: args.wait,
         separate_disk: args.separate_disk.unwrap_or(has_disk),
     })
 }
 
-fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup, String> {
-    admin::is_healthy(store).map_err(text)?;
+fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup> {
+    admin::is_healthy(store)?;
     let runtime = Runtime::new()?;
     let swarm = match PluginSocket::Auto
         .docker()
         .map(|docker| runtime.block_on(docker.own()))
     {
         None | Some(Err(DockerError::Absent)) => false,
-        Some(own) => own.map_err(text)?.state != SwarmState::Inactive,
+        Some(own) => own?.state != SwarmState::Inactive,
     };
     let vip = SharedVip::load(store)?;
     let docker = ["docker-ce", "docker.io"]
@@ -169,14 +160,11 @@ fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup, String> 
 }
 
 /// Returns the boot partition and the root partition.
-fn open_card<'a>(
-    machine: &'a dyn Machine,
-    name: &str,
-) -> Result<(CardPartition<'a>, CardPartition<'a>), String> {
+fn open_card<'a>(machine: &'a dyn Machine, name: &str) -> Result<(CardPartition<'a>, CardPartition<'a>)> {
     let whole_card = "give the whole card with its two partitions of Raspberry Pi OS, such as /dev/sdb. `lsblk` lists the devices";
-    let device = disk::find_device(machine, name).map_err(|_| whole_card)?;
+    let device = disk::find_device(machine, name).map_err(|_| anyhow!(whole_card))?;
     let [boot, root] = device.children.as_slice() else {
-        return Err(whole_card.into());
+        bail!(whole_card);
     };
     let (boot, root) = (
         CardPartition::open(machine, boot)?,
@@ -189,24 +177,23 @@ fn open_card<'a>(
 /// Checks that the card has a fresh system that can run this machine's package.
 pub(super) fn check_system(machine: &dyn Machine, boot: &Path, root: &Path) -> CommandResult {
     if !boot.join("cmdline.txt").exists() || !root.join(BOOT_DIR).is_dir() {
-        return Err("it does not hold Raspberry Pi OS 12 or newer: flash it with Raspberry Pi Imager".into());
+        bail!("it does not hold Raspberry Pi OS 12 or newer: flash it with Raspberry Pi Imager");
     }
     if root.join("usr/bin/bramble").exists() {
-        return Err("Bramble is installed on it: use a freshly flashed card".into());
+        bail!("Bramble is installed on it: use a freshly flashed card");
     }
     let architecture = |root: &Path, package: &str| {
         let database = format!("--admindir={}", root.join("var/lib/dpkg").display());
         machine.run("dpkg-query", &[&database, "-W", "-f", "${Architecture}", package])
     };
-    let own = architecture(Path::new("/"), "bramble").map_err(
-        |_| "the card gets a copy of Bramble's Debian package, which is not installed on this machine",
-    )?;
+    let own = architecture(Path::new("/"), "bramble").map_err(|_| {
+        anyhow!("the card gets a copy of Bramble's Debian package, which is not installed on this machine")
+    })?;
     let of_card = architecture(root, "dpkg")?;
-    if of_card != own {
-        return Err(format!(
-            "its system is for {of_card}, and this node's package for {own}: flash the system that this node has"
-        ));
-    }
+    ensure!(
+        of_card == own,
+        "its system is for {of_card}, and this node's package for {own}: flash the system that this node has"
+    );
     Ok(())
 }
 
@@ -218,7 +205,7 @@ struct CardPartition<'a> {
 }
 
 impl<'a> CardPartition<'a> {
-    fn open(machine: &'a dyn Machine, device: &Device) -> Result<Self, String> {
+    fn open(machine: &'a dyn Machine, device: &Device) -> Result<Self> {
         if let Some(at) = device.mounts().pop() {
             return Ok(Self {
                 machine,
@@ -228,7 +215,7 @@ impl<'a> CardPartition<'a> {
         }
         // A `TempDir` would delete the card's files if the unmount failed.
         let at = tempfile::tempdir()
-            .map_err(path_error("create a directory in", std::env::temp_dir()))?
+            .cannot("create a directory in", std::env::temp_dir())?
             .keep();
         let partition = Self {
             machine,

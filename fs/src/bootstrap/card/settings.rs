@@ -3,12 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use anyhow::{Error, Result, anyhow, bail};
 use bramble_base::human::parse;
 use bramble_cluster::server::spare_cards::SILENCE_MIN;
 use bramble_data_dir::address::NodeAddress;
 
 use super::SETTINGS_FILE;
-use crate::command::text;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CardSettings {
@@ -18,7 +18,7 @@ pub(super) struct CardSettings {
 }
 
 impl CardSettings {
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self> {
         let (mut peers, mut wait, mut separate_disk) = (None, None, None);
         let contents = String::from_utf8_lossy(&parse::edited_file(bytes)).into_owned();
         for (number, line) in parse::content_lines(&contents) {
@@ -29,12 +29,14 @@ impl CardSettings {
                 "wait" => wait_time(value).map(|value| wait = Some(value)),
                 "separate-disk" => parse::boolean(value)
                     .map(|value| separate_disk = Some(value))
-                    .map_err(text),
-                _ => Err("write NAME = VALUE, where NAME is peers, wait or separate-disk".into()),
+                    .map_err(Error::from),
+                _ => Err(anyhow!(
+                    "write NAME = VALUE, where NAME is peers, wait or separate-disk"
+                )),
             };
-            parsed.map_err(|why| format!("{SETTINGS_FILE}, line {number}: {why}"))?;
+            parsed.map_err(|why| anyhow!("{SETTINGS_FILE}, line {number}: {why}"))?;
         }
-        let missing = |example: &str| format!("{SETTINGS_FILE} needs a line such as: {example}");
+        let missing = |example: &str| anyhow!("{SETTINGS_FILE} needs a line such as: {example}");
         Ok(Self {
             peers: peers.ok_or_else(|| missing("peers = 192.168.1.11"))?,
             wait: wait.ok_or_else(|| missing("wait = 10m"))?,
@@ -45,7 +47,7 @@ impl CardSettings {
 
 impl fmt::Display for CardSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let peers: Vec<String> = self.peers.iter().map(text).collect();
+        let peers: Vec<String> = self.peers.iter().map(ToString::to_string).collect();
         write!(
             f,
             "# This card replaces a dead Bramble node. bramble-card.log shows its progress.\n\n\
@@ -59,25 +61,22 @@ impl fmt::Display for CardSettings {
     }
 }
 
-fn addresses(value: &str) -> Result<Vec<NodeAddress>, String> {
+fn addresses(value: &str) -> Result<Vec<NodeAddress>> {
     let value = value.replace([',', ';'], " ").replace(parse::QUOTES, "");
     if value.trim().is_empty() {
-        return Err("give the address of at least one node".into());
+        bail!("give the address of at least one node");
     }
-    value
-        .split_whitespace()
-        .map(|word| word.parse().map_err(text))
-        .collect()
+    value.split_whitespace().map(|word| Ok(word.parse()?)).collect()
 }
 
-pub(super) fn wait_time(value: &str) -> Result<Duration, String> {
-    let wait = parse::duration(value).map_err(text)?;
+pub(super) fn wait_time(value: &str) -> Result<Duration> {
+    let wait = parse::duration(value)?;
     // People who write 30 mean minutes. After 30 seconds, a card would replace a node that only reboots.
     if wait < SILENCE_MIN || !parse::bare(value).contains(char::is_alphabetic) {
-        return Err(format!(
+        bail!(
             "give a time of at least {}s with its unit, such as 10m",
             SILENCE_MIN.as_secs()
-        ));
+        );
     }
     Ok(wait)
 }

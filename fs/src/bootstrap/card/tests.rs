@@ -1,6 +1,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use bramble_proto::{SilentNode, SilentNodesResponse};
 use raftstore::meta::FEATURE_LEVEL;
 
@@ -14,12 +15,12 @@ const WAIT: Duration = Duration::from_secs(600);
 struct Scripted<F>(F);
 
 impl<F: Fn(&str) -> Option<&'static str>> Machine for Scripted<F> {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
+    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         let answer = (self.0)(&format!("{program} {}", args.join(" ")));
-        answer.map(str::to_owned).ok_or_else(|| "failed".into())
+        answer.map(str::to_owned).ok_or_else(|| anyhow!("failed"))
     }
 
-    fn is_blank(&self, _device: &Path) -> Result<bool, String> {
+    fn is_blank(&self, _device: &Path) -> Result<bool> {
         Ok(false)
     }
 
@@ -52,7 +53,7 @@ fn settings_survive_any_editor() {
         windows.into_bytes(),
         b"Peers=192.0.2.1, pi-2.lan:7500 # B\xfcro\r\twait = \"10 min\"\rseparate_disk = Yes".to_vec(),
     ] {
-        assert_eq!(CardSettings::parse(&bytes).as_ref(), Ok(&settings));
+        assert_eq!(CardSettings::parse(&bytes).unwrap(), settings);
     }
 }
 
@@ -66,7 +67,7 @@ fn a_wrong_setting_is_named() {
         ("wait = 1s", "at least 15s"),
         ("peers = a\nwait = 1h", "separate-disk = no"),
     ] {
-        let why = CardSettings::parse(contents.as_bytes()).unwrap_err();
+        let why = CardSettings::parse(contents.as_bytes()).unwrap_err().to_string();
         assert!(why.contains(words), "{contents}: {why}");
     }
 }
@@ -77,22 +78,37 @@ fn only_a_machine_that_is_off_for_long_is_chosen() {
     let choose = |silences_s: &[u64], own: u8, running: u8| {
         let node = |(host, &silent_s)| SilentNode {
             name: format!("pi-{host}"),
-            listen: text(ip(host)),
+            listen: ip(host).to_string(),
             silent_s,
         };
         let silent: Vec<_> = (1..).zip(silences_s).map(node).collect();
         dead_node::choose(&silent, WAIT, ip(own), |address| address.ip() == ip(running))
             .map(|node| node.name.clone())
     };
-    assert_eq!(choose(&[], 9, 9).unwrap_err(), "no node is dead");
-    assert!(choose(&[599], 9, 9).unwrap_err().contains("after 10 minutes"));
-    assert!(choose(&[600], 9, 1).unwrap_err().contains("switch it off"));
+    assert_eq!(choose(&[], 9, 9).unwrap_err().to_string(), "no node is dead");
+    assert!(
+        choose(&[599], 9, 9)
+            .unwrap_err()
+            .to_string()
+            .contains("after 10 minutes")
+    );
+    assert!(
+        choose(&[600], 9, 1)
+            .unwrap_err()
+            .to_string()
+            .contains("switch it off")
+    );
     assert_eq!(choose(&[600, 600], 9, 9).unwrap(), "pi-1");
     assert_eq!(choose(&[600, 600], 9, 1).unwrap(), "pi-2");
     assert_eq!(choose(&[20, 600], 9, 9).unwrap(), "pi-2");
     // The card is in the Pi of the second node.
     assert_eq!(choose(&[600, 600], 2, 2).unwrap(), "pi-2");
-    assert!(choose(&[600, 20], 2, 2).unwrap_err().starts_with("pi-2"));
+    assert!(
+        choose(&[600, 20], 2, 2)
+            .unwrap_err()
+            .to_string()
+            .starts_with("pi-2")
+    );
 }
 
 #[test]
@@ -111,14 +127,15 @@ fn an_old_card_needs_an_upgrade_only_for_a_new_feature_level() {
         };
         packages::follow_upgrade(&machine, &cluster)
     };
-    assert_eq!(follow("same", FEATURE_LEVEL, Some("installed 2")), Ok(false));
-    assert_eq!(follow("newer", FEATURE_LEVEL, Some("installed 2")), Ok(true));
-    assert_eq!(follow("newer", FEATURE_LEVEL, None), Ok(false));
-    assert_eq!(follow("same", FEATURE_LEVEL + 1, Some("installed 2")), Ok(true));
+    assert!(!follow("same", FEATURE_LEVEL, Some("installed 2")).unwrap());
+    assert!(follow("newer", FEATURE_LEVEL, Some("installed 2")).unwrap());
+    assert!(!follow("newer", FEATURE_LEVEL, None).unwrap());
+    assert!(follow("same", FEATURE_LEVEL + 1, Some("installed 2")).unwrap());
     for (apt_installs, words) in [(None, "the internet"), (Some("installed 1"), "no newer package")] {
         assert!(
             follow("newer", FEATURE_LEVEL + 1, apt_installs)
                 .unwrap_err()
+                .to_string()
                 .contains(words)
         );
     }
@@ -138,20 +155,32 @@ fn only_a_fresh_system_of_the_same_architecture_is_prepared() {
         });
         prepare::check_system(&machine, card.path(), card.path())
     };
-    assert!(check(Some("arm64"), "arm64").unwrap_err().contains("Imager"));
+    assert!(
+        check(Some("arm64"), "arm64")
+            .unwrap_err()
+            .to_string()
+            .contains("Imager")
+    );
     add("cmdline.txt");
     add(BOOT_DIR);
-    assert_eq!(check(Some("arm64"), "arm64"), Ok(()));
+    check(Some("arm64"), "arm64").unwrap();
     assert!(
         check(Some("arm64"), "armhf")
             .unwrap_err()
+            .to_string()
             .contains("is for armhf")
     );
-    assert!(check(None, "arm64").unwrap_err().contains("not installed"));
+    assert!(
+        check(None, "arm64")
+            .unwrap_err()
+            .to_string()
+            .contains("not installed")
+    );
     add("usr/bin/bramble");
     assert!(
         check(Some("arm64"), "arm64")
             .unwrap_err()
+            .to_string()
             .contains("freshly flashed")
     );
 }
@@ -186,8 +215,8 @@ fn a_card_gets_the_safe_kernel_settings_and_the_others_are_named() {
         ("config.txt", "dtparam=audio=on\n\n[all]\narm_64bit=1\n"),
     ]);
     assert_eq!(
-        boot_partition::carry_over(&node.path().join("no-pi"), card.path()),
-        Ok(Vec::new())
+        boot_partition::carry_over(&node.path().join("no-pi"), card.path()).unwrap(),
+        Vec::<String>::new()
     );
     for _ in 0..2 {
         assert_eq!(

@@ -12,13 +12,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_daemon::is_set_aside;
 use bramble_data_dir::layout::Layout;
 use raftstore::clock::Clock;
 use raftstore::disk::RealDisk;
 use rustix::fs::Advice;
+
+use crate::command::Explain as _;
 
 const BLOCK_BYTES: u64 = 1 << 20;
 /// Linux sets a file's times when a write begins, and a slow device can then hold that write up. So equal times prove
@@ -83,25 +85,24 @@ impl StoreCopy {
         let (mut done_bytes, mut written_bytes) = (0, 0);
         for (path, file) in due {
             let (from, to) = (self.source.root().join(path), self.target.join(path));
-            let failed = || format!("cannot copy {} to the new disk", from.display());
-            let Some(source) = unless_missing(File::open(&from)).with_context(failed)? else {
+            let failed = format!("cannot copy {} to the new disk", from.display());
+            let Some(source) = unless_missing(File::open(&from)).explain(&failed)? else {
                 continue;
             };
             let is_settled = self.clock.monotonic() >= file.seen_at + SETTLE_TIME;
-            written_bytes += update_file(&source, &to, is_settled).with_context(failed)?;
+            written_bytes += update_file(&source, &to, is_settled).explain(&failed)?;
             file.is_final = is_settled;
             done_bytes += listing[path].len();
             meter.update(done_bytes, total_bytes);
         }
         File::open(&self.target)
             .and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
-            .context("cannot sync the new disk")?;
+            .explain("cannot sync the new disk")?;
         Ok(written_bytes)
     }
 
     /// Gives the copy the directories of the source, and no other names.
     fn match_names(&self, listing: &StoreListing) -> Result<()> {
-        let failed = |path: &Path| format!("cannot change {}", path.display());
         // Backwards, so that a directory is empty at its turn.
         for (name, found) in list(&self.target, |_| true)?.iter().rev() {
             let path = self.target.join(name);
@@ -114,7 +115,7 @@ impl StoreCopy {
                 } else {
                     fs::remove_file
                 };
-                remove(&path).with_context(|| failed(&path))?;
+                remove(&path).cannot("change", &path)?;
             }
         }
         let directories = listing
@@ -126,7 +127,7 @@ impl StoreCopy {
                 .recursive(true)
                 .mode(0o700)
                 .create(&path)
-                .with_context(|| failed(&path))?;
+                .cannot("change", &path)?;
         }
         Ok(())
     }
@@ -160,15 +161,15 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 fn list(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<StoreListing> {
     let (mut listing, mut unread) = (StoreListing::new(), vec![PathBuf::new()]);
     while let Some(directory) = unread.pop() {
-        let failed = || format!("cannot list {}", root.join(&directory).display());
-        for entry in unless_missing(fs::read_dir(root.join(&directory)))
-            .with_context(failed)?
+        let listed = root.join(&directory);
+        for entry in unless_missing(fs::read_dir(&listed))
+            .cannot("list", &listed)?
             .into_iter()
             .flatten()
         {
-            let path = directory.join(entry.with_context(failed)?.file_name());
+            let path = directory.join(entry.cannot("list", &listed)?.file_name());
             if is_wanted(&path)
-                && let Some(found) = unless_missing(fs::metadata(root.join(&path))).with_context(failed)?
+                && let Some(found) = unless_missing(fs::metadata(root.join(&path))).cannot("list", &listed)?
             {
                 unread.extend(found.is_dir().then(|| path.clone()));
                 listing.insert(path, found);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::device::volatile;
 use bramble_base::human::human_bytes;
 use bramble_base::mount::mount_point;
@@ -30,7 +30,7 @@ use super::service::{self, StartMode, UNIT};
 use super::{FSTAB, say};
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
-use crate::command::{CommandResult, admin};
+use crate::command::{CommandResult, Explain as _, admin};
 
 /// The mount point of the store's disk.
 const PLACE: &str = "/var/lib/bramble";
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &MoveArgs) -> CommandResult {
         at: Path::new(PLACE),
         fstab: Path::new(FSTAB),
     };
-    move_store(&request).map_err(|error| format!("{error:#}"))
+    move_store(&request)
 }
 
 fn move_store(request: &DiskRequest) -> Result<()> {
@@ -85,13 +85,13 @@ fn move_store(request: &DiskRequest) -> Result<()> {
     check_node(store)?;
     // An interrupted command leaves this mount.
     unmount_all(STAGING);
-    let device = disk::find_device(&ThisMachine, &name).map_err(Error::msg)?;
+    let device = disk::find_device(&ThisMachine, &name)?;
     if device.mounts().iter().any(|point| point == PLACE) {
         retire_hidden_store()?;
         say(&format!("done: the store is already on {name}"));
         return Ok(());
     }
-    let earlier = disk::fstab_line(request).map_err(Error::msg)?;
+    let earlier = disk::fstab_line(request)?;
     check_place(earlier.is_some())?;
     let mut copy = StoreCopy::new(
         store,
@@ -107,19 +107,19 @@ fn move_store(request: &DiskRequest) -> Result<()> {
     );
     // The new disk gets the label of the old one, long before it has the store.
     let pinned = earlier.map(|line| disk::pin_fstab_line(&ThisMachine, request, &line));
-    let earlier = pinned.transpose().map_err(Error::msg)?;
-    disk::prepare_for_move(&ThisMachine, request, &device, &say).map_err(Error::msg)?;
-    fs::create_dir_all(STAGING).context(STAGING)?;
+    let earlier = pinned.transpose()?;
+    disk::prepare_for_move(&ThisMachine, request, &device, &say)?;
+    fs::create_dir_all(STAGING).explain(STAGING)?;
     program("mount", &["-o", "noatime", &name, STAGING])?;
     let moved = copy_live(&mut copy)
-        .context(STAYS)
+        .explain(STAYS)
         .and_then(|()| switch(request, earlier.as_deref(), &mut copy));
     unmount_all(STAGING);
     moved?;
     // systemd must forget the old device, and start the units that the unmount has stopped.
     program("systemctl", &["daemon-reload"])?;
     program("systemctl", &["start", "--no-block", UNIT])?;
-    service::wait_healthy(store, StartMode::Systemd, &say).map_err(Error::msg)?;
+    service::wait_healthy(store, StartMode::Systemd, &say)?;
     let old = match earlier {
         Some(_) => "You can unplug the old device. Erase it before you give it away, because it has the files and the keys".into(),
         None => format!("The old one is in {RETIRED_PATH}, and you can delete it"),
@@ -129,7 +129,7 @@ fn move_store(request: &DiskRequest) -> Result<()> {
 }
 
 fn program(name: &str, arguments: &[&str]) -> Result<String> {
-    ThisMachine.run(name, arguments).map_err(Error::msg)
+    ThisMachine.run(name, arguments)
 }
 
 fn unmount_all(point: &str) {
@@ -137,9 +137,9 @@ fn unmount_all(point: &str) {
 }
 
 fn lock() -> Result<OwnedFd> {
-    create_run_dir(Path::new(RUN_DIR)).context(RUN_DIR)?;
+    create_run_dir(Path::new(RUN_DIR)).explain(RUN_DIR)?;
     let path = format!("{STAGING}.lock");
-    let file = rustix::fs::open(&path, OFlags::CREATE | OFlags::CLOEXEC, Mode::RUSR).context(path)?;
+    let file = rustix::fs::open(&path, OFlags::CREATE | OFlags::CLOEXEC, Mode::RUSR).explain(path)?;
     ensure!(
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok(),
         "another move is under way: wait for its end"
@@ -158,8 +158,8 @@ fn check_node(store: &Path) -> Result<()> {
         !memory.is_in_use(),
         "the device has failed, so it cannot be copied: `bramble status` says how to replace it"
     );
-    admin::is_healthy(store).map_err(Error::msg)?;
-    let status = admin::status_of_this_version(store).map_err(Error::msg)?;
+    admin::is_healthy(store)?;
+    let status = admin::status_of_this_version(store)?;
     let service_pid = program("systemctl", &["show", "--value", "--property=MainPID", UNIT])?;
     ensure!(
         service_pid == status.node.pid.to_string(),
@@ -186,7 +186,7 @@ fn check_place(is_in_fstab: bool) -> Result<()> {
         "a reboot would undo the change of {FSTAB}: switch the overlay filesystem off first"
     );
     let is_plain =
-        store.canonicalize().context(DEFAULT_STORE)? == store && mount_point::mounted(store)?.is_none();
+        store.canonicalize().explain(DEFAULT_STORE)? == store && mount_point::mounted(store)?.is_none();
     ensure!(
         is_plain && is_in_fstab == mount_point::mounted(Path::new(PLACE))?.is_some(),
         "{DEFAULT_STORE} must be a directory on the system's disk, or on a disk that {FSTAB} mounts at {PLACE}"
@@ -195,7 +195,7 @@ fn check_place(is_in_fstab: bool) -> Result<()> {
         is_in_fstab || !Path::new(RETIRED_PATH).exists(),
         "{RETIRED_PATH} is left from an earlier move: delete it first"
     );
-    let mut others = RealDisk.list(Path::new(PLACE)).context(PLACE)?;
+    let mut others = RealDisk.list(Path::new(PLACE)).explain(PLACE)?;
     others.retain(|name| !["store", "lost+found", "bramble.log"].contains(&name.as_str()));
     ensure!(
         others.is_empty(),
@@ -207,7 +207,8 @@ fn check_place(is_in_fstab: bool) -> Result<()> {
 
 /// systemd unmounts a disk that is unplugged. The copy would then go to the machine's memory.
 fn pass(copy: &mut StoreCopy) -> Result<u64> {
-    let check = || mount_point::mounted(Path::new(STAGING))?.context("the new disk was unplugged");
+    let check =
+        || mount_point::mounted(Path::new(STAGING))?.ok_or_else(|| anyhow!("the new disk was unplugged"));
     check()?;
     let written_bytes = copy.pass()?;
     check().map(|_| written_bytes)
@@ -235,39 +236,37 @@ fn switch(request: &DiskRequest, earlier: Option<&str>, copy: &mut StoreCopy) ->
     let (store, staging) = (Path::new(DEFAULT_STORE), Path::new(STAGING));
     ignore_signals()?;
     say("restarting the daemon on the new disk");
-    let gate = MoveGate::close(&MemoryDir::of(store)).context(RUN_DIR)?;
-    let old_store = end_daemon(store).context(STAYS)?;
-    pass(copy).context(STAYS)?;
+    let gate = MoveGate::close(&MemoryDir::of(store)).explain(RUN_DIR)?;
+    let old_store = end_daemon(store).explain(STAYS)?;
+    pass(copy).explain(STAYS)?;
     // A source that was unplugged looks like one whose files were deleted.
     for root in [store, &staging.join(UNFINISHED_NAME)] {
-        Identity::load(&Layout::new(Arc::new(RealDisk), root)).context(STAYS)?;
+        Identity::load(&Layout::new(Arc::new(RealDisk), root)).explain(STAYS)?;
     }
-    rename(&staging.join(UNFINISHED_NAME), &staging.join("store")).context(STAYS)?;
-    gate.begin_switch().context(STAYS)?;
+    rename(&staging.join(UNFINISHED_NAME), &staging.join("store")).explain(STAYS)?;
+    gate.begin_switch().explain(STAYS)?;
     // From this write on, a boot mounts the new disk.
     if let Err(why) = disk::write_fstab(&ThisMachine, request, earlier) {
         if !disk::fstab_line(request).is_ok_and(|line| line.as_deref() == earlier) {
-            return Err(Error::msg(why).context(UNFINISHED_SWITCH));
+            return Err(why).explain(UNFINISHED_SWITCH);
         }
-        gate.open().context(UNFINISHED_SWITCH)?;
-        rename(&staging.join("store"), &staging.join(UNFINISHED_NAME)).context(STAYS)?;
-        return Err(Error::msg(why).context(STAYS));
+        gate.open().explain(UNFINISHED_SWITCH)?;
+        rename(&staging.join("store"), &staging.join(UNFINISHED_NAME)).explain(STAYS)?;
+        return Err(why).explain(STAYS);
     }
     let retired = earlier.map_or(RETIRED_PATH.into(), |_| store.with_file_name(RETIRED_NAME));
     // A worn stick can refuse writes. That must not keep the node from its new disk.
     if let Err(error) = rename(store, &retired) {
         say(&format!(
-            "WARNING: the old store keeps its name. Never start a node from it: {error:#}"
+            "WARNING: the old store keeps its name. Never start a node from it: {error}"
         ));
     }
     drop(old_store);
     // Before the unmount, so that systemd cannot mount the old device again.
-    program("systemctl", &["daemon-reload"]).context(UNFINISHED_SWITCH)?;
+    program("systemctl", &["daemon-reload"]).explain(UNFINISHED_SWITCH)?;
     unmount_all(PLACE);
-    disk::mount_now(&ThisMachine, request, &say)
-        .map_err(Error::msg)
-        .context(UNFINISHED_SWITCH)?;
-    gate.open().context(UNFINISHED_SWITCH)
+    disk::mount_now(&ThisMachine, request, &say).explain(UNFINISHED_SWITCH)?;
+    gate.open().explain(UNFINISHED_SWITCH)
 }
 
 /// The restart can move the virtual address, and so end the administrator's SSH connection.
@@ -279,7 +278,7 @@ fn ignore_signals() -> Result<()> {
     ];
     // tokio's handlers stay after their listeners.
     let register = async { kinds.into_iter().try_for_each(|kind| signal(kind).map(drop)) };
-    Ok(Runtime::new().map_err(Error::msg)?.block_on(register)?)
+    Ok(Runtime::new()?.block_on(register)?)
 }
 
 /// Returns the locked store.
@@ -300,7 +299,7 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
     RealDisk
         .rename(from, to)
         .and_then(|()| files::sync_parent(&RealDisk, to))
-        .with_context(|| format!("cannot rename {}", from.display()))
+        .cannot("rename", from)
 }
 
 /// After a power cut in the switch, the new disk can hide the old store on the system's disk.
@@ -313,13 +312,13 @@ fn retire_hidden_store() -> Result<()> {
         above,
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
     )
-    .context(PLACE)?;
+    .explain(PLACE)?;
     match rustix::fs::renameat(&tree, old?, &tree, retired?) {
         Err(rustix::io::Errno::NOENT) => return Ok(()),
-        renamed => renamed.context(RETIRED_PATH)?,
+        renamed => renamed.explain(RETIRED_PATH)?,
     }
     say(&format!(
         "The old store is in {RETIRED_PATH}, and you can delete it"
     ));
-    RealDisk.sync_dir(above).context(RETIRED_PATH)
+    RealDisk.sync_dir(above).explain(RETIRED_PATH)
 }

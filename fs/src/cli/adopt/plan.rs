@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use bramble_base::human::printable;
 use bramble_volumes::{DirectoryUse, DockerAccess, PathSurvey, VolumeStatus};
 use raftstore::meta::{Ino, ProjectLimits};
@@ -32,8 +33,8 @@ impl AdoptionPlan {
     /// Each path gets the nearest directory at or above it that can be a volume. The paths are relative to the mount point.
     pub(super) fn new(
         paths: BTreeSet<PathBuf>,
-        mut survey: impl FnMut(&Path) -> Result<PathSurvey, String>,
-    ) -> Result<Self, String> {
+        mut survey: impl FnMut(&Path) -> Result<PathSurvey>,
+    ) -> Result<Self> {
         use PathSurvey::{ContainsProject, InVolume, InsideQuota, Missing, NoDirectory, Plain, SharesLinks};
         let mut surveys = BTreeMap::new();
         for path in &paths {

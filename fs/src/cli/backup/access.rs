@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_backup::client::{BackupCatalog, BackupDaemon as _, ResticRepository};
 use bramble_backup::{BackupCall, BackupOverview, BackupSettings, ResticEnvironment, key_warning};
 use bramble_base::human::{human_bytes, parse};
@@ -10,6 +11,7 @@ use clap::Args;
 
 use super::LocalDaemon;
 use crate::command::CommandResult;
+use crate::command::Explain as _;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
 
@@ -46,19 +48,18 @@ pub(super) struct SourceArgs {
 impl AccessArgs {
     pub(super) fn apply(&self, settings: &mut BackupSettings, repository: Option<&str>) -> CommandResult {
         let read = |path: &Path| match read_secret(path) {
-            Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(format!(
+            Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(anyhow!(
                 "{} must be shorter than {SECRET_FILE_BYTES_MAX} bytes",
                 path.display()
             )),
-            read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
+            read => read.cannot("read", path),
         };
         let warn = |path: &Path, warning: &str| eprintln!("WARNING: {}: {warning}.", path.display());
         if let Some(repository) = repository {
             parse::trim(repository).clone_into(&mut settings.repository);
             if settings.local_path().is_some_and(|path| !path.starts_with('/')) {
-                return Err(
+                bail!(
                     "give an absolute path such as /mnt/usb/bramble, or an address such as sftp:nas:/bramble"
-                        .into(),
                 );
             }
         }
@@ -69,12 +70,12 @@ impl AccessArgs {
             }
             parse::trim(&text).clone_into(&mut settings.key);
             if settings.key.is_empty() {
-                return Err(format!("{} contains no key", path.display()));
+                bail!("{} contains no key", path.display());
             }
         }
         if let Some(path) = &self.env_file {
             let environment = ResticEnvironment::parse(&read(path)?)
-                .map_err(|error| format!("{}: {error}", path.display()))?;
+                .map_err(|error| anyhow!("{}: {error}", path.display()))?;
             for warning in &environment.warnings {
                 warn(path, warning);
             }
@@ -89,10 +90,10 @@ impl AccessArgs {
             .timeout
             .map_or(settings.timeout_s, |timeout| timeout.as_secs());
         if settings.memory_bytes_max < MEMORY_BYTES_MIN || settings.timeout_s == 0 {
-            return Err(format!(
+            bail!(
                 "restic needs a --memory of at least {}, and a --timeout above 0",
                 human_bytes(MEMORY_BYTES_MIN)
-            ));
+            );
         }
         Ok(())
     }
@@ -103,22 +104,20 @@ impl SourceArgs {
     pub(super) fn open(
         &self,
         volume: Option<&str>,
-    ) -> Result<(BackupOverview, ResticRepository, BackupCatalog), String> {
+    ) -> Result<(BackupOverview, ResticRepository, BackupCatalog)> {
         let overview = LocalDaemon(&self.store).call(&BackupCall::Read)?;
         let mut settings = overview.settings.clone();
         self.access.apply(&mut settings, self.from.as_deref())?;
         if settings.repository.is_empty() || settings.key.is_empty() {
-            return Err(
-                "this cluster knows no repository: give one with --from, and its key with --key-file".into(),
-            );
+            bail!("this cluster knows no repository: give one with --from, and its key with --key-file");
         }
         let repository = ResticRepository::new(settings, &self.store);
         let usual = &overview.results.last_node;
         let catalog = repository.catalog().map_err(|error| match &self.from {
             None if *usual != overview.node => {
-                format!("{error}. If only {usual} reaches the repository, run this command there")
+                anyhow!("{error}. If only {usual} reaches the repository, run this command there")
             }
-            _ => error.to_string(),
+            _ => error.into(),
         })?;
         let mut notes = catalog.incomplete_notes();
         notes.retain(|name, _| volume.is_none_or(|volume| volume == *name));

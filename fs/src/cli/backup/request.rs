@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_backup::client::BackupDaemon as _;
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, OUTSIDE_NAME, shown_backup_name};
 use bramble_base::human::progress::ProgressMeter;
@@ -37,9 +38,7 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
     let overview = follow(daemon, opened)?;
     let results = &overview.results;
     if !overview.settings.is_on || results.since_s != earlier_since_s {
-        return Err(
-            "the run was stopped, because backups were switched off or got another repository".into(),
-        );
+        bail!("the run was stopped, because backups were switched off or got another repository");
     }
     let mut errors = Vec::from_iter(results.error.clone());
     for (name, result) in results.volumes.iter().filter(|(_, result)| result.run == run) {
@@ -78,12 +77,12 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
     if errors.is_empty() {
         Ok(())
     } else {
-        Err(errors.join("\n"))
+        bail!(errors.join("\n"))
     }
 }
 
 /// Prints the steps of the run that is under way. Returns when it has ended.
-fn follow(daemon: &LocalDaemon<'_>, mut overview: BackupOverview) -> Result<BackupOverview, String> {
+fn follow(daemon: &LocalDaemon<'_>, mut overview: BackupOverview) -> Result<BackupOverview> {
     let (number, mut shown) = (overview.results.runs, String::new());
     let mut meter = None;
     while let Some(run) = overview
@@ -111,7 +110,7 @@ fn follow(daemon: &LocalDaemon<'_>, mut overview: BackupOverview) -> Result<Back
         };
         overview = read()
             .or_else(retry)
-            .map_err(|error| format!("{error}. The run goes on if it can: `bramble status` shows it"))?;
+            .map_err(|error| anyhow!("{error}. The run goes on if it can: `bramble status` shows it"))?;
     }
     Ok(overview)
 }

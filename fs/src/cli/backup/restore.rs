@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use bramble_backup::client::{
     BackupError, DownloadEvent, MountedTree, RestoreOptions, RestoreOutcome, RestoreSelection, StoredBackup,
     VolumeRestorer,
@@ -109,15 +110,14 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         None => catalog.best(volume, until_s),
     };
     let backup = backup.ok_or_else(|| {
-        format!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
+        anyhow!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
     })?;
     let name = args.name.as_ref().unwrap_or(volume);
-    if !restore_one(&restorer, backup, name, until_s)? {
-        return Err(format!(
-            "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
+    ensure!(
+        restore_one(&restorer, backup, name, until_s)?,
+        "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
              the present files"
-        ));
-    }
+    );
     Ok(())
 }
 
@@ -173,7 +173,7 @@ fn restore_one(
 fn restore_all(restorer: &VolumeRestorer<'_>, until_s: Option<i64>) -> CommandResult {
     let selection = RestoreSelection::of(restorer.catalog, restorer.repository, until_s);
     if selection.backups.is_empty() {
-        return Err("the repository has no such backup: `bramble backup ls` lists the backups".into());
+        bail!("the repository has no such backup: `bramble backup ls` lists the backups");
     }
     let mut errors = Vec::new();
     for backup in &selection.backups {
@@ -202,6 +202,6 @@ fn restore_all(restorer: &VolumeRestorer<'_>, until_s: Option<i64>) -> CommandRe
     if errors.is_empty() {
         Ok(())
     } else {
-        Err(errors.join("\n"))
+        bail!(errors.join("\n"))
     }
 }

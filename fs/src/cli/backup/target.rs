@@ -3,6 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
 
+use anyhow::{Result, anyhow, bail};
 use bramble_backup::client::{self, BackupDaemon as _, BackupError, FoundBackups, RepositoryOrigin};
 use bramble_backup::{BackupCall, BackupOverview, BackupRetention, BackupSettings, parse_time_of_day};
 use bramble_base::human::{DAY_S, calendar, parse, printable};
@@ -11,8 +12,8 @@ use raftstore::meta::{VOLUMES_DIRECTORY, WHOLE_TREE_LEVEL};
 
 use super::LocalDaemon;
 use super::access::AccessArgs;
+use crate::command::CommandResult;
 use crate::command::store_arg::StoreArg;
-use crate::command::{CommandResult, text};
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArgs {
@@ -65,7 +66,7 @@ impl TargetArgs {
         &self,
         settings: &mut BackupSettings,
         overview: &BackupOverview,
-    ) -> Result<Option<FoundBackups>, String> {
+    ) -> Result<Option<FoundBackups>> {
         let old = &overview.settings;
         // The other settings can be changed while the repository is away, or on a node that does not have the disk.
         if self.repository.is_none() && settings.key == old.key && settings.environment == old.environment {
@@ -80,9 +81,7 @@ impl TargetArgs {
         let had_key = !settings.key.is_empty();
         match client::prepare_repository(settings, &self.store, overview) {
             Err(BackupError::WrongKey) if self.new_key => {
-                return Err(
-                    "the repository exists, and keeps its key: give a new place for --new-key".into(),
-                );
+                bail!("the repository exists, and keeps its key: give a new place for --new-key");
             }
             Err(error) => return Err(error.into()),
             Ok(RepositoryOrigin::Found(found)) => return Ok(Some(found)),
@@ -114,12 +113,12 @@ fn confirm(warning: &str) -> CommandResult {
         return Ok(());
     }
     print!("{warning}\nUse it all the same? [y/N] ");
-    std::io::stdout().flush().map_err(text)?;
+    std::io::stdout().flush()?;
     let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(text)?;
+    std::io::stdin().read_line(&mut answer)?;
     match parse::boolean(&answer) {
         Ok(true) => Ok(()),
-        _ => Err("nothing was changed".into()),
+        _ => Err(anyhow!("nothing was changed")),
     }
 }
 
@@ -134,7 +133,7 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     let (old, mut settings) = (&overview.settings, overview.settings.clone());
     args.access.apply(&mut settings, args.repository.as_deref())?;
     if settings.repository.is_empty() {
-        return Err("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble".into());
+        bail!("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble");
     }
     if old.repository.is_empty() {
         settings.start_s = utc_time_of_day_s(old.start_s);
@@ -250,7 +249,7 @@ pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
 pub(super) fn show_key(daemon: &LocalDaemon<'_>) -> CommandResult {
     let key = daemon.call(&BackupCall::Read)?.settings.key;
     if key.is_empty() {
-        return Err("this cluster knows no repository: `bramble backup to REPOSITORY` creates one".into());
+        bail!("this cluster knows no repository: `bramble backup to REPOSITORY` creates one");
     }
     println!("{key}");
     Ok(())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use bramble_base::human::human_list;
 use bramble_status::Status;
 use bramble_status::host::{DockerReport, ServiceReport, SwarmView};
@@ -14,7 +15,7 @@ use raftstore::clock::{Clock as _, SystemClock};
 
 use super::poll;
 use crate::command::runtime::Runtime;
-use crate::command::{CommandResult, admin, text};
+use crate::command::{CommandResult, admin};
 
 /// How long to wait until Swarm has stopped the tasks here, and has started them elsewhere.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,14 +60,14 @@ pub(super) fn undo_own_drain(store: &Path) {
         match try_undo(&admin::detailed_status(store, admin::fresh_docker())?) {
             Ok(()) => Ok(Some(())),
             Err(why) => {
-                if last_reason.replace(why.clone()).is_none() {
+                if last_reason.replace(why.to_string()).is_none() {
                     eprintln!("waiting: {why}");
                 }
                 Ok(None)
             }
         }
     });
-    if let Err(why) = undone.and_then(|done| done.ok_or(last_reason.unwrap_or_default())) {
+    if let Err(why) = undone.and_then(|done| done.ok_or_else(|| anyhow!(last_reason.unwrap_or_default()))) {
         eprintln!(
             "WARNING: this machine may still be drained in Swarm. Repeat this command when Docker works. {why}"
         );
@@ -81,14 +82,14 @@ fn try_undo(status: &Status) -> CommandResult {
                 .own_member()
                 .is_some_and(|own| own.reachable && own.is_host_unknown());
         return if is_starting {
-            Err("Docker has not answered yet".into())
+            Err(anyhow!("Docker has not answered yet"))
         } else {
             Ok(())
         };
     };
     // A request would start a stopped Docker.
     if let Some(error) = docker.error.as_ref().or(docker.swarm_error.as_ref()) {
-        return Err(error.clone());
+        bail!("{error}");
     }
     // Only a manager can have drained itself.
     let mut machines = status
@@ -130,12 +131,10 @@ fn read_swarm(
     runtime: &Runtime,
     docker: &DockerSocket,
     limit: Duration,
-) -> Result<(SwarmView, Vec<SwarmTask>), String> {
+) -> Result<(SwarmView, Vec<SwarmTask>)> {
     let read = async { tokio::try_join!(docker.nodes(), docker.services(), docker.tasks()) };
     let answer = runtime.block_on(async { tokio::time::timeout(limit, read).await });
-    let (machines, services, tasks) = answer
-        .map_err(|_| "Swarm's managers do not answer")?
-        .map_err(text)?;
+    let (machines, services, tasks) = answer.map_err(|_| anyhow!("Swarm's managers do not answer"))??;
     Ok((
         SwarmView::new(machines, &services, &tasks, SystemClock.wall().sec),
         tasks,
@@ -143,28 +142,30 @@ fn read_swarm(
 }
 
 impl SwarmMachine {
-    pub(super) fn find(status: Option<&Status>) -> Result<Self, String> {
+    pub(super) fn find(status: Option<&Status>) -> Result<Self> {
         Self::find_within(DockerSocket::new(&socket(status), true), START_TIMEOUT)
     }
 
-    pub(super) fn find_for_shutdown(status: Option<&Status>) -> Result<Self, String> {
+    pub(super) fn find_for_shutdown(status: Option<&Status>) -> Result<Self> {
         let docker = DockerSocket::new(&socket(status), true);
-        docker.check_running().map_err(text)?;
+        docker.check_running()?;
         Self::find_within(docker, SHUTDOWN_ANSWER_TIMEOUT)
     }
 
-    fn find_within(docker: DockerSocket, answer_timeout: Duration) -> Result<Self, String> {
+    fn find_within(docker: DockerSocket, answer_timeout: Duration) -> Result<Self> {
         let runtime = Runtime::new()?;
-        let id = runtime.block_on(docker.own()).map_err(text)?.node_id;
+        let id = runtime.block_on(docker.own())?.node_id;
         if id.is_empty() {
-            return Err("this machine is not in a Swarm: run the command without --swarm".into());
+            bail!("this machine is not in a Swarm: run the command without --swarm");
         }
-        let (swarm, _) = read_swarm(&runtime, &docker, answer_timeout).map_err(|error| format!(
+        let (swarm, _) = read_swarm(&runtime, &docker, answer_timeout).map_err(|error| anyhow!(
             "{error}\nOnly a Swarm manager can do this. Run there: `docker node update --availability drain {id}`, \
              or the same with `active`"))?;
         let own = swarm.machines.iter().find(|machine| machine.id == id);
         Ok(Self {
-            own: own.ok_or("Swarm does not list this machine")?.clone(),
+            own: own
+                .ok_or_else(|| anyhow!("Swarm does not list this machine"))?
+                .clone(),
             runtime,
             docker,
             swarm,
@@ -214,8 +215,7 @@ impl SwarmMachine {
 
     pub(super) fn set_availability(&self, availability: &str, origin: Option<DrainOrigin>) -> CommandResult {
         self.runtime
-            .block_on(self.docker.set_availability(&self.own.id, availability, origin))
-            .map_err(text)?;
+            .block_on(self.docker.set_availability(&self.own.id, availability, origin))?;
         println!("Swarm: this node's availability is {availability}");
         Ok(())
     }
@@ -293,7 +293,7 @@ fn check_returned(services: &[ServiceReport]) -> CommandResult {
     if lines.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "these services have not returned on another machine. `bramble drain --undo` lets them run here again:{lines}"
     ))
 }

@@ -4,6 +4,7 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow};
 use bramble_backup::client::{ResticRepository, SNAPSHOT_NAME, StoredBackup, VersionStamp};
 use bramble_backup::{BackupOverview, OUTSIDE_NAME};
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
@@ -11,7 +12,7 @@ use bramble_volumes::VolumeList;
 use raftstore::clock::Timestamp;
 use raftstore::meta::VOLUMES_DIRECTORY;
 
-use crate::command::text;
+use crate::command::Explain as _;
 use crate::import::path_copier::PathCopier;
 
 /// A snapshot or a backup that may have the path.
@@ -64,7 +65,7 @@ impl VersionSearch<'_> {
     pub(super) fn versions(
         &self,
         is_wanted: impl Fn(&VersionSource) -> bool,
-    ) -> impl Iterator<Item = Result<(VersionSource, VersionStamp), String>> {
+    ) -> impl Iterator<Item = Result<(VersionSource, VersionStamp)>> {
         let results = self.overview.results.volumes.iter();
         let saved = results.filter(|(volume, _)| {
             self.directory(volume)
@@ -84,16 +85,17 @@ impl VersionSearch<'_> {
             .filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
     }
 
-    fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>, String> {
+    fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>> {
+        let failed = format!("cannot search {}", source.describe());
         let stamp = match &source.backup {
-            Some(backup) => self.repository.find_path(backup, &source.path).map_err(text),
+            Some(backup) => self.repository.find_path(backup, &source.path).explain(failed)?,
             None => self
                 .files
                 .metadata(&source.path)
-                .map(|found| found.as_ref().map(stamp_of))
-                .map_err(text),
+                .explain(failed)?
+                .as_ref()
+                .map(stamp_of),
         };
-        let stamp = stamp.map_err(|error| format!("cannot search {}: {error}", source.describe()))?;
         Ok(stamp.map(|stamp| (source, stamp)))
     }
 
@@ -134,7 +136,7 @@ impl VersionSearch<'_> {
             })
     }
 
-    fn backups(&self) -> Result<Vec<VersionSource>, String> {
+    fn backups(&self) -> Result<Vec<VersionSource>> {
         let mut sources = Vec::new();
         if self.overview.settings.repository.is_empty() {
             return Ok(sources);
@@ -143,7 +145,7 @@ impl VersionSearch<'_> {
             let usual = &self.overview.results.last_node;
             let advice = (!usual.is_empty() && *usual != self.overview.node)
                 .then(|| format!(". If only {usual} reaches them, run this command there"));
-            format!("cannot search the backups: {error}{}", advice.unwrap_or_default())
+            anyhow!("cannot search the backups: {error}{}", advice.unwrap_or_default())
         })?;
         for warning in catalog.warnings() {
             eprintln!("WARNING: {warning}");

@@ -232,7 +232,7 @@ impl VolumeRestorer<'_> {
             .daemon
             .volume(Action::CheckUnused(VolumeCheckUnused { name }))
         {
-            Err(error) if error.to_string().contains(FORCE_ADVICE) => Err(with_own_advice(&error)),
+            Err(error @ BackupError::Refused(_)) => Err(with_own_advice(&error)),
             _ => Ok(()),
         }
     }

@@ -1,7 +1,7 @@
 //! Converts errors to gRPC statuses and back.
 
 use raftstore::kv::KvError;
-use raftstore::meta::{NodeId, RecordError};
+use raftstore::meta::{MetaError, NodeId, RecordError};
 use rustls::CertificateError;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -105,6 +105,12 @@ impl From<KvError> for WireError {
     /// The callee cannot read its own state now.
     fn from(error: KvError) -> Self {
         Self::NotNow(error.to_string())
+    }
+}
+
+impl From<MetaError> for WireError {
+    fn from(error: MetaError) -> Self {
+        Self::Refused(error.to_string())
     }
 }
 

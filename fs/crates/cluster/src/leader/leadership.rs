@@ -177,8 +177,7 @@ impl Leadership {
     /// # Errors
     /// Like [`Leadership::propose`]. If the state machine refuses the op, [`WireError::Refused`].
     pub async fn propose_system(&self, op: Op) -> Result<Reply, WireError> {
-        let answer = self.answer_to_system(op).await?;
-        answer.map_err(|error| WireError::Refused(error.to_string()))
+        Ok(self.answer_to_system(op).await??)
     }
 
     /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.

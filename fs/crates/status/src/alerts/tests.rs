@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::shared_records::SharedRecords;
 use bramble_data_dir::layout::Layout;
 use parking_lot::Mutex;
-use raftstore::clock::{Clock, Timestamp};
+use raftstore::clock::Clock;
 use raftstore::disk::{Disk as _, SimDisk};
-use raftstore::meta::{SHARED_RECORD_BYTES_MAX, SharedRecord};
+use raftstore::meta::{MetaError, SHARED_RECORD_BYTES_MAX, SharedRecord};
 use raftstore::testing::ManualClock;
 
 use super::message::AlertMessage;
@@ -49,7 +48,7 @@ impl SharedRecords for World {
         Ok(())
     }
 
-    async fn write(&self, name: &str, record: SharedRecord) -> Result<(), WireError> {
+    async fn write(&self, name: &str, record: SharedRecord) -> Result<Result<(), MetaError>, WireError> {
         assert_eq!(record.version, self.read(name)?.version + 1);
         assert!(record.value.len() <= SHARED_RECORD_BYTES_MAX);
         let mut world = self.0.lock();
@@ -57,7 +56,7 @@ impl SharedRecords for World {
             *left = left.checked_sub(1).ok_or(WireError::NoSpace)?;
         }
         world.records.insert(name.into(), record);
-        Ok(())
+        Ok(Ok(()))
     }
 }
 
