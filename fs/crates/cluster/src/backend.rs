@@ -224,8 +224,7 @@ impl Backend for NodeBackend {
     }
 
     async fn announce_open(&self, ino: Ino) {
-        let ClusterParts { directory, peers, .. } = &self.cluster;
-        self.opens.announce(ino, directory, peers).await;
+        self.opens.announce(ino, &self.cluster).await;
     }
 
     async fn pace(&self, bytes: u64, overwrites: bool) {

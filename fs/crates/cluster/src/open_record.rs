@@ -10,8 +10,7 @@ use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::meta::{Ino, NodeId};
 
-use super::client::directory::Directory;
-use super::client::peers::Peers;
+use super::ClusterParts;
 
 /// The record has the last files in two generations of this size. It fills a table of 16,384 buckets.
 const GENERATION_FILES_MAX: usize = 14_336;
@@ -81,16 +80,12 @@ impl OpenRecord {
     }
 
     /// See [`bramble_backend::Backend::announce_open`].
-    pub(super) async fn announce(&self, ino: Ino, directory: &Directory, peers: &Peers) {
+    pub(super) async fn announce(&self, ino: Ino, cluster: &ClusterParts) {
         while let Some(writer) = self.note(ino) {
             // In a box, because few opens need this large future.
-            let written = Box::pin(async {
-                let listen = directory.listen(writer)?;
-                let answer = peers.call(&listen, ANSWER_TIMEOUT, WrittenFilesRequest {}).await;
-                Some(answer.ok()?.inodes)
-            });
+            let written = Box::pin(cluster.call(writer, ANSWER_TIMEOUT, WrittenFilesRequest {}));
             match written.await {
-                Some(written) if !written.contains(&ino) => self.unguard(writer, ino),
+                Ok(written) if !written.inodes.contains(&ino) => self.unguard(writer, ino),
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }

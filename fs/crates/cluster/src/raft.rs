@@ -10,6 +10,7 @@ use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 use raftstore::StateMachine;
 use raftstore::TypeConfig;
 use raftstore::meta::NodeId;
+use raftstore::raft::StoredMembership;
 use tokio::sync::watch;
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -67,6 +68,12 @@ pub fn leader(raft: &Raft) -> Option<NodeId> {
 #[must_use]
 pub fn is_learner(raft: &Raft) -> bool {
     raft.server_metrics().borrow_watched().state.is_learner()
+}
+
+/// The last membership in this node's log, committed or not.
+#[must_use]
+pub fn membership(raft: &Raft) -> Arc<StoredMembership> {
+    Arc::clone(&raft.metrics().borrow_watched().membership_config)
 }
 
 /// Returns the term in which this node leads, if it does.

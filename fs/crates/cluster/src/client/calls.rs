@@ -6,11 +6,13 @@ use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::meta_client::MetaClient;
 use bramble_proto::raft_client::RaftClient;
 use futures::future::{BoxFuture, join_all};
+use raftstore::meta::NodeId;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::peers::{Lane, Peers};
 use super::wire::WireError;
+use crate::ClusterParts;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
@@ -82,7 +84,25 @@ peer_requests! {
     MetaClient.probe(LinkProbe) -> LinkProbe in Lane::Probes;
 }
 
+/// Limits a call of a client that has its own message size, or a stream.
+pub(super) async fn timed<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, WireError> {
+    let answer = tokio::time::timeout(limit, call).await;
+    Ok(answer.map_err(|_| CallError::TimedOut)??.into_inner())
+}
+
 pub type CallResult<R> = Result<<R as PeerRequest>::Answer, CallError>;
+
+impl ClusterParts {
+    /// Calls a member at its present address.
+    pub async fn call<R: PeerRequest>(&self, node: NodeId, limit: Duration, request: R) -> CallResult<R> {
+        let listen = self.directory.listen(node);
+        let listen = listen.ok_or_else(|| WireError::Unreachable(format!("node {node}")))?;
+        self.peers.call(&listen, limit, request).await
+    }
+}
 
 impl Peers {
     /// Calls the node on `listen`.

@@ -16,10 +16,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::batch_connection::BatchConnection;
+use super::calls::timed;
 use super::directory::Directory;
 use super::lease_wire::{FromHolder, ToHolder};
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use super::wire::{WireError, decode, encode};
+use crate::ClusterParts;
 use crate::leader::leadership::{Decided, Leadership};
 use crate::leader::lease_server;
 use crate::raft::{self, Raft};
@@ -55,19 +57,13 @@ pub struct LeaderClient {
 
 impl LeaderClient {
     #[must_use]
-    pub fn new(
-        id: NodeId,
-        raft: Raft,
-        leadership: Arc<Leadership>,
-        peers: Arc<Peers>,
-        directory: Arc<Directory>,
-    ) -> Self {
+    pub fn new(parts: ClusterParts) -> Self {
         Self {
-            id,
-            raft,
-            leadership,
-            peers,
-            directory,
+            id: parts.id,
+            raft: parts.raft,
+            leadership: parts.leadership,
+            peers: parts.peers,
+            directory: parts.directory,
             hint: Mutex::default(),
             turn: AtomicUsize::new(0),
             batches: BatchConnection::default(),
@@ -268,17 +264,5 @@ fn as_temporary(error: WireError) -> WireError {
     match error {
         WireError::Stopped(why) => WireError::NotNow(why),
         error => error,
-    }
-}
-
-/// Limits the duration of a call.
-async fn timed<T>(
-    limit: Duration,
-    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, WireError> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.into()),
-        Err(_) => Err(WireError::Unknown("no answer in time".into())),
     }
 }

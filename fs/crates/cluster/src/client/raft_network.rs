@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 
 use super::answers::{AnswerStream, TransferProgress};
 use super::append_stream::{self, AppendAnswers, AppendInput};
+use super::calls::timed;
 use super::commit_reports::{CommitWaiters, merge_reports};
 use super::directory::Directory;
 use super::entry_groups::group_entries;
@@ -149,8 +150,8 @@ impl PeerClient {
             return false;
         };
         let mut client = ClusterClient::new(channel);
-        let answer = tokio::time::timeout(OPEN_TIMEOUT, client.members(MembersRequest {})).await;
-        matches!(answer, Ok(Ok(_)))
+        let answer = timed(OPEN_TIMEOUT, client.members(MembersRequest {})).await;
+        answer.is_ok()
     }
 
     fn request<T: Serialize>(&self, message: &T) -> Result<RaftRequest, WireError> {
@@ -174,11 +175,8 @@ impl PeerClient {
     {
         let client = self.connect(Lane::Urgent).map_err(rpc_error)?;
         let request = self.request(message).map_err(rpc_error)?;
-        match tokio::time::timeout(timeout, rpc(client, request)).await {
-            Ok(Ok(response)) => decode(&response.into_inner().data).map_err(rpc_error),
-            Ok(Err(status)) => Err(rpc_error(status.into())),
-            Err(_) => Err(rpc_error(WireError::Unknown("no answer in time".into()))),
-        }
+        let answer = timed(timeout, rpc(client, request)).await;
+        answer.and_then(|answer| decode(&answer.data)).map_err(rpc_error)
     }
 }
 

@@ -20,15 +20,13 @@ use futures::future::join_all;
 use openraft::storage::StorageHelper;
 use raftstore::StateMachine;
 use raftstore::journal::{Journal, LogStore};
-use raftstore::meta::{MetaStore, NodeId};
+use raftstore::meta::NodeId;
 
 pub use self::known::{AcknowledgedLog, KnownJournals, Verdict};
 use self::recipients::ReportRecipients;
 use self::start::StoreStart;
-use super::client::directory::Directory;
-use super::client::peers::Peers;
+use super::ClusterParts;
 use super::client::wire::{OTHER_AUTHORITY, WireError};
-use super::raft::Raft;
 use bramble_base::task;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
@@ -54,16 +52,10 @@ pub fn outdated(layout: &Layout) -> Option<String> {
 
 /// Compares this node's journal with what the other nodes know about it.
 pub struct JournalCheck {
-    pub id: NodeId,
+    pub cluster: ClusterParts,
     pub layout: Layout,
     pub listen: String,
     pub journal: Arc<Journal>,
-    /// This node's Raft, which is created but does not run yet.
-    pub raft: Raft,
-    /// Knows which nodes vote.
-    pub meta: Arc<MetaStore>,
-    pub directory: Arc<Directory>,
-    pub peers: Arc<Peers>,
     /// The other nodes' journals, and the addresses from which they reported.
     pub known: Arc<KnownJournals>,
 }
@@ -107,7 +99,7 @@ impl JournalCheck {
 
     async fn take_part(&self) -> Result<Infallible, StopReason> {
         let start = self.admit().await?;
-        self.raft.run();
+        self.cluster.raft.run();
         let mut recipients = ReportRecipients::default();
         loop {
             task::next_round(REPORT_INTERVAL).await;
@@ -190,7 +182,7 @@ impl JournalCheck {
                 target: *id,
                 ..request.clone()
             };
-            let answer = self.peers.call(listen, ANSWER_TIMEOUT, request);
+            let answer = self.cluster.peers.call(listen, ANSWER_TIMEOUT, request);
             async move { (*id, answer.await.map_err(WireError::from)) }
         });
         let answers = sort_answers(join_all(calls).await)?;
@@ -203,14 +195,14 @@ impl JournalCheck {
     /// The other nodes and their addresses. Nodes that joined or moved while this one was down are missing in
     /// its directory, but they report to this node.
     async fn others(&self) -> BTreeMap<NodeId, String> {
-        let members = self.directory.members();
+        let members = self.cluster.directory.members();
         let mut others: BTreeMap<NodeId, String> = members
             .iter()
             .map(|(id, member)| (*id, member.listen.clone()))
             .collect();
         others.extend(self.known.addresses().await);
         others.retain(|id, listen| {
-            *id != self.id && *listen != self.listen && !self.directory.was_removed(*id)
+            *id != self.cluster.id && *listen != self.listen && !self.cluster.directory.was_removed(*id)
         });
         // Several ids can have one address: a rejoined or temporary node, and its former self. Only the one that runs answers.
         others
@@ -221,9 +213,9 @@ impl JournalCheck {
     async fn voters(&self) -> Vec<VoterSets> {
         let (mut log, mut machine) = (
             LogStore::new(Arc::clone(&self.journal)),
-            StateMachine::new(Arc::clone(&self.meta)),
+            StateMachine::new(Arc::clone(&self.cluster.meta)),
         );
-        let applied = self.meta.applied_state().membership;
+        let applied = self.cluster.meta.applied_state().membership;
         let mut helper = StorageHelper::new(&mut log, &mut machine);
         // Raft has just read the same entries, and reports their errors.
         let logged = helper
@@ -241,7 +233,8 @@ impl JournalCheck {
     fn are_enough(&self, answers: &JournalAnswers, voters: &[VoterSets]) -> bool {
         let current = &answers.current;
         let is_majority = |voters: &BTreeSet<NodeId>| {
-            usize::from(voters.contains(&self.id)) + voters.intersection(current).count() > voters.len() / 2
+            usize::from(voters.contains(&self.cluster.id)) + voters.intersection(current).count()
+                > voters.len() / 2
         };
         if voters
             .iter()
@@ -249,12 +242,15 @@ impl JournalCheck {
         {
             return true;
         }
-        let members = self.directory.members();
+        let members = self.cluster.directory.members();
         if answers.asked.keys().any(|id| !members.contains_key(id)) {
             // The others have changed their membership while this node was away.
             return 1 + current.len() > BTreeSet::from_iter(answers.asked.values()).len().div_ceil(2);
         }
-        !voters.iter().flatten().any(|voters| voters.contains(&self.id))
+        !voters
+            .iter()
+            .flatten()
+            .any(|voters| voters.contains(&self.cluster.id))
             && (!current.is_empty() || answers.asked.is_empty())
     }
 

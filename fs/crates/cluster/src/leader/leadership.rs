@@ -60,7 +60,6 @@ impl Leadership {
         meta: Arc<MetaStore>,
         directory: Arc<Directory>,
         clock: Arc<dyn Clock>,
-        contacts: Arc<LeaderContacts>,
     ) -> Self {
         let shared = (raft.clone(), Arc::clone(&directory));
         let reads = Coalescer::spawn(move || {
@@ -74,8 +73,8 @@ impl Leadership {
             meta,
             directory,
             liveness: Liveness::new(Arc::clone(&clock)),
+            contacts: Arc::new(LeaderContacts::new(Arc::clone(&clock))),
             clock,
-            contacts,
             leases,
             ready_term: AtomicU64::new(0),
             proposals: AtomicU64::new(0),
@@ -118,7 +117,7 @@ impl Leadership {
     }
 
     #[must_use]
-    pub fn contacts(&self) -> &LeaderContacts {
+    pub fn contacts(&self) -> &Arc<LeaderContacts> {
         &self.contacts
     }
 

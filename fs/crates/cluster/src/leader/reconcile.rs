@@ -451,14 +451,8 @@ impl Reconciler {
 
 /// All members of Raft, voters and learners.
 fn members_of(raft: &Raft) -> BTreeSet<NodeId> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    metrics
-        .membership_config
-        .membership()
-        .nodes()
-        .map(|(id, _)| *id)
-        .collect()
+    let stored = raft::membership(raft);
+    stored.membership().nodes().map(|(id, _)| *id).collect()
 }
 
 /// Returns what the leader knows about the members.

@@ -3,7 +3,6 @@
 //! An idle database may hold neither a lock nor a lease that its successor needs. But it has files open for writing.
 //! So its session ends if a program on another node has opened one of them meanwhile.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest, WrittenFilesResponse};
@@ -11,10 +10,8 @@ use futures::future::join_all;
 use raftstore::meta::NodeId;
 use tokio::time::Instant;
 
-use super::leadership::Leadership;
+use crate::ClusterParts;
 use crate::client::calls::PeerRequest;
-use crate::client::directory::Directory;
-use crate::client::peers::Peers;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A node that does not answer within this time may have opened the files.
@@ -23,12 +20,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The last keep-alives of two nodes that fail together are at most this far apart.
 const KEEP_ALIVE_SPREAD: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
-pub(super) struct ResumptionCheck {
-    pub(super) leadership: Arc<Leadership>,
-    pub(super) directory: Arc<Directory>,
-    pub(super) peers: Arc<Peers>,
-}
+pub(super) struct ResumptionCheck(pub(super) ClusterParts);
 
 impl ResumptionCheck {
     /// Whether no other node has opened a file that `writer` has open for writing. `None` if `writer` does not answer.
@@ -43,11 +35,11 @@ impl ResumptionCheck {
             absent_ms,
         };
         let was_present = |node: NodeId| {
-            self.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD < Duration::from_millis(absent_ms)
+            self.0.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD < Duration::from_millis(absent_ms)
         };
-        let members = self.directory.members();
+        let members = self.0.directory.members();
         // A temporary node has the address of its owner.
-        let address = self.directory.listen(writer)?;
+        let address = self.0.directory.listen(writer)?;
         let others = members
             .iter()
             .filter(|(node, member)| member.listen != address && was_present(**node));
@@ -71,8 +63,8 @@ impl ResumptionCheck {
     }
 
     async fn ask<R: PeerRequest>(&self, node: NodeId, request: R) -> Option<R::Answer> {
-        let listen = self.directory.listen(node)?;
-        let answer = self.peers.call(&listen, ANSWER_TIMEOUT, request).await;
-        answer.inspect_err(|_| self.peers.renew(&listen, R::LANE)).ok()
+        let listen = self.0.directory.listen(node)?;
+        let answer = self.0.peers.call(&listen, ANSWER_TIMEOUT, request).await;
+        answer.inspect_err(|_| self.0.peers.renew(&listen, R::LANE)).ok()
     }
 }

@@ -8,23 +8,18 @@ use bramble_base::task;
 use bramble_proto::{LastContactRequest, MembersRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{MetaStore, NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
+use raftstore::meta::{NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
-use super::leadership::Leadership;
 use super::lease_manager::{BlockingSession, LeaseKnowledge};
 use super::liveness::SILENT_AFTER;
 use super::resumption::ResumptionCheck;
 use super::session_timer::{JudgedSession, SessionVerdict};
 use crate::ClusterParts;
-use crate::client::directory::Directory;
-use crate::client::peers::{Lane, Peers};
+use crate::client::peers::Lane;
 use crate::client::wire::WireError;
-use crate::raft::Raft;
 
 /// Time between two checks of the sessions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,13 +34,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Watches the sessions while this node leads.
 pub struct SessionWatch {
-    id: NodeId,
-    raft: Raft,
-    leadership: Arc<Leadership>,
-    meta: Arc<MetaStore>,
-    directory: Arc<Directory>,
-    peers: Arc<Peers>,
-    clock: Arc<dyn Clock>,
+    parts: ClusterParts,
 }
 
 /// What one check leaves for the next.
@@ -67,15 +56,7 @@ struct WatchState {
 impl SessionWatch {
     #[must_use]
     pub fn new(parts: ClusterParts) -> Self {
-        Self {
-            id: parts.id,
-            raft: parts.raft,
-            leadership: parts.leadership,
-            meta: parts.meta,
-            directory: parts.directory,
-            peers: parts.peers,
-            clock: parts.clock,
-        }
+        Self { parts }
     }
 
     /// Takes over the sessions that are open when this node is elected in `term`.
@@ -84,8 +65,8 @@ impl SessionWatch {
     /// If this node's state cannot be read.
     pub async fn inherit(&self, term: u64) -> Result<(), KvError> {
         if let Some(last_contact) = self.last_contact(term).await {
-            let sessions = self.meta.reader().sessions()?.into_iter();
-            let liveness = self.leadership.liveness();
+            let sessions = self.parts.meta.reader().sessions()?.into_iter();
+            let liveness = self.parts.leadership.liveness();
             liveness.inherit(sessions.map(|session| session.id), last_contact);
         }
         Ok(())
@@ -95,14 +76,9 @@ impl SessionWatch {
     /// contact that a majority of the voters reports. Returns `None` if no majority does, or in a joint
     /// configuration. A change without one is harmless, because each old majority shares a voter with each new one.
     async fn last_contact(&self, term: u64) -> Option<Duration> {
-        let voters: Vec<NodeId> = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let membership = metrics.membership_config.membership();
-            if membership.get_joint_config().len() > 1 {
-                return None;
-            }
-            membership.voter_ids().collect()
+        let stored = crate::raft::membership(&self.parts.raft);
+        let [voters] = &stored.membership().get_joint_config()[..] else {
+            return None;
         };
         let reports = voters.iter().map(|voter| self.contact_of(*voter, term));
         let mut reports: FuturesUnordered<_> = reports.collect();
@@ -119,22 +95,21 @@ impl SessionWatch {
 
     /// Returns when `voter` last had contact with a leader before `term`, on this node's clock.
     async fn contact_of(&self, voter: NodeId, term: u64) -> Option<Duration> {
-        let age = if voter == self.id {
-            self.leadership.contacts().age_before(term)
+        let age = if voter == self.parts.id {
+            self.parts.leadership.contacts().age_before(term)
         } else {
-            let listen = self.directory.listen(voter)?;
             let request = LastContactRequest { target: voter, term };
-            let answer = self.peers.call(&listen, CONTACT_TIMEOUT, request).await;
+            let answer = self.parts.call(voter, CONTACT_TIMEOUT, request).await;
             Duration::from_millis(answer.ok()?.age_ms)
         };
         // The answer took a moment to arrive, so this is never too early.
-        Some(self.clock.monotonic().saturating_sub(age))
+        Some(self.parts.clock.monotonic().saturating_sub(age))
     }
 
     /// Runs until the node stops. It is no part of the leader's other periodic work, which can wait for a dead node.
     pub async fn run(self) {
         let idle = || WatchState {
-            checked_at: self.clock.monotonic(),
+            checked_at: self.parts.clock.monotonic(),
             ..WatchState::default()
         };
         let mut state = idle();
@@ -145,7 +120,7 @@ impl SessionWatch {
                 CHECK_INTERVAL
             })
             .await;
-            if self.leadership.check_leader().is_err() {
+            if self.parts.leadership.check_leader().is_err() {
                 state = idle();
             } else if let Err(error) = self.check(&mut state).await {
                 tracing::debug!(%error, "cannot check the sessions now");
@@ -154,10 +129,10 @@ impl SessionWatch {
     }
 
     async fn check(&self, state: &mut WatchState) -> Result<(), RoundError> {
-        let (liveness, term) = (self.leadership.liveness(), self.leadership.term());
+        let (liveness, term) = (self.parts.leadership.liveness(), self.parts.leadership.term());
         let mut sessions = Vec::new();
-        for session in self.meta.reader().sessions()? {
-            let suspension = self.meta.reader().suspension(session.id)?;
+        for session in self.parts.meta.reader().sessions()? {
+            let suspension = self.parts.meta.reader().suspension(session.id)?;
             sessions.push((session, suspension));
         }
         let is_current = |(of, id): &(u64, SessionId)| {
@@ -169,7 +144,7 @@ impl SessionWatch {
         state.resumptions.retain(|key, _| is_current(key));
         state.bypassed.retain(is_current);
         let was_cut_off = state.cut_off_in == Some(term);
-        let blocking = self.leadership.leases().blocking();
+        let blocking = self.parts.leadership.leases().blocking();
         state.is_alert = was_cut_off || blocking.iter().any(|holder| !holder.has_link);
         state.probes.retain(|_, probe| !probe.is_finished());
         for (session, suspension) in &sessions {
@@ -188,9 +163,9 @@ impl SessionWatch {
         if is_cut_off && !was_cut_off {
             tracing::warn!("no majority follows this leader; sessions do not expire until one does");
         }
-        let now = self.clock.monotonic();
+        let now = self.parts.clock.monotonic();
         let before = std::mem::replace(&mut state.checked_at, now);
-        if self.leadership.term() != term {
+        if self.parts.leadership.term() != term {
             return Ok(());
         }
         if is_cut_off || was_cut_off || now.saturating_sub(before) >= SILENT_AFTER {
@@ -199,9 +174,9 @@ impl SessionWatch {
             return Ok(());
         }
         let verdicts = liveness.verdicts(&self.judged(state, &sessions));
-        let can_suspend = self.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
+        let can_suspend = self.parts.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
         for (session, suspension) in sessions {
-            let (id, leases) = (session.id, self.leadership.leases().knowledge(session.id));
+            let (id, leases) = (session.id, self.parts.leadership.leases().knowledge(session.id));
             match verdicts.get(&id) {
                 Some(SessionVerdict::End) => {
                     self.end(id, "another node wants it, or its time is over").await?
@@ -238,7 +213,8 @@ impl SessionWatch {
             reason,
             "expiring the session of a silent node"
         );
-        self.leadership
+        self.parts
+            .leadership
             .propose_system(Op::ExpireSession { session })
             .await?;
         Ok(())
@@ -251,11 +227,11 @@ impl SessionWatch {
         session: SessionId,
         suspension: Option<Suspension>,
     ) -> Result<(), RoundError> {
-        if self.leadership.term() != term {
+        if self.parts.leadership.term() != term {
             return Err(WireError::unconfirmed_leader().into());
         }
         let op = Op::SetSuspension { session, suspension };
-        self.leadership.propose_system(op).await?;
+        self.parts.leadership.propose_system(op).await?;
         Ok(())
     }
 
@@ -266,7 +242,7 @@ impl SessionWatch {
         session: SessionId,
         before: Option<Suspension>,
     ) -> Result<(), RoundError> {
-        let leases = self.leadership.leases();
+        let leases = self.parts.leadership.leases();
         if leases.knowledge(session) == LeaseKnowledge::Awaited {
             self.set_suspension(term, session, Some(Suspension::LeasesBypassed))
                 .await?;
@@ -279,7 +255,7 @@ impl SessionWatch {
         if before.is_none() {
             tracing::warn!(session = session.0, "suspended the session of a silent node");
         }
-        self.leadership.liveness().note_suspended(session);
+        self.parts.leadership.liveness().note_suspended(session);
         Ok(())
     }
 
@@ -287,11 +263,7 @@ impl SessionWatch {
     async fn resume(&self, state: &mut WatchState, term: u64, session: &Session) -> Result<(), RoundError> {
         let key = (term, session.id);
         let answers = state.resumptions.entry(key).or_insert_with(|| {
-            let check = ResumptionCheck {
-                leadership: Arc::clone(&self.leadership),
-                directory: Arc::clone(&self.directory),
-                peers: Arc::clone(&self.peers),
-            };
+            let check = ResumptionCheck(self.parts.clone());
             AbortOnDropHandle::new(task::spawn(check.may_resume(session.node)))
         });
         if !answers.is_finished() {
@@ -320,13 +292,13 @@ impl SessionWatch {
         state: &mut WatchState,
         sessions: &[(Session, Option<Suspension>)],
     ) -> Vec<JudgedSession> {
-        let before = std::mem::replace(&mut state.blocking, self.leadership.leases().blocking());
+        let before = std::mem::replace(&mut state.blocking, self.parts.leadership.leases().blocking());
         let judge = |(session, suspension): &(Session, Option<Suspension>)| {
             let (id, is_suspended) = (session.id, suspension.is_some());
             // A node whose device hangs may return one lease after the other. Then another request waits at each check.
             let is_stuck = |holder: &BlockingSession| {
                 !holder.has_link
-                    || ((is_suspended || self.leadership.liveness().is_suspect(id))
+                    || ((is_suspended || self.parts.leadership.liveness().is_suspect(id))
                         && before.contains(holder))
             };
             JudgedSession {
@@ -335,7 +307,7 @@ impl SessionWatch {
                     .blocking
                     .iter()
                     .any(|holder| holder.session == id && is_stuck(holder)),
-                is_awaited: self.leadership.leases().knowledge(id) == LeaseKnowledge::Awaited,
+                is_awaited: self.parts.leadership.leases().knowledge(id) == LeaseKnowledge::Awaited,
                 is_suspended,
             }
         };
@@ -345,7 +317,7 @@ impl SessionWatch {
     async fn has_majority(&self) -> bool {
         // One late answer of a busy node must not start all timeouts again.
         let confirmed = async {
-            while self.leadership.read_index().await.is_err() {
+            while self.parts.leadership.read_index().await.is_err() {
                 tokio::time::sleep(ALERT_INTERVAL).await;
             }
         };
@@ -354,8 +326,11 @@ impl SessionWatch {
 
     /// Finds out whether the session's node answers.
     fn probe(&self, session: &Session) -> AbortOnDropHandle<()> {
-        let (listen, peers) = (self.directory.listen(session.node), Arc::clone(&self.peers));
-        let (leadership, session) = (Arc::clone(&self.leadership), session.id);
+        let (listen, peers) = (
+            self.parts.directory.listen(session.node),
+            Arc::clone(&self.parts.peers),
+        );
+        let (leadership, session) = (Arc::clone(&self.parts.leadership), session.id);
         AbortOnDropHandle::new(task::spawn(async move {
             let Some(listen) = listen else { return };
             // A connection from before an outage may hang for longer than the outage.

@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::ClusterParts;
 use crate::client::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use crate::client::snapshot_frames;
 use crate::client::wire::{WireError, decode, encode};
@@ -48,20 +49,14 @@ pub struct RaftService {
 
 impl RaftService {
     #[must_use]
-    pub fn new(
-        id: NodeId,
-        raft: Raft,
-        meta: Arc<MetaStore>,
-        installed: Arc<AtomicU64>,
-        contacts: Arc<LeaderContacts>,
-    ) -> Self {
+    pub fn new(parts: ClusterParts, installed: Arc<AtomicU64>) -> Self {
         Self {
-            id,
-            raft,
-            meta,
+            id: parts.id,
+            raft: parts.raft,
+            meta: parts.meta,
             installed,
             append_bytes: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
-            contacts,
+            contacts: Arc::clone(parts.leadership.contacts()),
             mistaken: Arc::default(),
         }
     }

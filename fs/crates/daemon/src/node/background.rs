@@ -198,19 +198,16 @@ fn follow_membership(tasks: &mut JoinSet<()>, shared: &NodeParts) {
 fn follow_members(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
     let watch = Arc::new(MemberWatch(Notify::new()));
     shared.meta.observe(Arc::clone(&watch) as Arc<dyn Observer>);
-    let (directory, meta, peers) = (
-        Arc::clone(&shared.directory),
-        Arc::clone(&shared.meta),
-        Arc::clone(&shared.peers),
-    );
+    let cluster = shared.cluster();
     let layout = store.layout.clone();
     tasks.spawn_boxed(async move {
         loop {
-            match directory.update(&meta.reader()) {
+            match cluster.directory.update(&cluster.meta.reader()) {
                 Ok(false) => {}
                 Ok(true) => {
-                    let members = directory.members();
-                    peers.retain(|listen| members.values().any(|member| member.listen == listen));
+                    let members = cluster.directory.members();
+                    let is_used = |listen: &str| members.values().any(|member| member.listen == listen);
+                    cluster.peers.retain(is_used);
                     let list: Vec<_> = members.iter().map(|(id, member)| (*id, member.clone())).collect();
                     if let Err(error) = blocking::in_place(|| layout::save_members(&layout, &list)) {
                         tracing::warn!(%error, "cannot save the list of members");

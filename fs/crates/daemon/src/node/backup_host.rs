@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use bramble_backup::{BackupHost, BackupScheduler, BackupService, HostCondition};
 use bramble_base::task::SpawnBoxed as _;
-use bramble_cluster::client::directory::Directory;
-use bramble_cluster::leader::leadership::Leadership;
+use bramble_cluster::ClusterParts;
 use bramble_cluster::session::SessionKeeper;
 use bramble_data_dir::layout::Store;
-use raftstore::meta::NodeId;
 use tokio::task::JoinSet;
 
 use super::mount_slots::MountSlots;
@@ -19,10 +17,8 @@ use crate::upkeep::drain::Drain;
 const AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 
 struct ThisHost {
-    id: NodeId,
-    leadership: Arc<Leadership>,
+    cluster: ClusterParts,
     session: Arc<SessionKeeper>,
-    directory: Arc<Directory>,
     drain: Arc<Drain>,
     mount: MountSlots,
 }
@@ -30,13 +26,13 @@ struct ThisHost {
 impl BackupHost for ThisHost {
     fn condition(&self) -> HostCondition {
         let view = self.session.view().borrow().clone();
-        let own = view.nodes.iter().find(|report| report.node_id == self.id);
+        let own = view.nodes.iter().find(|report| report.node_id == self.cluster.id);
         let stats = own.and_then(|report| report.stats);
         let lacks_room = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
-        let members = self.directory.members();
+        let members = self.cluster.directory.members();
         HostCondition {
             is_mounted: self.mount.is_mounted(),
-            leads: self.leadership.leads(),
+            leads: self.cluster.leadership.leads(),
             is_last_choice: lacks_room || self.drain.is_on(),
             live_nodes: view
                 .live_nodes()
@@ -58,10 +54,8 @@ pub(crate) fn start(
         return;
     }
     let host = ThisHost {
-        id: shared.id,
-        leadership: Arc::clone(&shared.leadership),
+        cluster: shared.cluster(),
         session: Arc::clone(&shared.session),
-        directory: Arc::clone(&shared.directory),
         drain: Arc::clone(&shared.drain),
         mount: mount.clone(),
     };

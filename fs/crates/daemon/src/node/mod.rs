@@ -141,18 +141,11 @@ impl RunningNode {
             maintenance,
         });
         let volume_host = Arc::new(VolumeHost {
-            id,
-            meta: Arc::clone(&shared.meta),
+            cluster: shared.cluster(),
             session: Arc::clone(&shared.session),
-            directory: Arc::clone(&shared.directory),
-            peers: Arc::clone(&shared.peers),
             open_files: Arc::clone(&mount.open_files) as Arc<dyn OpenFiles>,
         });
-        let writers = Arc::new(PeerWriters {
-            meta: Arc::clone(&shared.meta),
-            directory: Arc::clone(&shared.directory),
-            peers: Arc::clone(&shared.peers),
-        });
+        let writers = Arc::new(PeerWriters(shared.cluster()));
         let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
         let (stop, _) = watch::channel(false);
         serving::serve(
@@ -181,14 +174,10 @@ impl RunningNode {
             &stop,
         )?;
         let check = JournalCheck {
-            id,
+            cluster: shared.cluster(),
             layout: store.layout.clone(),
             listen: store.config.listen.to_string(),
             journal: Arc::clone(&shared.journal),
-            raft: shared.raft.clone(),
-            meta: Arc::clone(&shared.meta),
-            directory: Arc::clone(&shared.directory),
-            peers: Arc::clone(&shared.peers),
             known: known_journals,
         };
         failure::watch_journal(&mut tasks, check, &failure);
@@ -221,12 +210,12 @@ impl RunningNode {
         Ok(Self {
             id,
             store,
-            raft: shared.raft,
-            meta: shared.meta,
+            raft: shared.cluster.raft,
+            meta: shared.cluster.meta,
             journal: shared.journal,
             backend,
             session: shared.session,
-            leadership: shared.leadership,
+            leadership: shared.cluster.leadership,
             transfer,
             mount,
             device,

@@ -19,7 +19,6 @@ use bramble_cluster::client::leader_client::LeaderClient;
 use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::raft_network::Network;
 use bramble_cluster::client::transfers::Transfers;
-use bramble_cluster::leader::contacts::LeaderContacts;
 use bramble_cluster::leader::leadership::Leadership;
 use bramble_cluster::open_record::OpenRecord;
 use bramble_cluster::pace::PaceMeter;
@@ -33,9 +32,8 @@ use bramble_data_dir::layout::{self, Store};
 use bramble_data_dir::tls::Credentials;
 use bramble_status::process::WriteRate;
 use raftstore::StateMachine;
-use raftstore::clock::Clock;
 use raftstore::journal::{Journal, LogStore};
-use raftstore::meta::{MetaStore, NodeId, Observer};
+use raftstore::meta::Observer;
 use raftstore::state_machine::Checkpoints;
 
 use super::environment::Environment;
@@ -57,20 +55,13 @@ pub(crate) struct RaftHandles {
 }
 
 pub(crate) struct NodeParts {
-    pub(crate) id: NodeId,
-    pub(crate) raft: Raft,
-    pub(crate) meta: Arc<MetaStore>,
+    pub(super) cluster: ClusterParts,
     pub(crate) journal: Arc<Journal>,
-    pub(crate) directory: Arc<Directory>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) leadership: Arc<Leadership>,
-    pub(crate) contacts: Arc<LeaderContacts>,
     pub(crate) leader: Arc<LeaderClient>,
     pub(crate) session: Arc<SessionKeeper>,
     pub(crate) pace: Arc<PaceMeter>,
     pub(crate) opens: Arc<OpenRecord>,
     pub(crate) chunks: Arc<ChunkReplicator>,
-    pub(crate) clock: Arc<dyn Clock>,
     pub(crate) device: Option<DeviceSpeed>,
     pub(crate) write_rate: Arc<WriteRate>,
     /// Number of snapshots installed since the start.
@@ -96,15 +87,15 @@ impl NodeParts {
     }
 
     pub(crate) fn cluster(&self) -> ClusterParts {
-        ClusterParts {
-            id: self.id,
-            raft: self.raft.clone(),
-            meta: Arc::clone(&self.meta),
-            directory: Arc::clone(&self.directory),
-            peers: Arc::clone(&self.peers),
-            leadership: Arc::clone(&self.leadership),
-            clock: Arc::clone(&self.clock),
-        }
+        self.cluster.clone()
+    }
+}
+
+impl std::ops::Deref for NodeParts {
+    type Target = ClusterParts;
+
+    fn deref(&self) -> &ClusterParts {
+        &self.cluster
     }
 }
 
@@ -125,21 +116,12 @@ pub(crate) fn build(
 ) -> NodeParts {
     let id = store.identity.node_id;
     let (meta, clock) = (Arc::clone(&storage.meta), Arc::clone(&environment.clock));
-    let contacts = Arc::new(LeaderContacts::new(Arc::clone(&clock)));
     let leadership = Arc::new(Leadership::new(
         id,
         raft.clone(),
         Arc::clone(&meta),
         Arc::clone(&directory),
         Arc::clone(&clock),
-        Arc::clone(&contacts),
-    ));
-    let leader = Arc::new(LeaderClient::new(
-        id,
-        raft.clone(),
-        Arc::clone(&leadership),
-        Arc::clone(&peers),
-        Arc::clone(&directory),
     ));
     let maintenance = Arc::new(OnceLock::new());
     let write_rate = Arc::<WriteRate>::default();
@@ -154,13 +136,14 @@ pub(crate) fn build(
     let pace = Arc::new(PaceMeter::new(id, Arc::clone(&clock)));
     let cluster = ClusterParts {
         id,
-        raft: raft.clone(),
+        raft,
         meta: Arc::clone(&meta),
-        directory: Arc::clone(&directory),
-        peers: Arc::clone(&peers),
-        leadership: Arc::clone(&leadership),
+        directory,
+        peers,
+        leadership,
         clock: Arc::clone(&clock),
     };
+    let leader = Arc::new(LeaderClient::new(cluster.clone()));
     let session = Arc::new(SessionKeeper::new(
         cluster.clone(),
         store.config.listen.to_string(),
@@ -184,7 +167,7 @@ pub(crate) fn build(
             .as_ref()
             .and_then(|earlier| earlier.session.clone()),
     ));
-    let transport = GrpcChunkTransport::new(cluster, Arc::clone(&pace));
+    let transport = GrpcChunkTransport::new(cluster.clone(), Arc::clone(&pace));
     let chunks = ChunkReplicator::new(
         ReplicatorParts {
             node: id,
@@ -195,22 +178,14 @@ pub(crate) fn build(
         },
         ReplicatorOptions::default(),
     );
-    let journal = Arc::clone(&storage.journal);
     NodeParts {
-        id,
-        raft,
-        meta,
-        journal,
-        directory,
-        peers,
-        leadership,
-        contacts,
+        cluster,
+        journal: Arc::clone(&storage.journal),
         leader,
         session,
         pace,
         opens: Arc::new(OpenRecord::new(Arc::clone(&clock))),
         chunks,
-        clock,
         device,
         write_rate,
         installed: Arc::default(),

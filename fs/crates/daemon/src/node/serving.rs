@@ -61,13 +61,7 @@ pub(crate) fn serve(
     let files = parts.open_files as Arc<dyn OpenFiles>;
     let inspector = Arc::clone(&parts.inspector);
     let services = Services {
-        raft: RaftService::new(
-            shared.id,
-            shared.raft.clone(),
-            Arc::clone(&shared.meta),
-            Arc::clone(&shared.installed),
-            Arc::clone(&shared.contacts),
-        ),
+        raft: RaftService::new(shared.cluster(), Arc::clone(&shared.installed)),
         meta: MetaService::new(
             Arc::clone(&shared.leadership),
             Arc::clone(&shared.meta),

@@ -10,7 +10,6 @@ use bramble_cluster::client::directory::Directory;
 use bramble_cluster::raft::Raft;
 use bramble_swarm::managers::{MovedVotes, VoterAddresses};
 use bramble_swarm::{Docker, RECORD_NAME};
-use openraft::async_runtime::watch::WatchReceiver as _;
 use raftstore::meta::{MetaStore, NodeId, ROOT_INO};
 
 use super::parts::NodeParts;
@@ -59,7 +58,7 @@ impl SwarmRoles {
 
     /// `None` while a new node reads the log from before its join.
     fn voters(&self) -> Option<VoterAddresses> {
-        let stored = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
+        let stored = bramble_cluster::raft::membership(&self.raft);
         stored.membership().get_node(&self.id)?;
         let members = self.directory.members();
         let voters = stored.membership().voter_ids().filter_map(|id| members.get(&id));

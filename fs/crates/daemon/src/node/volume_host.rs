@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_chunk::roles;
-use bramble_cluster::client::directory::Directory;
-use bramble_cluster::client::peers::Peers;
+use bramble_cluster::ClusterParts;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::SessionKeeper;
 use bramble_proto::{OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse};
 use bramble_volumes::{Nodes, OpenFileSearch, VolumeContainers};
-use raftstore::meta::{Ino, MetaStore, NodeId};
+use raftstore::meta::{Ino, NodeId};
 
 /// A node that does not answer within this time counts as down, with no open files.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,28 +18,22 @@ const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
 const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct VolumeHost {
-    pub(crate) id: NodeId,
-    pub(crate) meta: Arc<MetaStore>,
+    pub(crate) cluster: ClusterParts,
     pub(crate) session: Arc<SessionKeeper>,
-    pub(crate) directory: Arc<Directory>,
-    pub(crate) peers: Arc<Peers>,
     pub(crate) open_files: Arc<dyn OpenFiles>,
 }
 
 impl VolumeHost {
     async fn open_of(&self, node: NodeId, inodes: &[Ino]) -> Vec<Ino> {
-        if node == self.id {
+        if node == self.cluster.id {
             return self.open_files.surely_open_of(inodes);
         }
-        let Some(listen) = self.directory.listen(node) else {
-            return Vec::new();
-        };
         let request = OpenInodesRequest {
             log_index: 0,
             inodes: inodes.to_vec(),
             surely_open: true,
         };
-        let answer = self.peers.call(&listen, OPEN_INODES_TIMEOUT, request).await;
+        let answer = self.cluster.call(node, OPEN_INODES_TIMEOUT, request).await;
         answer.unwrap_or_default().open
     }
 }
@@ -53,23 +46,22 @@ impl Nodes for VolumeHost {
         volume: &str,
         directory: Option<&str>,
     ) -> Option<VolumeContainers> {
-        let listen = self.directory.listen(node)?;
         let request = VolumeContainersRequest {
             volume: volume.to_owned(),
             directory: directory.unwrap_or_default().to_owned(),
         };
-        let answer = self.peers.call(&listen, CONTAINERS_TIMEOUT, request).await;
+        let answer = self.cluster.call(node, CONTAINERS_TIMEOUT, request).await;
         let VolumeContainersResponse { active, stopped } = answer.ok()?;
         Some(VolumeContainers { active, stopped })
     }
 
     fn without_data(&self) -> Vec<NodeId> {
-        Vec::from_iter(roles::nodes_without_data(&self.meta.reader()).unwrap_or_default())
+        Vec::from_iter(roles::nodes_without_data(&self.cluster.meta.reader()).unwrap_or_default())
     }
 
     fn problems(&self) -> Vec<String> {
         let view = self.session.view().borrow().clone();
-        let Ok(nodes) = self.meta.reader().nodes() else {
+        let Ok(nodes) = self.cluster.meta.reader().nodes() else {
             return vec!["this node's state cannot be read".into()];
         };
         let mut problems = Vec::new();
@@ -89,7 +81,7 @@ impl Nodes for VolumeHost {
 #[async_trait]
 impl OpenFileSearch for VolumeHost {
     async fn open_on(&self, inodes: &[Ino]) -> Option<NodeId> {
-        for node in self.meta.reader().nodes().ok()? {
+        for node in self.cluster.meta.reader().nodes().ok()? {
             if !self.open_of(node.id, inodes).await.is_empty() {
                 return Some(node.id);
             }

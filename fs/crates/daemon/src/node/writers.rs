@@ -1,32 +1,25 @@
 //! Asks other nodes about their writes, for the watchers on this node.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_cluster::client::directory::Directory;
-use bramble_cluster::client::peers::Peers;
+use bramble_cluster::ClusterParts;
 use bramble_cluster::server::meta::UNCOMMITTED_WAIT;
 use bramble_posix::watches::RemoteWriters;
 use bramble_proto::{UncommittedInodesRequest, UnfinishedFilesRequest};
-use raftstore::meta::{Ino, MetaStore, NodeId};
+use raftstore::meta::{Ino, NodeId};
 use tokio::time::timeout;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct PeerWriters {
-    pub(super) meta: Arc<MetaStore>,
-    pub(super) directory: Arc<Directory>,
-    pub(super) peers: Arc<Peers>,
-}
+pub(super) struct PeerWriters(pub(super) ClusterParts);
 
 #[async_trait]
 impl RemoteWriters for PeerWriters {
     async fn uncommitted(&self, node: NodeId) -> Option<Vec<(Ino, bool)>> {
-        let listen = self.directory.listen(node)?;
         let limit = UNCOMMITTED_WAIT + ANSWER_TIMEOUT;
-        let answer = self.peers.call(&listen, limit, UncommittedInodesRequest {});
+        let answer = self.0.call(node, limit, UncommittedInodesRequest {});
         let answer = answer.await.ok()?;
         let closed = BTreeSet::from_iter(answer.closed);
         Some(
@@ -39,13 +32,13 @@ impl RemoteWriters for PeerWriters {
     }
 
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>> {
-        let listen = self.directory.listen(node)?;
         let ask = async {
             let request = UnfinishedFilesRequest {
                 inodes: inodes.to_vec(),
             };
-            let answer = self.peers.call(&listen, ANSWER_TIMEOUT, request).await.ok()?;
-            self.meta
+            let answer = self.0.call(node, ANSWER_TIMEOUT, request).await.ok()?;
+            self.0
+                .meta
                 .applied()
                 .wait_for(|applied| *applied >= answer.log_index)
                 .await
