@@ -6,15 +6,48 @@ FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged m
 # The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
 MEMORY_TESTS=' (growth::|limits::a_node_with_many_files)'
 
+# Sets $record to the directory that remembers what has passed. Another commit, uncommitted changes and other settings
+# each get their own, so that a smaller run never counts for the full one.
+open_record() {
+    export BRAMBLE_TEST_FULL="${BRAMBLE_TEST_FULL:-1}"
+    variant=$({
+        git diff HEAD
+        env | grep '^BRAMBLE' | grep -v -E '^BRAMBLE_TEST_(CONTINUE|LOGS|SEED)=' | sort
+    } | cksum)
+    record=$CARGO_TARGET_DIR/test-records/$(git rev-parse --short HEAD || date +%s)-${variant% *}
+    mkdir -p "$record"
+}
+
 # Goes on after a failed part, because a run takes hours.
 full() {
+    open_record
+    say "skipping what has passed before; to repeat it, delete $record"
     failed_parts=
-    for part in $FULL_PARTS; do scripts/test full "$part" || failed_parts="$failed_parts $part"; done
+    for part in $FULL_PARTS; do
+        [ -e "$record/$part.passed" ] || BRAMBLE_TEST_CONTINUE=1 scripts/test full "$part" || failed_parts="$failed_parts $part"
+    done
+    cat "$record"/*.passed || true
     [ -z "$failed_parts" ] || die "these parts have failed:$failed_parts"
 }
 
+# A part can take hours, so its cluster tests count one by one. The last result of each decides.
+skip_passed_tests() {
+    find "$record" -name "$part.*.out" | sort | tr '\n' '\0' | xargs -0 cat | test_results |
+        awk '{ result[$2] = $3 } END { for (name in result) if (result[name] == "ok") print "/ " name "$/d" }' >"$logs/passed.sed"
+    sed -i -f "$logs/passed.sed" "$logs/selected"
+    say "$(wc -l <"$logs/passed.sed") tests have passed before, and $(wc -l <"$logs/selected") remain"
+}
+
 full_part() {
-    export BRAMBLE_TEST_FULL="${BRAMBLE_TEST_FULL:-1}"
+    open_record
+    rm -f "$record/$part.passed"
+    run_part
+    if [ -z "$filter" ] && ! grep -a -q 'left out: ' "$logs"/*.out; then
+        echo "$part: passed at $(date '+%F %H:%M') with BRAMBLE_TEST_SEED=$BRAMBLE_TEST_SEED" >"$record/$part.passed"
+    fi
+}
+
+run_part() {
     case $part:${filter:+filter} in
         style:) style ;;
         unit:*)
@@ -90,6 +123,7 @@ full_cluster() {
             [ -n "${BRAMBLE_OLDEST:-}" ] || ! grep -q the_oldest "$logs/selected" || build_release BRAMBLE_OLDEST tail
             ;;
     esac
+    [ -z "${BRAMBLE_TEST_CONTINUE:-}" ] || skip_passed_tests
     # The long tests measure, so each has the machine to itself.
     show_output=--show-output
     run_groups busy mixed programs waiting alone "$part"

@@ -13,14 +13,19 @@ begin_run() {
     trap 'exit 1' INT TERM HUP
 }
 
+# Reads the output of test programs, and prints "SECONDS NAME RESULT" for each test.
+test_results() {
+    # The output of a child process can stand between a test's name and its duration.
+    awk '/^test [^ ]* / { name = $2 }
+        /(ok|FAILED) <[0-9.]*s>$/ { gsub(/[<s>]/, "", $NF); print $NF, name, $(NF - 1) ~ /ok$/ ? "ok" : "FAILED" }'
+}
+
 end_run() {
     status=$?
     # Background programs ignore Ctrl-C. The janitors of the cluster tests clean up after them.
     for job in $running; do kill "${job#*:}" 2>/dev/null || true; done
     wait
-    # The output of a child process can stand between a test's name and its duration.
-    slowest=$(awk '/^test [^ ]* / { name = $2 } /(ok|FAILED) <[0-9.]*s>$/ { gsub(/[<s>]/, "", $NF); print $NF, name }' "$logs"/*.out |
-        LC_ALL=C sort -rn | sed 10q)
+    slowest=$(cat "$logs"/*.out | test_results | LC_ALL=C sort -rn | sed 10q)
     if [ -n "$slowest" ]; then
         say "the slowest tests"
         echo "$slowest" | LC_ALL=C awk '{ printf "%8.1f s  %s\n", $1, $2 }'
@@ -64,6 +69,8 @@ build_tests() {
 # start_tests NAME DIRECTORY COMMAND...: starts a test program in the background. Its output goes to $logs/NAME.out.
 start_tests() {
     : >"$logs/$1.out"
+    # With a link, the record of the full tier is complete even if this script is killed.
+    [ -z "${record:-}" ] || ln -f "$logs/$1.out" "$record/$part.$run_start.$1.out"
     (
         cd "$2" || exit
         shift 2
