@@ -578,8 +578,10 @@ fn the_example_stacks_deploy_as_their_heads_say() {
         for (service, _) in example.services {
             check_service(host, example, service, Path::new(tree));
         }
-        // Remove everything before the next example.
-        host.docker(&["stack", "rm", example.stack]);
+        // Remove everything before the next example. Docker fails to remove a network if Swarm has not ended its tasks yet.
+        wait_for_ok("the stack's removal", PATIENCE, || {
+            outcome(&host.try_docker(&["stack", "rm", example.stack]))
+        });
         for secret in host.docker(&["secret", "ls", "-q"]).lines() {
             host.docker(&["secret", "rm", secret]);
         }
