@@ -42,7 +42,8 @@ const JOURNAL_BYTES_MAX: u64 = 32 << 20;
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node that does not answer within this time is skipped.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-const ADD_INTERVAL: Duration = Duration::from_millis(500);
+/// Short, because programs wait.
+const ADD_INTERVAL: Duration = Duration::from_millis(100);
 /// Between two updates of the files that a temporary node would need.
 const COPY_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two checks of the device.
@@ -256,7 +257,7 @@ impl OwnDevice {
             loop {
                 for (_, member) in others {
                     last_error = match peers
-                        .call_leader(&member.listen, PEER_TIMEOUT, request.clone())
+                        .call_leader(owner.node_id, &member.listen, PEER_TIMEOUT, request.clone())
                         .await
                     {
                         Ok(response) => return Ok(response.node_id),

@@ -133,13 +133,15 @@ impl Peers {
     /// Calls the node on `listen`, and then the leader if that node names it.
     pub async fn call_leader<R: PeerRequest>(
         &self,
+        caller: NodeId,
         listen: &str,
         limit: Duration,
         request: R,
     ) -> CallResult<R> {
         let begun = tokio::time::Instant::now();
         match self.call(listen, limit, request.clone()).await {
-            Err(CallError::Failed(WireError::NotLeader(Some((_, leader))))) => {
+            // Until the next election, the others may name the caller. systemd keeps its socket open, so that call would hang.
+            Err(CallError::Failed(WireError::NotLeader(Some((id, leader))))) if id != caller => {
                 self.call(&leader, limit.saturating_sub(begun.elapsed()), request)
                     .await
             }

@@ -36,7 +36,7 @@ async fn a_member_cannot_act_for_another() {
         };
         decode(
             &peers
-                .call_leader(&record.listen, CHANGE_TIMEOUT, request)
+                .call_leader(caller.id(), &record.listen, CHANGE_TIMEOUT, request)
                 .await
                 .unwrap()
                 .reply,
@@ -111,7 +111,7 @@ async fn a_member_cannot_act_for_another() {
 
     let own = temporary(caller.id());
     peers
-        .call_leader(&record.listen, CHANGE_TIMEOUT, own)
+        .call_leader(caller.id(), &record.listen, CHANGE_TIMEOUT, own)
         .await
         .unwrap();
     for node in [first, caller, other] {

@@ -1,4 +1,4 @@
-//! A removed id can repeat its own rejoin, and cannot take the place of another machine.
+//! A node without a usable journal asks the others for a new id.
 
 use std::sync::Arc;
 
@@ -33,7 +33,12 @@ async fn a_removed_id_can_only_repeat_its_own_rejoin() {
         let mut answer = Ok(0);
         until("a final answer", async || {
             answer = peers
-                .call_leader(&peer.to_string(), CHANGE_TIMEOUT, request.clone())
+                .call_leader(
+                    request.node_id,
+                    &peer.to_string(),
+                    CHANGE_TIMEOUT,
+                    request.clone(),
+                )
                 .await
                 .map_err(WireError::from)
                 .map(|answer| answer.node_id);
@@ -63,4 +68,25 @@ async fn a_removed_id_can_only_repeat_its_own_rejoin() {
     for node in [lab.start(3).await, first, second] {
         node.abort().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_leader_does_not_wait_for_its_own_socket() {
+    let mut lab = Lab::new();
+    let [leader, follower, third] = lab.start_three().await;
+    let peers = Peers::new(Credentials::load(&leader.store().layout).unwrap().client_config());
+    let (node_id, own) = (leader.id(), lab.configs[0].listen.to_string());
+    // Without a majority, the follower elects nobody else.
+    third.abort().await;
+    leader.abort().await;
+    let _kept_by_systemd = std::net::TcpListener::bind(&own).unwrap();
+    let request = RejoinRequest {
+        node_id,
+        ..RejoinRequest::default()
+    };
+    let listen = lab.configs[1].listen.to_string();
+    let answer = peers.call_leader(node_id, &listen, CHANGE_TIMEOUT, request).await;
+    let error = WireError::from(answer.unwrap_err());
+    assert!(matches!(error, WireError::NotLeader(_)), "{error}");
+    follower.abort().await;
 }

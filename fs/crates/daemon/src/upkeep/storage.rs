@@ -362,7 +362,8 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     let ask = async {
         loop {
             for Member { name, listen } in &others {
-                last_error = match peers.call_leader(listen, PEER_TIMEOUT, request.clone()).await {
+                let call = peers.call_leader(request.node_id, listen, PEER_TIMEOUT, request.clone());
+                last_error = match call.await {
                     Ok(response) => return Ok(response.node_id),
                     Err(CallError::Failed(error @ (WireError::Removed | WireError::Refused(_)))) => {
                         return Err(error);
