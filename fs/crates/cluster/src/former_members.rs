@@ -56,7 +56,8 @@ impl FormerMembers {
             let (members, mut found) = (directory.members(), BTreeSet::new());
             for (id, Member { name, listen }) in &self.0 {
                 let has_joined = members.values().any(|member| member.listen == *listen);
-                if !has_joined && is_rival(&peers, *id, listen).await {
+                let check = tokio::time::timeout(ANSWER_TIMEOUT, is_rival(&peers, *id, listen));
+                if !has_joined && check.await == Ok(true) {
                     found.insert(format!("{name} ({listen})"));
                 }
             }

@@ -44,11 +44,12 @@ pub(super) async fn probe_others(
 }
 
 async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeVitals>, WireError> {
-    let details = Some(details);
+    let (details, begun) = (Some(details), tokio::time::Instant::now());
     match peers.call(listen, PROBE_TIMEOUT, VitalsRequest { details }).await {
         Err(CallError::Unsupported) => {
+            let left = PROBE_TIMEOUT.saturating_sub(begun.elapsed());
             // This call also shows that the node accepts this one as a member.
-            peers.call(listen, PROBE_TIMEOUT, MembersRequest {}).await?;
+            peers.call(listen, left, MembersRequest {}).await?;
             Ok(None)
         }
         answer => Ok(serde_json::from_str(&answer?.json).ok()),
