@@ -571,7 +571,12 @@ impl Simulation {
                 self.answer_recall(at);
                 self.check();
             }
+            let mut nodes = self.nodes.iter();
+            if nodes.all(|node| node.up.is_empty() && node.down.is_empty() && node.recalled.is_empty()) {
+                return;
+            }
         }
+        panic!("the messages do not end");
     }
 }
 
