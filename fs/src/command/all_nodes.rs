@@ -38,14 +38,15 @@ pub(crate) fn ask<R: PeerRequest, T>(
     parse: impl Fn(R::Answer) -> Result<T, WireError>,
 ) -> Result<NodeAnswers<T>> {
     let nodes = admin::parsed_status(store)?.cluster.nodes;
-    let is_there = |node: &&MemberStatus| node.reachable || node.lacks_device;
-    let listens = nodes.iter().filter(is_there).map(|node| &*node.listen).collect();
-    let answers = Runtime::new()?.block_on(connect(store)?.call_all(listens, ANSWER_TIMEOUT, request));
-    let mut answers = answers.into_iter().map(|answer| Ok(parse(answer?)?));
+    let peers = connect(store)?;
+    let ask_node = async |node: &MemberStatus| {
+        let call = peers.call(&node.listen, ANSWER_TIMEOUT, request.clone());
+        Some((node.reachable || node.lacks_device).then_some(call)?.await)
+    };
+    let answers = Runtime::new()?.block_on(futures::future::join_all(nodes.iter().map(ask_node)));
     let (mut given, mut missing) = (Vec::new(), Vec::new());
-    for node in &nodes {
-        let name = node.name.clone();
-        match is_there(&node).then(|| answers.next()).flatten() {
+    for (MemberStatus { name, .. }, answer) in nodes.into_iter().zip(answers) {
+        match answer.map(|answer| Ok(parse(answer?)?)) {
             Some(Ok(answer)) => given.push((name, answer)),
             Some(Err(CallError::TimedOut)) => missing.push(format!("{name} (it does not answer)")),
             Some(Err(error)) => missing.push(format!("{name} ({error})")),

@@ -361,22 +361,16 @@ impl LeaseTable {
     }
 
     fn may_grant(&self, position: QueuePosition, request: &QueuedRequest) -> bool {
-        request.leases.iter().all(|(ino, mode)| {
-            let earlier = self.entries.get(ino).map(|entry| entry.waiting.range(..position));
-            let in_the_way = |other: &QueuedRequest| {
-                other.session != request.session
-                    && other
-                        .leases
-                        .get(ino)
-                        .is_some_and(|wanted| !wanted.is_compatible(*mode))
-            };
-            !self.has_conflicting_holder(request.session, *ino, *mode)
-                && !self.has_conflicting_holder(request.session, range_of(*ino), *mode)
-                && !earlier
-                    .into_iter()
-                    .flatten()
-                    .any(|earlier| self.requests.get(earlier).is_some_and(in_the_way))
-        })
+        let overtakes = |(ino, mode): (&Ino, &LeaseMode)| {
+            let entry = self.entries.get(ino).into_iter();
+            entry
+                .flat_map(|entry| entry.waiting.range(..position))
+                .filter_map(|earlier| self.requests.get(earlier))
+                .filter(|other| other.session != request.session)
+                .filter_map(|other| other.leases.get(ino))
+                .any(|wanted| !wanted.is_compatible(*mode))
+        };
+        self.in_the_way(request).next().is_none() && !request.leases.iter().any(overtakes)
     }
 
     /// Grants a request. Returns the requests for the same inodes, which must be checked again. Earlier ones
