@@ -84,18 +84,22 @@ full_cluster() {
     need_mounts
     build_cluster dev install_cluster_tools
     case $part in
-        cluster | memory) select_cluster 'quick|all|night' "$filter" ;;
-        *) select_cluster "full $part" "$filter" ;;
-    esac
-    case $part in
         cluster)
+            select_cluster 'quick|all|night' "$filter"
             sed -i -E "/$MEMORY_TESTS/d" "$logs/selected"
             [ -s "$logs/selected" ] || die "'$filter' belongs to the part memory"
-            check_readme
             ;;
         memory)
+            select_cluster 'quick|all|night' "$filter"
             sed -i -E "/$MEMORY_TESTS/!d" "$logs/selected"
             [ -s "$logs/selected" ] || die "'$filter' belongs to the part cluster"
+            ;;
+        *) select_cluster "full $part" "$filter" ;;
+    esac
+    [ -z "${BRAMBLE_TEST_CONTINUE:-}" ] || skip_passed_tests
+    case $part in
+        cluster) check_readme ;;
+        memory)
             [ -n "${BRAMBLE:-}" ] || cargo build --locked --quiet --workspace --profile packaged --bin bramble
             export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
             ;;
@@ -123,7 +127,6 @@ full_cluster() {
             [ -n "${BRAMBLE_OLDEST:-}" ] || ! grep -q the_oldest "$logs/selected" || build_release BRAMBLE_OLDEST tail
             ;;
     esac
-    [ -z "${BRAMBLE_TEST_CONTINUE:-}" ] || skip_passed_tests
     # The long tests measure, so each has the machine to itself.
     show_output=--show-output
     run_groups busy mixed programs waiting alone "$part"
