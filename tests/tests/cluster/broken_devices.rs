@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::break_device;
 use bramble_tests::janitor::Janitor;
-use bramble_tests::{Cluster, Node, Options, figure, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, figure, run, sh, wait_for};
 
 use crate::machine_boot::START_TENANT;
 use crate::successors::Tenant;
@@ -175,9 +175,24 @@ fn programs_go_on_when_the_device_of_the_leader_fails() {
         Tenant::start(cluster.node((victim + 1) % 3), "other"),
     ];
     tenants.iter().for_each(|tenant| tenant.wait_steps(50));
-    let _ = break_and_check(&cluster, victim, &tenants);
+    let logged_at = |text| {
+        wait_for(text, PATIENCE, || {
+            let mut nodes = cluster.nodes().iter();
+            nodes.any(|node| node.log_contains(text)).then(Instant::now)
+        })
+    };
+    let delay = std::thread::scope(|scope| {
+        scope.spawn(|| break_and_check(&cluster, victim, &tenants));
+        let added_at = logged_at("a temporary node continues its mount");
+        logged_at("AddLearner(4)") - added_at
+    });
     assert_ne!(cluster.leader(), victim);
     Tenant::end_all(tenants, cluster.nodes(), PAUSE_MAX);
+    // The leader asks that node about unlinked files, and the node waits two seconds for the log before it gives up.
+    assert_in_time!(
+        delay < Duration::from_millis(1800),
+        "the temporary node got the log after {delay:?}"
+    );
 }
 
 /// The directory in memory that belongs to a node's store.

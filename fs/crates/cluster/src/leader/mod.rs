@@ -12,6 +12,7 @@ pub mod membership;
 mod orphan_list;
 pub mod placement;
 mod ranking;
+pub mod reaper;
 pub mod reconcile;
 mod resumption;
 pub mod session_timer;

@@ -1,5 +1,5 @@
-//! Does the leader's periodic work, twice a second. It ends old join tokens, corrects the
-//! membership and the placement table, and frees unlinked files that no node has open.
+//! Does the leader's periodic work, twice a second. It ends old join tokens, and corrects the
+//! membership and the placement table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bramble_base::task;
 use bramble_chunk::roles;
-use bramble_proto::OpenInodesRequest;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use raftstore::clock::Clock;
 use raftstore::kv::KvError;
-use raftstore::meta::{FEATURE_LEVEL, Ino, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
+use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
 use raftstore::raft::Member;
 
 use super::error::RoundError;
@@ -21,19 +20,15 @@ use super::join_timers::JoinTimers;
 use super::leadership::Leadership;
 use super::liveness::Liveness;
 use super::membership::{self, MembershipChange, MembershipView};
-use super::orphan_list::{OrphanList, PAGE_ORPHANS};
 use super::placement::{self, StorageNode};
 use super::sessions::SessionWatch;
 use super::temporary;
 use crate::ClusterParts;
 use crate::client::directory::Directory;
-use crate::client::peers::Peers;
-use crate::client::wire::WireError;
 use crate::raft::{self, Raft};
-use crate::server::meta::OpenFiles;
 
 /// Time between two rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lacks no more than this many log entries may vote.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 /// A member that acknowledged a message of the leader within this time follows it. Heartbeats are less than
@@ -41,10 +36,6 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 pub const FOLLOWS_WITHIN: Duration = Duration::from_secs(2);
 /// Placement groups that change in one round.
 const PLACEMENTS_PER_ROUND: usize = 16;
-/// A round begins no further page of unlinked inodes after this time.
-const REAP_TIME: Duration = Duration::from_millis(200);
-/// A node that does not report its open inodes within this time is asked again in the next round.
-const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such
 /// proposals in one round.
 const PRUNE_ENTRIES: u32 = 1024;
@@ -66,14 +57,11 @@ pub struct Reconciler {
     leadership: Arc<Leadership>,
     meta: Arc<MetaStore>,
     directory: Arc<Directory>,
-    peers: Arc<Peers>,
     clock: Arc<dyn Clock>,
-    open_files: Arc<dyn OpenFiles>,
     sessions: SessionWatch,
     join_timers: JoinTimers,
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Duration>,
-    orphans: Arc<OrphanList>,
     /// State in which the placement table was last found correct: the applied index, and the nodes that get
     /// chunks.
     placed: Option<(u64, Vec<StorageNode>)>,
@@ -81,9 +69,7 @@ pub struct Reconciler {
 
 impl Reconciler {
     #[must_use]
-    pub fn new(parts: ClusterParts, open_files: Arc<dyn OpenFiles>) -> Self {
-        let orphans = Arc::<OrphanList>::default();
-        parts.meta.observe(orphans.clone());
+    pub fn new(parts: ClusterParts) -> Self {
         Self {
             sessions: SessionWatch::new(parts.clone()),
             id: parts.id,
@@ -91,12 +77,9 @@ impl Reconciler {
             leadership: parts.leadership,
             meta: parts.meta,
             directory: parts.directory,
-            peers: parts.peers,
             clock: parts.clock,
-            open_files,
             join_timers: JoinTimers::default(),
             temporary_since: BTreeMap::new(),
-            orphans,
             placed: None,
         }
     }
@@ -153,7 +136,6 @@ impl Reconciler {
     async fn become_leader(&mut self, term: u64) -> Result<(), RoundError> {
         self.leadership.liveness().become_leader();
         self.temporary_since.clear();
-        self.orphans.reset();
         self.leadership.catch_up().await?;
         self.directory.update(&self.meta.reader())?;
         self.sessions.inherit(term).await?;
@@ -177,8 +159,7 @@ impl Reconciler {
         self.place(&nodes).await?;
         self.prune().await?;
         self.sweep().await?;
-        self.recount().await?;
-        self.reap().await
+        self.recount().await
     }
 
     /// Removes some entries of directory trees that have lost their names: those of removed volumes and
@@ -387,65 +368,6 @@ impl Reconciler {
         });
         futures::future::try_join_all(set).await?;
         Ok(())
-    }
-
-    async fn reap(&self) -> Result<(), RoundError> {
-        let end = self.clock.monotonic() + REAP_TIME;
-        while !self.orphans.is_empty()
-            && self.reap_page().await? >= PAGE_ORPHANS / 2
-            && self.clock.monotonic() < end
-        {}
-        Ok(())
-    }
-
-    /// Frees unlinked inodes that no node uses. The nodes are asked after the inodes were unlinked. A node opens none
-    /// that it has called unused, so the answers stay true. A node without a session is asked too: it still
-    /// has its files open, and may be about to open another session. A silent node whose session has ended is
-    /// not asked. Returns the number of inodes in the proposal.
-    async fn reap_page(&self) -> Result<usize, RoundError> {
-        let reader = self.meta.reader();
-        let orphans = self.orphans.next_page(&reader)?;
-        if orphans.is_empty() {
-            return Ok(0);
-        }
-        let index = self.meta.applied_state().index();
-        let mut open = BTreeSet::new();
-        let mut nodes: BTreeSet<NodeId> = reader
-            .sessions()?
-            .into_iter()
-            .map(|session| session.node)
-            .collect();
-        let registered = reader.nodes()?.into_iter().map(|node| node.id);
-        nodes.extend(registered.filter(|node| self.leadership.liveness().may_be_live(*node)));
-        for node in nodes {
-            open.extend(self.open_on(node, index, &orphans).await?);
-        }
-        let mut free: Vec<Ino> = orphans.into_iter().filter(|ino| !open.contains(ino)).collect();
-        let count = free.len();
-        if count > 0 {
-            self.leadership
-                .propose_system(Op::Reap { inodes: free.clone() })
-                .await?;
-            self.orphans.forget_freed(&reader, &mut free)?;
-        }
-        Ok(count)
-    }
-
-    async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {
-        if node == self.id {
-            return Ok(self.open_files.open_of(inodes));
-        }
-        let listen = self
-            .directory
-            .listen(node)
-            .ok_or_else(|| WireError::Unreachable(format!("node {node}")))?;
-        let request = OpenInodesRequest {
-            log_index,
-            inodes: inodes.to_vec(),
-            surely_open: false,
-        };
-        let answer = self.peers.call(&listen, OPEN_INODES_TIMEOUT, request).await;
-        Ok(answer.map_err(WireError::from)?.open)
     }
 }
 

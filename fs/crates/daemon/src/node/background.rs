@@ -9,6 +9,7 @@ use bramble_chunk::{Cleaner, Merger, MergerOptions};
 use bramble_cluster::backend::NodeBackend;
 use bramble_cluster::checksums::ChecksumParts;
 use bramble_cluster::former_members::FormerMembers;
+use bramble_cluster::leader::reaper::Reaper;
 use bramble_cluster::leader::reconcile::Reconciler;
 use bramble_cluster::leader::sessions::SessionWatch;
 use bramble_cluster::lease_client::{LeaseClient, LeaseHolderSlot};
@@ -50,8 +51,8 @@ pub(crate) fn start(
 ) {
     let session = Arc::clone(&shared.session);
     tasks.spawn_boxed(async move { session.run().await });
-    let reconciler = Reconciler::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>);
-    tasks.spawn_boxed(reconciler.run());
+    tasks.spawn_boxed(Reconciler::new(shared.cluster()).run());
+    tasks.spawn_boxed(Reaper::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>).run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
     let cluster = shared.cluster();
     tasks.spawn_boxed(Arc::clone(&shared.pace).run(cluster.directory, cluster.peers));
