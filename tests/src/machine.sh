@@ -99,6 +99,8 @@ UNIT
     done
     # Remove rules that systemd would load into the kernel, and signs of a container.
     rm -rf "$root/etc/selinux" "$root/etc/ima" "$root/etc/smack" "$root/etc/apparmor" "$root/.dockerenv"
+    # Each call of dpkg would index all manual pages again.
+    rm -f "$root/var/lib/man-db/auto-update"
     cp -r "$dir/seed/." "$root"
 }
 

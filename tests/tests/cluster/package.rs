@@ -29,6 +29,8 @@ fn run_in_root_copy(janitor: &Janitor, script: &str) -> String {
                  mount -t proc proc root/proc
                  mount -t tmpfs tmpfs root/tmp
                  mount --bind /dev root/dev
+                 # Each call of dpkg would index all manual pages again.
+                 rm -f root/var/lib/man-db/auto-update
                  cp script *.deb {bootstrap} root/tmp
                  chroot root /bin/sh -eux /tmp/script 2>&1
              '"

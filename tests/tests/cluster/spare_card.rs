@@ -76,8 +76,6 @@ impl Site {
             others.collect::<String>(),
         )
         .unwrap();
-        // The trigger of man-db would take seconds.
-        fs::write(machine.initial_file("var/lib/dpkg/triggers/File"), "").unwrap();
         let unit = "usr/lib/systemd/system/keepalived.service";
         fs::copy(format!("/{unit}"), machine.initial_file(unit)).unwrap();
         run(

@@ -140,8 +140,6 @@ impl Home {
                 "etc/systemd/system/docker.service.d/test.conf",
                 DOCKER_DROP_IN.into(),
             ),
-            // The trigger of man-db would take seconds.
-            ("var/lib/dpkg/triggers/File", String::new()),
         ] {
             fs::write(machine.initial_file(path), text).unwrap();
         }
