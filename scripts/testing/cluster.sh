@@ -28,7 +28,7 @@ build_cluster() {
     # apt mostly waits for the network and the disk, so it runs beside the compiler.
     if can_mount; then "$2"; fi &
     # Selects the whole workspace, because cargo compiles dependencies again for each different set of features.
-    build_tests "$logs/cluster-program" build --profile "$1" --workspace --bins --test cluster
+    build_tests "$logs/cluster-program" build --profile "$1" --workspace --bin bramble --bin bramble-simulate --test cluster
     wait $!
     cluster_program=$(cut -d '|' -f 2 "$logs/cluster-program")
     export BRAMBLE_TEST_TOOLS="$CARGO_TARGET_DIR/tools/bin"

@@ -65,6 +65,7 @@ run_part() {
             need_mounts
             want_packages mariadb-client-core mariadb-server-core sysbench
             build_cluster dev install_cluster_tools
+            cargo build --locked --quiet --workspace --bin bramble-bench --test cluster
             "$CARGO_TARGET_DIR/debug/bramble-bench" aged --bramble "${BRAMBLE:-$CARGO_TARGET_DIR/debug/bramble}" \
                 --mariadb --device-size 4g --fill 70% --writers 4 --seconds $((${BRAMBLE_TEST_MINUTES:-30} * 60)) \
                 --seed "$BRAMBLE_TEST_SEED" --logs "$logs"

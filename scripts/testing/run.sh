@@ -55,7 +55,7 @@ new_seed() { od -An -N3 -tu4 /dev/urandom | tr -d ' '; }
 use_seed() { export BRAMBLE_TEST_SEED="$1" PROPTEST_RNG_SEED="$1"; }
 
 # build_tests LIST CARGO_ARGUMENT...: writes "DIRECTORY|PROGRAM" into LIST for each test program that cargo builds.
-# The script runs these programs without cargo, so that nothing compiles beside a cluster test.
+# The script runs these programs without cargo, so that no test waits for a build.
 build_tests() {
     list=$1
     shift

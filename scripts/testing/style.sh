@@ -29,7 +29,6 @@ check_lints() {
     with_tool mkdocs scripts/manual
     with_tool shellcheck check_scripts
     with_tool systemd-analyze check_units
-    with_tool "cargo clippy" check_clippy
 }
 
 # Installs rustfmt and clippy for Debian's Rust. rustup installs them by itself, from rust-toolchain.toml.
@@ -50,9 +49,9 @@ check_clippy() {
         say "this clippy is newer than Rust $RUST_LINTED: its warnings do not fail the test"
         set --
     fi
-    cargo clippy --locked --workspace --all-targets --quiet -- "$@"
+    nice -n 19 cargo clippy --locked --workspace --all-targets --quiet -- "$@"
     # --all-targets leaves out a target with `test = false`.
-    cargo clippy --locked --workspace --test cluster --quiet -- "$@"
+    nice -n 19 cargo clippy --locked --workspace --test cluster --quiet -- "$@"
 }
 
 check_scripts() {
