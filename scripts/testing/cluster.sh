@@ -90,8 +90,10 @@ run_groups() {
     done
 }
 
+# run_cluster [COMMAND...]: COMMAND runs beside the groups that share the machine.
 run_cluster() {
     start_groups waiting programs mixed busy
+    "$@"
     finish_groups
     run_groups alone
 }
