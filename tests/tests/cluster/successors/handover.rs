@@ -221,6 +221,8 @@ fn programs_get_errors_if_each_daemon_is_killed_at_its_start() {
     // A daemon waits for this file at its start, so the test is always in time to kill it.
     sh(&node.store, "rm lock; mkfifo lock");
     node.crash();
+    // As if the first daemon had died before it copied its settings. The tests of the units keep the copy.
+    sh(&memory, "rm -f config.json");
     drop(program.stdin.take());
     node.crash();
     if full() {
@@ -232,7 +234,8 @@ fn programs_get_errors_if_each_daemon_is_killed_at_its_start() {
     node.signal("KILL");
     assert!(!wait_for("the parent to end", PATIENCE, || node.exited()).success());
     assert!(!program.wait().unwrap().success());
-    assert!(!node.is_mounted() && !memory.exists());
+    assert!(!node.is_mounted());
+    assert!(!memory.exists());
 }
 
 #[test]
