@@ -41,7 +41,9 @@ fn a_witness_has_the_new_data_while_both_homes_fail_in_turn() {
         cluster.node(away).wait_healthy();
         read_all(cluster.node(away));
         eprintln!("longest pause {:.1?}", longest_pause(&client));
-        wait_for_value("the witness to hand over", PATIENCE, away, || cluster.leader());
+        // The witness keeps leading until the session of a dead leader has ended.
+        let limit = Duration::from_secs(180) + PATIENCE;
+        wait_for_value("the witness to hand over", limit, away, || cluster.leader());
 
         cluster.start(dying);
         wait_for_summary(witness, "Any one node may fail");
