@@ -257,6 +257,19 @@ fn check_replaced(spare: &BootedMachine<'_>, other: &BootedMachine<'_>) {
     assert_eq!(spare.run(shared), other.run(shared));
 }
 
+/// Delays the disk's mount at the next boot, and records whether the card has left that mount to systemd.
+const DELAY_THE_DISK: &str = "cat >/etc/systemd/system/slow-disk.service <<END
+[Unit]
+DefaultDependencies=no
+Before=var-lib-bramble.mount
+[Service]
+Type=oneshot
+ExecStart=-/bin/sh -c 'sleep 5; grep /var/lib/bramble /proc/mounts >/run/early-mounts'
+[Install]
+WantedBy=var-lib-bramble.mount
+END
+systemctl enable slow-disk.service";
+
 #[test]
 #[ignore = "boots five machines with Docker, which takes minutes"]
 fn a_blank_machine_replaces_a_dead_node_with_nothing_typed() {
@@ -297,6 +310,7 @@ fn a_blank_machine_replaces_a_dead_node_with_nothing_typed() {
     let spare = spare_hardware.boot();
     site.connect(&spare, 9);
     wait_log(&spare, "no node is dead");
+    spare.run(DELAY_THE_DISK);
     first.run("systemctl stop bramble");
     wait_log(&spare, "a machine still answers at 10.77.0.1");
     drop(first);
@@ -307,6 +321,7 @@ fn a_blank_machine_replaces_a_dead_node_with_nothing_typed() {
     let spare = spare_hardware.boot();
     site.connect(&spare, 9);
     check_replaced(&spare, &second);
+    assert_eq!(spare.run("cat /run/early-mounts"), "");
     assert_eq!(run("cksum", [&foreign]), foreign_sum);
 
     // Only the card of the new node dies. The next machine continues its store, at another address.

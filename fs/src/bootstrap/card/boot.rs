@@ -111,6 +111,12 @@ fn mount_disk(machine: &dyn Machine, root: &Path, store: &Path) -> CommandResult
     if !settings(root)?.separate_disk || mount_point::mounted(at)?.is_some() {
         return Ok(());
     }
+    // The search mounts each disk read-only. If systemd mounted fstab's disk meanwhile, it would stay read-only.
+    let point = at.to_string_lossy();
+    let source = machine.run("findmnt", &["--fstab", "-no", "SOURCE", &point]);
+    if source.and_then(|tag| machine.run("findfs", &[&tag])).is_ok() {
+        return machine.run("systemctl", &["start", &point]).map(drop);
+    }
     let device = disk::find_usable(machine).map_err(|why| {
         anyhow!("{why}. To keep the store on this card, write separate-disk = no in {SETTINGS_FILE}")
     })?;
