@@ -45,8 +45,11 @@ fn repeat(time: Duration, interval: Duration, mut call: impl FnMut()) -> Vec<Dur
 }
 
 fn syncs(file: &File, bytes: usize, time: Duration) -> Vec<Duration> {
+    // A slow device keeps up with bytes that the node can compress.
+    let mut content = vec![0; bytes];
+    rand::fill(&mut content[..]);
     repeat(time, COMMIT_INTERVAL, || {
-        file.write_all_at(&vec![1; bytes], 0).unwrap();
+        file.write_all_at(&content, 0).unwrap();
         file.sync_data().unwrap();
     })
 }
