@@ -11,11 +11,11 @@ use bramble_status::process::memory_resident_bytes;
 
 use super::memory_lock;
 
-/// Each arena keeps its own free memory. Two are enough, because few threads allocate much at a time.
-const ARENAS_MAX: libc::c_int = 2;
+/// Further arenas shrink with `madvise`, which fails on locked pages. glibc ignores the error, so those pages would stay.
+const ARENAS_MAX: libc::c_int = 1;
 /// Larger than any buffer that is allocated often.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 4 << 20;
-/// Free memory that malloc keeps at the end of an arena: a few chunks.
+/// Free memory that malloc keeps at the end of the arena: a few chunks.
 const TRIM_THRESHOLD_BYTES: libc::c_int = 8 << 20;
 /// A smaller process keeps its free memory.
 const RESIDENT_BYTES_MIN: u64 = 56 << 20;
