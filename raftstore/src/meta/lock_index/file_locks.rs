@@ -147,12 +147,6 @@ impl FileLocks {
         first.is_some_and(|(key, _)| key.session == session)
     }
 
-    #[must_use]
-    pub fn has_other_session(&self, session: SessionId) -> bool {
-        let ends = [self.by_owner.first(), self.by_owner.last()];
-        ends.into_iter().flatten().any(|(key, _)| key.session != session)
-    }
-
     /// The lock that keeps `wanted` from being granted. Of several, all nodes name the one with the first row.
     #[must_use]
     pub fn blocker(&self, wanted: &Lock) -> Option<Lock> {

@@ -95,15 +95,10 @@ fn the_index_answers_as_the_rows_do() {
                 );
                 let session = new.owner.session;
                 assert_eq!(
-                    [
-                        locks.has_owner(new.owner),
-                        locks.has_session(session),
-                        locks.has_other_session(session)
-                    ],
+                    [locks.has_owner(new.owner), locks.has_session(session)],
                     [
                         rows.iter().any(|held| held.owner == new.owner),
                         rows.iter().any(|held| held.owner.session == session),
-                        rows.iter().any(|held| held.owner.session != session),
                     ],
                     "seed {seed}"
                 );

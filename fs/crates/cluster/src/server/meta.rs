@@ -56,34 +56,15 @@ pub trait OpenFiles: Send + Sync + 'static {
 }
 
 pub struct MetaService {
-    leadership: Arc<Leadership>,
-    meta: Arc<MetaStore>,
-    open_files: Arc<dyn OpenFiles>,
-    waiters: Arc<CommitWaiters>,
-    session: Arc<SessionKeeper>,
-    opens: Arc<OpenRecord>,
+    pub leadership: Arc<Leadership>,
+    pub meta: Arc<MetaStore>,
+    pub open_files: Arc<dyn OpenFiles>,
+    pub waiters: Arc<CommitWaiters>,
+    pub session: Arc<SessionKeeper>,
+    pub opens: Arc<OpenRecord>,
 }
 
 impl MetaService {
-    #[must_use]
-    pub fn new(
-        leadership: Arc<Leadership>,
-        meta: Arc<MetaStore>,
-        open_files: Arc<dyn OpenFiles>,
-        waiters: Arc<CommitWaiters>,
-        session: Arc<SessionKeeper>,
-        opens: Arc<OpenRecord>,
-    ) -> Self {
-        Self {
-            leadership,
-            meta,
-            open_files,
-            waiters,
-            session,
-            opens,
-        }
-    }
-
     pub(super) async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
         self.waiters.note(caller);
         if is_reserved(&proposal.op) {

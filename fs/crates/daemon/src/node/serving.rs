@@ -62,14 +62,14 @@ pub(crate) fn serve(
     let inspector = Arc::clone(&parts.inspector);
     let services = Services {
         raft: RaftService::new(shared.cluster(), Arc::clone(&shared.installed)),
-        meta: MetaService::new(
-            Arc::clone(&shared.leadership),
-            Arc::clone(&shared.meta),
-            files,
-            parts.waiters,
-            Arc::clone(&shared.session),
-            Arc::clone(&shared.opens),
-        ),
+        meta: MetaService {
+            leadership: Arc::clone(&shared.leadership),
+            meta: Arc::clone(&shared.meta),
+            open_files: files,
+            waiters: parts.waiters,
+            session: Arc::clone(&shared.session),
+            opens: Arc::clone(&shared.opens),
+        },
         chunk: ChunkService::new(Arc::clone(&shared.chunks)),
         cluster: ClusterService::new(
             shared.cluster(),
