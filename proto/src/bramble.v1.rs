@@ -1266,7 +1266,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Raft/Append");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Raft", "Append"));
@@ -1288,7 +1288,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Raft/AppendStream",
             );
@@ -1309,7 +1309,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Raft/Vote");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Raft", "Vote"));
@@ -1327,7 +1327,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Raft/PreVote");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Raft", "PreVote"));
@@ -1345,7 +1345,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Raft/TransferLeader",
             );
@@ -1367,7 +1367,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Raft/InstallSnapshot",
             );
@@ -1392,7 +1392,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Raft/FetchSnapshot",
             );
@@ -1418,7 +1418,7 @@ pub mod raft_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Raft/LastContact",
             );
@@ -1607,7 +1607,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AppendSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1651,7 +1651,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AppendStreamSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1694,7 +1694,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VoteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1737,7 +1737,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PreVoteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1780,7 +1780,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferLeaderSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1827,7 +1827,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InstallSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1873,7 +1873,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FetchSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1916,7 +1916,7 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LastContactSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2079,7 +2079,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Meta/Propose");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "Propose"));
@@ -2102,7 +2102,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/ReadIndex",
             );
@@ -2126,7 +2126,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/KeepAlive",
             );
@@ -2150,7 +2150,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/OpenInodes",
             );
@@ -2175,7 +2175,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/UncommittedInodes",
             );
@@ -2200,7 +2200,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/UnfinishedFiles",
             );
@@ -2225,7 +2225,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/WrittenFiles",
             );
@@ -2251,7 +2251,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Meta/GuardFiles",
             );
@@ -2273,7 +2273,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Meta/Probe");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "Probe"));
@@ -2295,7 +2295,7 @@ pub mod meta_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Meta/Leases");
             let mut req = request.into_streaming_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "Leases"));
@@ -2501,7 +2501,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProposeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2544,7 +2544,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadIndexSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2587,7 +2587,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = KeepAliveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2630,7 +2630,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenInodesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2675,7 +2675,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UncommittedInodesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2720,7 +2720,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnfinishedFilesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2763,7 +2763,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WrittenFilesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2806,7 +2806,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GuardFilesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2849,7 +2849,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProbeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2895,7 +2895,7 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LeasesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3060,7 +3060,7 @@ pub mod chunk_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Chunk/Put");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Chunk", "Put"));
@@ -3082,7 +3082,7 @@ pub mod chunk_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Chunk/Get");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Chunk", "Get"));
@@ -3104,7 +3104,7 @@ pub mod chunk_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Chunk/Has");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Chunk", "Has"));
@@ -3257,7 +3257,7 @@ pub mod chunk_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PutSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3300,7 +3300,7 @@ pub mod chunk_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3343,7 +3343,7 @@ pub mod chunk_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HasSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3504,7 +3504,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Cluster/Join");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Cluster", "Join"));
@@ -3526,7 +3526,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/SilentNodes",
             );
@@ -3551,7 +3551,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/FinishJoin",
             );
@@ -3574,7 +3574,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/Rejoin",
             );
@@ -3599,7 +3599,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/AddTemporaryNode",
             );
@@ -3624,7 +3624,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/RemoveTemporaryNode",
             );
@@ -3651,7 +3651,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/CompareJournal",
             );
@@ -3676,7 +3676,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/Members",
             );
@@ -3702,7 +3702,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/RemoveNode",
             );
@@ -3727,7 +3727,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/Forecast",
             );
@@ -3752,7 +3752,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/SetNodeData",
             );
@@ -3777,7 +3777,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/SwarmLook",
             );
@@ -3803,7 +3803,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/SwarmRemove",
             );
@@ -3828,7 +3828,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/VolumeContainers",
             );
@@ -3853,7 +3853,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/StartNewProgram",
             );
@@ -3875,7 +3875,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/Vitals",
             );
@@ -3900,7 +3900,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/PathUsers",
             );
@@ -3925,7 +3925,7 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Cluster/VirtualAddress",
             );
@@ -4195,7 +4195,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4240,7 +4240,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SilentNodesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4285,7 +4285,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishJoinSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4328,7 +4328,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RejoinSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4373,7 +4373,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AddTemporaryNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4418,7 +4418,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveTemporaryNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4463,7 +4463,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompareJournalSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4506,7 +4506,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MembersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4551,7 +4551,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4594,7 +4594,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForecastSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4639,7 +4639,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetNodeDataSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4682,7 +4682,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SwarmLookSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4727,7 +4727,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SwarmRemoveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4772,7 +4772,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VolumeContainersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4817,7 +4817,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StartNewProgramSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4860,7 +4860,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VitalsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4903,7 +4903,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PathUsersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4948,7 +4948,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VirtualAddressSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5107,7 +5107,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Status");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Status"));
@@ -5128,7 +5128,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/CreateToken",
             );
@@ -5152,7 +5152,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/ListTokens",
             );
@@ -5176,7 +5176,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/RemoveToken",
             );
@@ -5200,7 +5200,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/RemoveNode",
             );
@@ -5225,7 +5225,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/Forecast",
             );
@@ -5248,7 +5248,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/SetNodeData",
             );
@@ -5273,7 +5273,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/KeepNode",
             );
@@ -5293,7 +5293,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Health");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Health"));
@@ -5315,7 +5315,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/ReloadAddresses",
             );
@@ -5337,7 +5337,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Volume");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Volume"));
@@ -5356,7 +5356,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Drain");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Drain"));
@@ -5378,7 +5378,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/bramble.v1.Admin/CommitChanges",
             );
@@ -5400,7 +5400,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Scrub");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Scrub"));
@@ -5419,7 +5419,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Alert");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Alert"));
@@ -5438,7 +5438,7 @@ pub mod admin_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::ReservingCodec::default();
             let path = http::uri::PathAndQuery::from_static("/bramble.v1.Admin/Backup");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Backup"));
@@ -5665,7 +5665,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5708,7 +5708,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateTokenSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5751,7 +5751,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTokensSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5794,7 +5794,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveTokenSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5837,7 +5837,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5880,7 +5880,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForecastSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5923,7 +5923,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetNodeDataSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5966,7 +5966,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = KeepNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6009,7 +6009,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HealthSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6054,7 +6054,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReloadAddressesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6097,7 +6097,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6140,7 +6140,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DrainSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6185,7 +6185,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CommitChangesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6228,7 +6228,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScrubSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6271,7 +6271,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlertSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6314,7 +6314,7 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BackupSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

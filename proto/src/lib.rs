@@ -4,5 +4,7 @@
 //! `BRAMBLE_GENERATE=1 cargo test -p bramble-proto`.
 #![allow(clippy::all)]
 
+mod codec;
+
 // Included, not a module: rustfmt leaves it as the generator wrote it.
 include!("bramble.v1.rs");

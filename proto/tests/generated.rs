@@ -12,6 +12,7 @@ fn the_checked_in_code_is_generated_from_the_proto_file() {
         .out_dir(dir.path())
         // Chunk and log payloads are passed on without a copy.
         .bytes(".")
+        .codec_path("crate::codec::ReservingCodec")
         .compile_fds(descriptors)
         .unwrap();
     let generated = fs::read_to_string(dir.path().join("bramble.v1.rs")).unwrap();
