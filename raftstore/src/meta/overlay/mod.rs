@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::keys::{self, Table};
 use super::txn::KeyChange;
 use super::types::*;
-use super::{Event, MetaError, Proposal, Reader, Reply, Txn, apply, value};
+use super::{Event, MetaError, Proposal, Reader, Reply, Txn, apply};
 use crate::kv::KvError;
 use layers::{Changes, Layers, Row};
 
@@ -60,13 +60,6 @@ impl Overlay {
             self.add_rows(number, txn.into_batch().changes);
             (reply, events)
         }))
-    }
-
-    /// Stores an inode's record under `number`. For changes that no operation makes.
-    pub fn put_inode(&mut self, number: u64, inode: &Inode) -> Result<(), KvError> {
-        let row = (keys::inode(inode.ino).into(), Some(value::encode_inode(inode)?));
-        self.add_rows(number, vec![row]);
-        Ok(())
     }
 
     /// Drops rows whose last change has a number up to `number`, because the committed state now contains

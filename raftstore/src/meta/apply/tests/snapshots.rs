@@ -71,7 +71,7 @@ fn a_snapshot_shows_no_uncommitted_change() {
         size: 7,
         ..bench.inode(file)
     };
-    overlay.put_inode(1, &changed).unwrap();
+    overlay.put_inode(1, &changed);
     let size = |ino| overlay.reader().inode(ino).unwrap().unwrap().size;
     assert_eq!(
         (size(file), size(bench.lookup(taken.root, "file").unwrap())),

@@ -12,6 +12,14 @@ use crate::clock::Timestamp;
 use crate::meta::testing::LocalMeta;
 use crate::meta::*;
 
+impl Overlay {
+    /// Stores an inode's record under `number`. For changes that no operation makes.
+    pub(crate) fn put_inode(&mut self, number: u64, inode: &Inode) {
+        let record = value::encode_inode(inode).unwrap();
+        self.add_rows(number, vec![(keys::inode(inode.ino).into(), Some(record))]);
+    }
+}
+
 /// A store with an overlay.
 struct Bench {
     local: LocalMeta,
@@ -310,7 +318,7 @@ fn an_inode_can_be_put() {
         size: 99,
         ..bench.inode(ROOT_INO)
     };
-    bench.overlay.put_inode(7, &changed).unwrap();
+    bench.overlay.put_inode(7, &changed);
     assert_eq!(bench.inode(ROOT_INO), changed);
     bench.overlay.committed(6, |_| false);
     assert_eq!(bench.inode(ROOT_INO), changed);
