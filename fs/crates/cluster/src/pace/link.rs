@@ -9,7 +9,9 @@ use raftstore::meta::NodeId;
 
 /// A link of 100 Mbit/s needs less than half of this for a probe.
 const FAST_PROBE_MAX: Duration = Duration::from_millis(30);
-const FAST_LINK_INTERVAL: Duration = Duration::from_secs(12);
+const FAST_LINK_INTERVAL_MIN: Duration = Duration::from_secs(12);
+/// With a fixed interval, a cluster's probes would grow with the square of its nodes.
+const FAST_LINK_INTERVAL_PER_PEER: Duration = Duration::from_secs(3);
 /// A series of probes with the same result is certain after this time.
 const EVIDENCE_TIME: Duration = Duration::from_secs(10);
 /// One lucky probe does not acquit a slow link.
@@ -29,7 +31,7 @@ pub(super) enum ProbeOutcome {
 pub(super) struct LinkMeter {
     series: Option<ProbeSeries>,
     probed_at: Duration,
-    due_at: Duration,
+    is_trusted: bool,
     /// Since the last probe.
     traffic_bytes: u64,
     /// Fast probes in a row that contradict the series.
@@ -49,12 +51,13 @@ pub(super) fn is_fast(link: &LinkReport) -> bool {
 }
 
 impl LinkMeter {
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        now >= self.due_at
+    pub(super) fn is_due(&self, now: Duration, peers: usize) -> bool {
+        let interval = FAST_LINK_INTERVAL_MIN.max(FAST_LINK_INTERVAL_PER_PEER * peers as u32);
+        !self.is_trusted || now >= self.probed_at + interval
     }
 
     pub(super) fn probe_soon(&mut self) {
-        self.due_at = Duration::ZERO;
+        self.is_trusted = false;
     }
 
     pub(super) fn note_traffic(&mut self, bytes: u64) {
@@ -65,7 +68,7 @@ impl LinkMeter {
         let busy_bytes = BUSY_BYTES_PER_S * now.saturating_sub(self.probed_at).as_secs_f64();
         let is_busy = std::mem::take(&mut self.traffic_bytes) as f64 > busy_bytes;
         let was_certain = self.is_certain();
-        (self.probed_at, self.due_at) = (now, now + FAST_LINK_INTERVAL);
+        (self.probed_at, self.is_trusted) = (now, true);
         let time = match outcome {
             ProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
             ProbeOutcome::Took(time) => Some(time),
@@ -87,10 +90,8 @@ impl LinkMeter {
             }
         }
         // Also on a busy link, because its traffic may be from before a fault.
-        let is_doubtful = !matches!(outcome, ProbeOutcome::Took(time) if time <= FAST_PROBE_MAX);
-        if is_doubtful || (1..ACQUITTING_PROBES).contains(&self.lucky_probes) {
-            self.probe_soon();
-        }
+        self.is_trusted = matches!(outcome, ProbeOutcome::Took(time) if time <= FAST_PROBE_MAX)
+            && !(1..ACQUITTING_PROBES).contains(&self.lucky_probes);
     }
 
     fn is_certain(&self) -> bool {
@@ -132,10 +133,22 @@ mod tests {
     fn earlier_traffic_does_not_postpone_the_next_probe() {
         let (mut link, now) = (LinkMeter::default(), Duration::from_secs(1));
         link.note(ProbeOutcome::Took(Duration::from_millis(2)), now);
-        assert!(!link.is_due(now));
+        assert!(!link.is_due(now, 2));
         link.note_traffic(1 << 30);
         link.note(ProbeOutcome::Took(Duration::from_millis(200)), 2 * now);
-        assert!(link.is_due(2 * now));
+        assert!(link.is_due(2 * now, 2));
+    }
+
+    #[test]
+    fn a_node_probes_fast_links_at_most_twenty_times_a_minute() {
+        for (peers, interval_s) in [(2, 12), (4, 12), (11, 33)] {
+            let mut link = LinkMeter::default();
+            link.note(ProbeOutcome::Took(Duration::from_millis(2)), Duration::ZERO);
+            let due_s = (0..60).find(|second| link.is_due(Duration::from_secs(*second), peers));
+            assert_eq!(due_s, Some(interval_s));
+            link.probe_soon();
+            assert!(link.is_due(Duration::ZERO, peers));
+        }
     }
 
     #[test]

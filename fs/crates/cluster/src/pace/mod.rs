@@ -110,7 +110,7 @@ impl PaceMeter {
                 links.retain(|peer, _| members.contains_key(peer));
                 let others = members.iter().filter(|(peer, _)| **peer != self.id);
                 others
-                    .filter(|(peer, _)| links.entry(**peer).or_default().is_due(now))
+                    .filter(|(peer, _)| links.entry(**peer).or_default().is_due(now, members.len() - 1))
                     .collect()
             };
             join_all(
