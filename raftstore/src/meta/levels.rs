@@ -5,15 +5,16 @@
 //! supports it. Each release adds one level, and all its new rules use that level.
 
 /// The highest feature level that this program supports. No release has it yet.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// The commit and the feature level of each release, the oldest first.
-pub const RELEASES: [(&str, u32); 5] = [
+pub const RELEASES: [(&str, u32); 6] = [
     ("c512385", 0),
     ("4cc762f", 3),
     ("7ec512a", 6),
     ("f1d4d27", 10),
     ("3448c528", 11),
+    ("434a0778", 12),
 ];
 
 /// From this feature level on, shared locks of all kinds need only a shared lease.

@@ -9,7 +9,7 @@ use rand::RngCore as _;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-fn wait_for_compression(node: &Node) {
+pub(crate) fn wait_for_compression(node: &Node) {
     wait_for("the new format", PATIENCE, || {
         let identity = fs::read_to_string(node.store.join("identity")).unwrap();
         identity.contains("\"format_version\": 2").then_some(())

@@ -196,6 +196,11 @@ fn stores_of_3448c528_open_whole() {
 }
 
 #[test]
+fn stores_of_434a0778_open_whole() {
+    open_with_clone_and_quota("434a0778");
+}
+
+#[test]
 fn stores_of_c512385_open_whole_and_take_a_new_authority() {
     let cluster = open_all_at_once("c512385");
     let expected = listing(cluster.node(0));
@@ -217,6 +222,7 @@ fn make_sample() {
         },
     );
     let (nodes, dir) = (cluster.nodes(), cluster.janitor().dir());
+    nodes.iter().for_each(crate::compression::wait_for_compression);
     // A clean stop writes the first half into the engine's files. The second half is only in the journals.
     fill(&nodes[0], "saved");
     add_clone_and_quota(&nodes[0], "saved");
@@ -227,6 +233,12 @@ fn make_sample() {
     add_clone_and_quota(&nodes[1], "logged");
     let expected = listing(&nodes[1]);
     nodes.iter().for_each(|node| assert_eq!(listing(node), expected));
+    wait_for("compressed chunks", PATIENCE, || {
+        nodes[0]
+            .cli_ok(&["df"])
+            .contains("Compression saves")
+            .then_some(())
+    });
     fs::write(dir.join("listing"), expected).unwrap();
     nodes.iter().for_each(Node::kill9);
     // The reserve is large, and has no contents.
