@@ -6,6 +6,7 @@ mod differences;
 mod episode;
 mod execution;
 mod process;
+mod races;
 mod run;
 
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 pub use self::episode::DaemonFault;
 use self::episode::Episode;
 pub use self::execution::serve_twin;
+pub use self::races::{OldReads, WriteRace};
 use self::run::{Mismatch, TwinRun};
 
 /// The search for a shorter episode ends after this time.

@@ -70,7 +70,7 @@ fn short_readers_on_all_nodes_let_a_writer_in() {
 }
 
 #[test]
-fn a_warm_database_reads_from_the_kernels_cache_and_sees_other_nodes() {
+fn a_read_only_descriptor_uses_the_kernels_cache_and_sees_all_writers() {
     const PAGES: u64 = 512;
     let cluster = Cluster::shared("warm_database");
     sh(
@@ -78,6 +78,7 @@ fn a_warm_database_reads_from_the_kernels_cache_and_sees_other_nodes() {
         &format!("head -c {} /dev/zero >db; sync db", PAGES * 4096),
     );
     let [one, other] = [0, 1].map(|node| cluster.node(node).open("warm_database/db"));
+    let reader = File::open(cluster.dir(0).join("db")).unwrap();
     let sum = |file: &File| -> u64 {
         let mut page = [0; 4096];
         let firsts = (0..PAGES).map(|number| file.read_exact_at(&mut page, number * 4096).map(|()| page[0]));
@@ -86,7 +87,7 @@ fn a_warm_database_reads_from_the_kernels_cache_and_sees_other_nodes() {
     for round in 0..3 {
         wait_for_ok("a scan from the cache", Duration::from_secs(30), || {
             let before = cluster.node(0).io().read_calls;
-            assert_eq!(sum(&one), 2 * round);
+            assert_eq!(sum(&reader), 2 * round);
             let requests = cluster.node(0).io().read_calls - before;
             if requests < PAGES / 10 {
                 Ok(())
@@ -100,5 +101,5 @@ fn a_warm_database_reads_from_the_kernels_cache_and_sees_other_nodes() {
             lock_range(file, RangeLock::Unlock, 0, 0, true).unwrap();
         }
     }
-    assert_eq!([&one, &other].map(sum), [6, 6]);
+    assert_eq!([&reader, &one, &other].map(sum), [6; 3]);
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use bramble_tests::twins::{DaemonFault, TwinSites, serve_twin};
+use bramble_tests::twins::{DaemonFault, OldReads, TwinSites, WriteRace, serve_twin};
 use bramble_tests::{Cluster, Options, Seed, brief_or_full, sh};
 
 /// A shell command for a guest. `$tests` is the program of the cluster tests.
@@ -54,6 +54,42 @@ fn bramble_answers_as_ext4_does() {
     assert!(faults.get() >= episodes);
 }
 
+/// Plays the race with whole pages and with parts of pages.
+fn race_beside_ext4(writes: u64, ext4: &Path, dir: &Path, remote: Option<&Path>) {
+    let has_cached_writes = sh(ext4, "uname -r").starts_with("6.1.");
+    for write_bytes in [4096, 104] {
+        let race = WriteRace { writes, write_bytes };
+        assert_eq!(race.play(ext4, Some(ext4)), OldReads::default());
+        let old = race.play(dir, remote);
+        eprintln!("{race:?}: {old:?}");
+        assert_eq!(old.by_call, 0, "{race:?}");
+        // docs/HARDWARE.md names this limit.
+        assert!(
+            old.by_mapping == 0 || (has_cached_writes && write_bytes < 4096),
+            "{race:?}: {old:?}"
+        );
+    }
+}
+
+#[test]
+fn no_thread_reads_bytes_from_before_a_finished_write() {
+    let cluster = Cluster::shared("write_race");
+    let (writes, ext4) = (brief_or_full(2500, 500_000), cluster.local_dir("write_race"));
+    race_beside_ext4(writes, &ext4, &cluster.dir(0), Some(&cluster.dir(1)));
+}
+
+#[test]
+fn asynchronous_writes_and_a_cached_reader_do_not_wait_for_each_other() {
+    let cluster = Cluster::shared("asynchronous_race");
+    sh(
+        &cluster.dir(0),
+        "head -c 8M /dev/zero >file
+         timeout 100 fio --filename=file --size=8M --time_based --runtime=3 --name=reader --ioengine=mmap --rw=read \
+             --name=small --ioengine=libaio --direct=1 --iodepth=64 --rw=write --bs=16k \
+             --name=large --ioengine=libaio --direct=1 --iodepth=32 --rw=write --bs=256k",
+    );
+}
+
 #[test]
 #[ignore = "not a test: the tests of guests start it in the guest"]
 fn comparison_in_a_guest() {
@@ -67,4 +103,5 @@ fn comparison_in_a_guest() {
         patience: Duration::from_secs(200),
     };
     (Seed::new().value..).take(5).for_each(|seed| sites.compare(seed));
+    race_beside_ext4(1500, &sites.ext4, &sites.mounts[0], None);
 }

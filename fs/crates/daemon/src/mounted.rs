@@ -156,9 +156,8 @@ impl MountedFilesystem {
             }) => {
                 let kernel = earlier.mount.connection.unwrap_or_default();
                 let kept = (connection, kernel);
-                let handle = fuse::continue_mount(parts, &path, options, kept)?;
                 vfs.drop_earlier_pages(&earlier.mount);
-                Ok(handle)
+                fuse::continue_mount(parts, &path, options, kept)
             }
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;

@@ -145,7 +145,6 @@ pub(super) fn open_flags(flags: i32, kill_suid_sgid: bool) -> OpenFlags {
         exclusive: flags & libc::O_EXCL != 0,
         kill_suid_sgid,
         is_mapped_root: false,
-        avoids_cache: flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_SYNC | libc::O_DSYNC) != 0,
     }
 }
 
@@ -165,7 +164,7 @@ pub(super) fn directory_flags(cache: OpenCache) -> FopenFlags {
 
 /// As [`fopen_flags`]. Also makes the kernel drop the file's pages at the open, unless it may keep them.
 pub(super) fn file_flags(flags: i32, direct: bool, file: &OpenedFile) -> FopenFlags {
-    let flags = fopen_flags(flags, direct && !file.is_database);
+    let flags = fopen_flags(flags, direct);
     match file.cache {
         OpenCache::Keep => flags,
         OpenCache::Renew | OpenCache::Bypass => flags - FopenFlags::FOPEN_KEEP_CACHE,
@@ -212,8 +211,8 @@ pub(super) fn no_entry() -> FileAttr {
 ///
 /// With `direct`, files that are opened for writing bypass the cache. Otherwise, the kernel would trust its
 /// own idea of a file's end, and it would drop all pages of the file after each write anyway. Mappings still
-/// use the cache. Kernels before 6.6 cannot map such a file shared. Without `direct`, as there and for a
-/// database, only appends bypass the cache.
+/// use the cache. Kernels before 6.6 cannot map such a file shared. Without `direct`, as there,
+/// only appends bypass the cache.
 fn fopen_flags(flags: i32, direct: bool) -> FopenFlags {
     let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let close = if writes {

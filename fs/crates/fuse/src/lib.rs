@@ -22,6 +22,9 @@ mod tasks;
 mod tests;
 mod write_queue;
 
-pub use mount::{MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount};
+pub use mount::{
+    MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount,
+    needs_cached_writes,
+};
 pub use replay::calls as replay_process;
 pub use request_times::request_times;

@@ -139,6 +139,12 @@ pub fn can_be_continued() -> bool {
     notifier::kernel_version(&kernel_release()).is_some_and(|version| version >= (6, 9))
 }
 
+/// Whether this kernel can map only files whose writes go through its page cache (`fuse_file_mmap`).
+#[must_use]
+pub fn needs_cached_writes() -> bool {
+    notifier::kernel_version(&kernel_release()).is_some_and(|version| version < (6, 6))
+}
+
 fn kernel_release() -> String {
     let system = nix::sys::utsname::uname();
     system.map_or_else(

@@ -1,6 +1,7 @@
 //! Tells the kernel what to drop from its cache.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -24,8 +25,8 @@ pub(super) fn spawn(
         let (notifier, invalidations) = (Arc::clone(notifier), Arc::clone(invalidations));
         let thread = std::thread::Builder::new().name("fuse-invalidate".into());
         thread.spawn(move || {
-            while let Some(ino) = invalidations.next() {
-                notifier.drop_pages(ino);
+            while let Some((ino, range)) = invalidations.next() {
+                notifier.drop_pages(ino, range);
                 invalidations.delivered(ino);
             }
         })
@@ -67,13 +68,16 @@ impl FuseNotifier {
         }
     }
 
-    /// Makes the kernel drop all pages of a file.
-    fn drop_pages(&self, ino: Ino) {
+    /// Makes the kernel drop the pages with these bytes of a file.
+    fn drop_pages(&self, ino: Ino, range: Range<u64>) {
+        // For `fuse_reverse_inval_inode`, the length 0 means the rest of the file.
+        let [offset, len] =
+            [range.start, range.end - range.start].map(|bytes| i64::try_from(bytes).unwrap_or(0));
         let process = self.process.as_ref();
-        if process.is_some_and(|process| process.notify(&drop_inode(ino))) {
+        if process.is_some_and(|process| process.notify(&drop_inode(ino, offset, len))) {
             return;
         }
-        if let Err(error) = self.notifier.inval_inode(INodeNo(ino), 0, 0) {
+        if let Err(error) = self.notifier.inval_inode(INodeNo(ino), offset, len) {
             tracing::debug!(ino, %error, "the kernel refused to drop cached pages");
         }
     }
@@ -117,9 +121,12 @@ fn can_expire_names(version: Option<(u32, u32)>, capabilities: InitFlags) -> boo
     capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) || version >= Some((6, 2))
 }
 
-/// FUSE_NOTIFY_INVAL_INODE, for the whole file: offset and length are 0.
-fn drop_inode(ino: Ino) -> Vec<u8> {
-    notification(2, &[&ino.to_ne_bytes(), &[0; 16]])
+/// FUSE_NOTIFY_INVAL_INODE.
+fn drop_inode(ino: Ino, offset: i64, len: i64) -> Vec<u8> {
+    notification(
+        2,
+        &[&ino.to_ne_bytes(), &offset.to_ne_bytes(), &len.to_ne_bytes()],
+    )
 }
 
 /// FUSE_NOTIFY_INVAL_ENTRY with FUSE_EXPIRE_ONLY: the kernel asks for the name again, and unmounts nothing.
@@ -168,7 +175,7 @@ mod tests {
             [2_u32.to_ne_bytes(), 1_u32.to_ne_bytes()].concat()
         );
         assert_eq!(&message[32..], b"ab\0");
-        assert_eq!(drop_inode(7).len(), 16 + 24);
+        assert_eq!(drop_inode(7, 0, 0).len(), 16 + 24);
     }
 
     #[test]

@@ -1,45 +1,60 @@
-//! The files whose pages the kernel must drop from its cache, because another node has changed them.
+//! The pages that the kernel must drop from its cache, because this node or another one has changed their bytes.
 //!
-//! An inode is added when the kernel reads a page of it into the page cache. It is invalidated once when
-//! another node changes its data.
+//! An inode is added when the kernel reads a page of it into the page cache. A change by another node invalidates the
+//! whole file, and a write on this node its range.
 //!
-//! The observer of the state machine queues inodes. Several threads of `fuse` take them and notify the
-//! kernel. An invalidation waits for locked pages, and these wait for reads and writes in progress. So
-//! neither the thread that applies log entries nor the task of a request may notify the kernel itself. Reads
-//! and writes of cached pages must never wait for [`Invalidations::wait_delivered`]. A page that stays locked
-//! delays only replies about its own file.
+//! Several threads of `fuse` take the queued ranges and notify the kernel. Its `invalidate_inode_pages2_range` waits for
+//! locked pages, and writes changed ones back. So neither the thread that applies log entries nor the task of a request
+//! may notify the kernel itself. A request for which the kernel has locked a page must never wait for
+//! [`Invalidations::wait_delivered`].
 //!
-//! The kernel discards the attributes in replies that are on their way during an invalidation. So only inodes
-//! with cached pages are invalidated.
+//! The kernel discards the attributes in replies that are on their way during an invalidation
+//! (`fuse_reverse_inval_inode`). So only inodes with cached pages are invalidated.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use raftstore::meta::Ino;
 use tokio::sync::watch;
 
-/// How long to wait for the kernel to drop pages. After that, mapped files may be stale, but the mount
-/// answers.
-const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(2);
+const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+/// After this many ranges without a new page, the kernel drops the whole file. Otherwise one `cat` would cost each later
+/// write a notification.
+const UNREAD_RANGES_MAX: u32 = 256;
+
+/// Bytes of a file whose pages the kernel must drop.
+struct DuePages {
+    range: Range<u64>,
+    /// Its receivers wait until it is dropped.
+    waiters: watch::Sender<()>,
+}
 
 #[derive(Default)]
 struct CachedInodes {
     /// False before the kernel is attached and after it is detached. Then no thread takes inodes from the
     /// queue.
     attached: bool,
-    /// Inodes of which the kernel may have cached pages.
-    cached: HashSet<Ino>,
+    /// Inodes of which the kernel may have cached pages. Each has the number of its queued ranges since its newest page.
+    cached: HashMap<Ino, u32>,
     /// Inodes to invalidate.
-    pending: HashSet<Ino>,
+    pending: BTreeMap<Ino, DuePages>,
     /// Inodes of which the kernel is being notified.
-    delivering: HashSet<Ino>,
+    delivering: BTreeMap<Ino, DuePages>,
 }
 
 impl CachedInodes {
-    /// Whether the kernel still has to drop pages of this inode.
-    fn is_due(&self, ino: Ino) -> bool {
-        self.pending.contains(&ino) || self.delivering.contains(&ino)
+    /// The last pages of this inode that the kernel still has to drop.
+    fn due(&self, ino: Ino) -> Option<&DuePages> {
+        self.pending.get(&ino).or_else(|| self.delivering.get(&ino))
+    }
+
+    fn queue(&mut self, ino: Ino, range: Range<u64>) {
+        let due = self.pending.entry(ino).or_insert_with(|| DuePages {
+            range: range.clone(),
+            waiters: watch::Sender::default(),
+        });
+        due.range = due.range.start.min(range.start)..due.range.end.max(range.end);
     }
 }
 
@@ -47,8 +62,6 @@ impl CachedInodes {
 pub struct Invalidations {
     inner: Mutex<CachedInodes>,
     wake: Condvar,
-    /// Notifies waiters after each invalidation.
-    delivered: watch::Sender<()>,
     cached_max: usize,
 }
 
@@ -59,7 +72,6 @@ impl Invalidations {
         Self {
             inner: Mutex::default(),
             wake: Condvar::new(),
-            delivered: watch::Sender::new(()),
             cached_max,
         }
     }
@@ -72,7 +84,6 @@ impl Invalidations {
     /// Makes [`Invalidations::next`] return `None`. Nothing is queued any more.
     pub fn detach(&self) {
         *self.lock() = CachedInodes::default();
-        self.delivered.send_replace(());
         self.wake.notify_all();
     }
 
@@ -82,26 +93,37 @@ impl Invalidations {
         if !inner.attached {
             return;
         }
-        if inner.cached.len() >= self.cached_max && !inner.cached.contains(&ino) {
+        if inner.cached.len() >= self.cached_max && !inner.cached.contains_key(&ino) {
             self.queue_all(&mut inner);
         }
-        inner.cached.insert(ino);
+        inner.cached.insert(ino, 0);
     }
 
     /// Whether the kernel may have pages of this inode. Includes pages that it still has to drop.
     #[must_use]
     pub fn is_cached(&self, ino: Ino) -> bool {
         let inner = self.lock();
-        inner.cached.contains(&ino) || inner.is_due(ino)
+        inner.cached.contains_key(&ino) || inner.due(ino).is_some()
     }
 
     /// Queues an inode if the kernel has pages of it. Does not block.
     pub fn push(&self, ino: Ino) {
+        self.push_range(ino, WHOLE_FILE);
+    }
+
+    /// As [`Invalidations::push`], for the pages with these bytes.
+    pub(super) fn push_range(&self, ino: Ino, mut range: Range<u64>) {
         let mut inner = self.lock();
-        if inner.cached.remove(&ino) {
-            inner.pending.insert(ino);
-            self.wake.notify_one();
+        let Some(ranges) = inner.cached.get_mut(&ino) else {
+            return;
+        };
+        *ranges += 1;
+        if range == WHOLE_FILE || *ranges >= UNREAD_RANGES_MAX {
+            inner.cached.remove(&ino);
+            range = WHOLE_FILE;
         }
+        inner.queue(ino, range);
+        self.wake.notify_one();
     }
 
     /// Queues all inodes of which the kernel has pages. Does not block.
@@ -110,26 +132,30 @@ impl Invalidations {
     }
 
     fn queue_all(&self, inner: &mut CachedInodes) {
-        let cached = std::mem::take(&mut inner.cached);
-        inner.pending.extend(cached);
+        for ino in std::mem::take(&mut inner.cached).into_keys() {
+            inner.queue(ino, WHOLE_FILE);
+        }
         self.wake.notify_all();
     }
 
     /// Blocks until there is an inode to invalidate. Returns `None` once detached. The caller must call
     /// [`Invalidations::delivered`] afterwards.
     #[must_use]
-    pub fn next(&self) -> Option<Ino> {
+    pub fn next(&self) -> Option<(Ino, Range<u64>)> {
         let mut inner = self.lock();
         loop {
             if !inner.attached {
                 return None;
             }
             // Another thread may be invalidating the same inode. `delivered` wakes a thread for the repeat.
-            let next = inner.pending.iter().find(|ino| !inner.delivering.contains(ino));
-            if let Some(ino) = next.copied() {
-                inner.pending.remove(&ino);
-                inner.delivering.insert(ino);
-                return Some(ino);
+            let next = inner
+                .pending
+                .keys()
+                .find(|ino| !inner.delivering.contains_key(ino));
+            if let Some((ino, due)) = next.copied().and_then(|ino| inner.pending.remove_entry(&ino)) {
+                let range = due.range.clone();
+                inner.delivering.insert(ino, due);
+                return Some((ino, range));
             }
             self.wake.wait(&mut inner);
         }
@@ -139,26 +165,17 @@ impl Invalidations {
     pub fn delivered(&self, ino: Ino) {
         let mut inner = self.lock();
         inner.delivering.remove(&ino);
-        if inner.pending.contains(&ino) {
+        if inner.pending.contains_key(&ino) {
             self.wake.notify_one();
         }
-        drop(inner);
-        self.delivered.send_replace(());
     }
 
-    /// Waits until the kernel has dropped the pages of `ino`, if they were queued. Returns false if that takes too long.
-    pub async fn wait_delivered(&self, ino: Ino) -> bool {
-        let is_due = || self.lock().is_due(ino);
-        if !is_due() {
-            return true;
+    /// Waits until the kernel has dropped the pages of `ino` that are queued now, however long that takes.
+    pub async fn wait_delivered(&self, ino: Ino) {
+        let waiter = self.lock().due(ino).map(|due| due.waiters.subscribe());
+        if let Some(mut waiter) = waiter {
+            let _ = waiter.changed().await;
         }
-        let mut delivered = self.delivered.subscribe();
-        let wait = async { while is_due() && delivered.changed().await.is_ok() {} };
-        if tokio::time::timeout(DELIVERY_WAIT_MAX, wait).await.is_err() {
-            tracing::warn!("the kernel did not drop cached pages in time: mapped files may show old data");
-            return false;
-        }
-        true
     }
 
     fn lock(&self) -> MutexGuard<'_, CachedInodes> {
@@ -167,73 +184,4 @@ impl Invalidations {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Invalidates all queued inodes, and returns them.
-    fn deliver(queue: &Invalidations) -> Vec<Ino> {
-        let mut inodes = Vec::new();
-        while !queue.lock().pending.is_empty() {
-            let ino = queue.next().unwrap();
-            queue.delivered(ino);
-            inodes.push(ino);
-        }
-        inodes.sort_unstable();
-        inodes
-    }
-
-    #[test]
-    fn only_what_is_cached_is_invalidated_and_only_once() {
-        let queue = Invalidations::new(10);
-        queue.attach();
-        queue.push(1);
-        queue.mark_cached(2);
-        queue.push(2);
-        queue.push(2);
-        assert_eq!(deliver(&queue), [2]);
-        queue.mark_cached(2);
-        queue.mark_cached(3);
-        queue.push_all();
-        assert_eq!(deliver(&queue), [2, 3]);
-        queue.detach();
-        assert_eq!(queue.next(), None);
-    }
-
-    #[test]
-    fn memory_stays_bounded() {
-        let queue = Invalidations::new(3);
-        queue.attach();
-        for ino in 1..=4 {
-            queue.mark_cached(ino);
-        }
-        assert_eq!(deliver(&queue), [1, 2, 3]);
-        queue.push(4);
-        assert_eq!(deliver(&queue), [4]);
-    }
-
-    #[tokio::test]
-    async fn a_locked_page_holds_up_its_own_file_alone() {
-        let queue = std::sync::Arc::new(Invalidations::new(3));
-        queue.attach();
-        queue.wait_delivered(1).await;
-        for ino in [1, 2] {
-            queue.mark_cached(ino);
-            queue.push(ino);
-        }
-        // One thread is stuck with the first inode. Another one takes the second.
-        let hangs = queue.next().unwrap();
-        let other = queue.next().unwrap();
-        queue.delivered(other);
-        let settled = tokio::time::timeout(DELIVERY_WAIT_MAX / 2, queue.wait_delivered(other)).await;
-        assert!(settled.is_ok());
-        let waiting = tokio::spawn({
-            let queue = queue.clone();
-            async move { queue.wait_delivered(hangs).await }
-        });
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished() && queue.is_cached(hangs));
-        queue.delivered(hangs);
-        waiting.await.unwrap();
-        assert!(!queue.is_cached(hangs));
-    }
-}
+mod tests;

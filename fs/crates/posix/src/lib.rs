@@ -59,5 +59,5 @@ pub use space::Seek;
 pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
 };
-pub use vfs::{PosixLimits, Vfs};
+pub use vfs::{BACKGROUND_REQUESTS_MAX, PosixLimits, Vfs};
 pub use watches::{Announcer, RemoteChanges};

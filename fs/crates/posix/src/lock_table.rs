@@ -295,33 +295,6 @@ impl LockTable {
         self.lock().open.of_inode(ino).any(|open| open.writes)
     }
 
-    /// Whether the file is open on this node for writes that may bypass the page cache.
-    pub(super) fn is_written_directly(&self, ino: Ino) -> bool {
-        let inner = self.lock();
-        inner
-            .open
-            .of_inode(ino)
-            .any(|open| open.writes && !open.has_cached_writes)
-    }
-
-    /// Returns whether this has changed the handle.
-    pub(super) fn set_cached_writes(&self, ino: Ino, handle: u64, has_cached_writes: bool) -> bool {
-        let mut inner = self.lock();
-        let open = inner.open.get(ino, handle).copied();
-        let Some(open) = open.filter(|open| open.has_cached_writes != has_cached_writes) else {
-            return false;
-        };
-        inner.open.insert(
-            ino,
-            handle,
-            OpenHandle {
-                has_cached_writes,
-                ..open
-            },
-        );
-        true
-    }
-
     pub(super) fn inode_of_handle(&self, handle: u64) -> Option<Ino> {
         self.lock().open.inode_of(handle)
     }

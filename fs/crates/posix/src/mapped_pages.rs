@@ -16,8 +16,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::Ino;
 
-/// Files whose reads are remembered. Above this, those without a `write` in progress are forgotten.
-const FILES_MAX: usize = 4096;
 /// Reads that one `write` remembers. The kernel reads a page again only after it has dropped it.
 const OLD_MAX: usize = 256;
 
@@ -64,12 +62,16 @@ impl MappedPages {
         for write in state.writes_to(ino) {
             write.may_be_stale |= overlap(&write.range, &range).is_some();
         }
-        let MappedPagesState { read, writes, .. } = &mut *state;
-        if read.len() >= FILES_MAX && !read.contains_key(&ino) {
-            read.retain(|ino, _| writes.iter().any(|write| write.ino == *ino));
-        }
-        let known = read.entry(ino).or_insert_with(|| range.clone());
+        let known = state.read.entry(ino).or_insert_with(|| range.clone());
         *known = known.start.min(range.start)..known.end.max(range.end);
+    }
+
+    /// A handle of the file was closed.
+    pub(super) fn forget_unless(&self, ino: Ino, is_written: impl FnOnce() -> bool) {
+        let mut state = self.lock();
+        if state.read.contains_key(&ino) && !is_written() {
+            state.read.remove(&ino);
+        }
     }
 
     /// The kernel is about to receive these bytes of `range`.
@@ -164,7 +166,7 @@ impl ActiveWriteGuard<'_> {
         self.change(|write| write.keep_old(range, bytes));
     }
 
-    /// Whether the kernel must drop the pages before the `write` completes.
+    /// Whether the kernel has read pages of the range since the `write` before this one began.
     pub(super) fn may_be_stale(&self) -> bool {
         self.change(|write| write.may_be_stale).unwrap_or(false)
     }

@@ -14,10 +14,6 @@ use super::open_inodes::Opening;
 use super::vfs::{LOOKUP_TRIES, check_name_length, present};
 use super::{Caller, FsError, OpenCache, OpenFlags, OpenedFile, Vfs};
 
-/// A smaller database fits into its program's own cache.
-const DATABASE_BYTES_MIN: u64 = 1 << 20;
-const DATABASE_PAGE_BYTES: u64 = 4096;
-
 impl Vfs {
     /// Opens a file. The kernel has checked the permissions.
     pub async fn open(&self, ino: Ino, flags: OpenFlags) -> Result<OpenedFile, FsError> {
@@ -50,8 +46,6 @@ impl Vfs {
             Box::pin(self.mark_running(ino, handle, token)).await?;
         }
         self.add_handle(ino, handle, flags.write, opened_after);
-        let is_database = is_database(&inode, flags);
-        self.locks.set_cached_writes(ino, handle, is_database);
         opening.succeed();
         // Pages that this daemon does not know come from an earlier one. No lease covers them.
         let is_known = self.invalidations().is_cached(ino);
@@ -63,7 +57,6 @@ impl Vfs {
             } else {
                 OpenCache::Renew
             },
-            is_database,
         })
     }
 
@@ -80,12 +73,7 @@ impl Vfs {
         let cache = self
             .listings
             .opened(&inode, handle, |ino| self.locks.handles_of(ino));
-        Ok(OpenedFile {
-            handle,
-            inode,
-            cache,
-            is_database: false,
-        })
+        Ok(OpenedFile { handle, inode, cache })
     }
 
     /// Creates a regular file and opens it. Without `flags.exclusive`, opens the file that has the name
@@ -149,7 +137,6 @@ impl Vfs {
                     handle,
                     inode,
                     cache: OpenCache::Keep,
-                    is_database: false,
                 }))
             }
             // Another program has just created the file, so the kernel has not checked its permissions.
@@ -232,6 +219,8 @@ impl Vfs {
         // The kernel repeats a request if the last daemon ended before it had answered.
         if self.locks.closed(ino, handle) {
             self.open.close(ino);
+            self.mapped_pages
+                .forget_unless(ino, || self.locks.is_written(ino));
         }
     }
 
@@ -276,16 +265,6 @@ impl Vfs {
         self.removals.note_truncation(ino, inode.allocated_bytes);
         Ok(truncated)
     }
-}
-
-/// Whether a program opens a large file of whole pages to read and change it. Other writable files bypass the page
-/// cache, because the kernel splits a cached write at each page that it covers only in part.
-fn is_database(inode: &Inode, flags: OpenFlags) -> bool {
-    flags.read
-        && flags.write
-        && !flags.avoids_cache
-        && inode.size >= DATABASE_BYTES_MIN
-        && inode.size.is_multiple_of(DATABASE_PAGE_BYTES)
 }
 
 /// Whether the caller is certainly allowed to open the file. Supplementary groups and ACLs are not known

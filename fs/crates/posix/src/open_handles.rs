@@ -19,8 +19,6 @@ pub(super) fn handle_of_request(request: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenHandle {
     pub(super) writes: bool,
-    /// All its writes so far went through the page cache.
-    pub(super) has_cached_writes: bool,
     /// The newest session of this node that had ended when it was opened.
     pub(super) opened_after: SessionId,
     /// The losses that an fsync through it has reported, or need not report.

@@ -70,7 +70,7 @@ impl Vfs {
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
     pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
-        let knows_holes = self.collect_changed_pages(ino).await;
+        self.collect_changed_pages(ino).await;
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let size = present(&reader, ino)?.size;
@@ -81,10 +81,6 @@ impl Vfs {
         }
         if offset >= size {
             return Err(FsError::BeyondEnd);
-        }
-        if !knows_holes {
-            // A hole may count as data, but data must never count as a hole.
-            return Ok(if what == Seek::Data { offset } else { size });
         }
         // The search has read the extents before `at`, and found data in all blocks before `data_end`.
         let (mut at, mut data_end) = (block_of(offset), block_of(offset));
@@ -147,6 +143,7 @@ impl Vfs {
                 append: false,
                 from_mapping: false,
                 is_cached: false,
+                may_lock_page: false,
                 kill_suid_sgid: !caller.is_root(),
             };
             return Ok(self.write_bytes(fence, request).await?.len as u64);

@@ -36,8 +36,6 @@ pub struct OpenFlags {
     pub kill_suid_sgid: bool,
     /// New files of the caller belong to root only because its mount maps the ids.
     pub is_mapped_root: bool,
-    /// O_APPEND, O_DIRECT, O_SYNC or O_DSYNC. The page cache would only harm such writes.
-    pub avoids_cache: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,8 +45,6 @@ pub struct OpenedFile {
     /// The inode at the time of the open.
     pub inode: Inode,
     pub cache: OpenCache,
-    /// The kernel should use its page cache, although the file is open for writing.
-    pub is_database: bool,
 }
 
 /// What the kernel does with its pages of a file or directory when a program opens it.
@@ -74,8 +70,10 @@ pub struct WriteRequest {
     pub append: bool,
     /// The data comes from changed pages of a mapping. Such a write must not extend the file.
     pub from_mapping: bool,
-    /// The kernel keeps the bytes in its page cache: for a database, and before Linux 6.6.
+    /// The kernel keeps the bytes in its page cache: before Linux 6.6, and for a database that version 0.4 has opened.
     pub is_cached: bool,
+    /// The kernel may keep the last page of this cached write locked until the reply.
+    pub may_lock_page: bool,
     /// Clear setuid, and setgid if group-executable.
     pub kill_suid_sgid: bool,
 }

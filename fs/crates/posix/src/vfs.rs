@@ -17,6 +17,7 @@ use raftstore::meta::{
     CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, ROOT_INO, Reader, Refusal,
     Reply, SessionId,
 };
+use tokio::sync::Semaphore;
 
 use super::free_space::SpaceAccount;
 use super::kernel_inodes::KernelOrphans;
@@ -33,6 +34,8 @@ use super::wal_index::WalIndexes;
 use super::watches::ReplayState;
 use super::{FsError, Invalidations, OpenInodes};
 
+/// Requests of the kernel for which no thread waits: read-ahead, asynchronous I/O, write-back of mapped pages.
+pub const BACKGROUND_REQUESTS_MAX: u16 = 24;
 /// How often a lookup is repeated because the inode was freed meanwhile.
 pub(super) const LOOKUP_TRIES: u32 = 16;
 /// How long [`Vfs::show_new_name`] waits for programs that change the same directory.
@@ -129,6 +132,8 @@ pub struct Vfs {
     invalidations: Arc<Invalidations>,
     notifier: OnceLock<Arc<dyn KernelNotifier>>,
     pub(super) mapped_pages: MappedPages,
+    /// One permit for each write that waits until the kernel has dropped its pages.
+    pub(super) page_waits: Semaphore,
     pub(super) read_ahead: ReadAhead,
     pub(super) listings: Listings,
     pub(super) orphans: KernelOrphans,
@@ -158,6 +163,7 @@ impl Vfs {
             directory_locks: DirectoryLocks::default(),
             notifier: OnceLock::new(),
             mapped_pages: MappedPages::default(),
+            page_waits: Semaphore::new(usize::from(BACKGROUND_REQUESTS_MAX) - 1),
             read_ahead: ReadAhead::default(),
             listings: Listings::default(),
             orphans: KernelOrphans::default(),
@@ -188,8 +194,6 @@ impl Vfs {
             }
             let open = OpenHandle {
                 writes: open.writes,
-                // The mount log lacks this mark. The next direct write corrects it.
-                has_cached_writes: open.writes,
                 opened_after: open.opened_after,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),
@@ -206,8 +210,10 @@ impl Vfs {
         }
     }
 
-    /// The last daemon did not tell which pages the kernel has cached. So it must drop those of all open files.
+    /// The last daemon did not tell which pages the kernel has cached. So it must drop those of all open files. Must be
+    /// called before the first request.
     pub fn drop_earlier_pages(&self, earlier: &KeptMount) {
+        self.invalidations.attach();
         for (ino, _) in earlier.open.keys() {
             self.invalidations.mark_cached(*ino);
         }
@@ -367,7 +373,7 @@ impl Vfs {
         // when it ends. If the kernel cached attributes that it requested in between, other programs would not
         // see the write.
         let mut attributes = answer.read_set().attributes.iter();
-        if attributes.any(|ino| self.locks.is_written_directly(*ino)) || self.replay.needs_lookup(&answer) {
+        if attributes.any(|ino| self.locks.is_written(*ino)) || self.replay.needs_lookup(&answer) {
             return CachePermit::none();
         }
         self.backend.cache_permit(answer, stamp)
@@ -390,7 +396,6 @@ impl Vfs {
     pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool, opened_after: SessionId) -> u64 {
         let open = OpenHandle {
             writes,
-            has_cached_writes: false,
             opened_after,
             reported: self.mark_for_open(ino),
             earlier_losses: self
@@ -408,13 +413,11 @@ impl Vfs {
         self.locks.is_written(ino) && self.invalidations.is_cached(ino)
     }
 
-    /// Makes the kernel write such pages back, as it does before it drops them. Returns false if that takes too long.
-    pub(super) async fn collect_changed_pages(&self, ino: Ino) -> bool {
-        if !self.may_have_changed_pages(ino) {
-            return true;
+    /// Makes the kernel write such pages back, as it does before it drops them.
+    pub(super) async fn collect_changed_pages(&self, ino: Ino) {
+        if self.may_have_changed_pages(ino) {
+            self.drop_pages(ino).await;
         }
-        self.invalidations.push(ino);
-        self.invalidations.wait_delivered(ino).await
     }
 
     /// For a change of the file's bytes that begins now. Fails if `by` must not make it.

@@ -18,9 +18,6 @@ use super::{FsError, LockRequest, Vfs};
 const INDEX_SUFFIX: &[u8] = b"-shm";
 /// SQLite calls this byte the dead man's switch. A process that finds it unlocked rebuilds the index.
 const IN_USE_BYTE: u64 = 128;
-/// SQLite truncates an index to this size, and then extends it by whole pages.
-const EMPTY_INDEX_BYTES: u64 = 3;
-const INDEX_PAGE_BYTES: u64 = 4096;
 /// Files in [`WalIndexes`]. A search finds a forgotten name again.
 const FILES_MAX: usize = 256;
 const WARNINGS_MAX: usize = 16;
@@ -144,11 +141,8 @@ impl Vfs {
         let is_index = match &file.name {
             SearchedName::Found { name, .. } => name.ends_with(INDEX_SUFFIX),
             SearchedName::Missing => false,
-            // A wrong refusal does less harm than lost rows, so the size is evidence enough.
-            SearchedName::Unknown => {
-                inode.size == EMPTY_INDEX_BYTES
-                    || (inode.size > 0 && inode.size.is_multiple_of(INDEX_PAGE_BYTES))
-            }
+            // A wrong refusal does less harm than lost rows.
+            SearchedName::Unknown => true,
         };
         if is_index {
             let database = match file.refusal.take() {

@@ -1,6 +1,6 @@
 //! Writing: small writes travel in the log, larger ones are stored as chunks first.
 
-use bramble_backend::{ChunkGuard, KernelCache as _, KernelEntry, PageWrite, ReadSet};
+use bramble_backend::{ChunkGuard, PageWrite, ReadSet};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
@@ -12,6 +12,11 @@ use super::{FsError, Vfs, WriteRequest, Written};
 impl Vfs {
     /// Writes data. Only [`Vfs::sync`] guarantees that it is on the devices of a majority.
     pub async fn write(&self, request: WriteRequest) -> Result<Written, FsError> {
+        self.write_holding(request, ()).await
+    }
+
+    /// As [`Vfs::write`]. Drops `turn` once the bytes are applied, so that the wait for the kernel delays no other write.
+    pub async fn write_holding(&self, request: WriteRequest, turn: impl Send) -> Result<Written, FsError> {
         let by = Changer {
             handle: (!request.from_mapping).then_some(request.handle),
             owner: request.owner,
@@ -21,24 +26,28 @@ impl Vfs {
         if request.from_mapping {
             return self.write_back(fence, request).await;
         }
-        let ino = request.ino;
-        if request.is_cached {
+        let (ino, is_cached, may_lock_page) = (request.ino, request.is_cached, request.may_lock_page);
+        if is_cached {
             self.invalidations().mark_cached(ino);
-            return self.write_bytes(fence, request).await;
         }
-        if self.locks.set_cached_writes(ino, request.handle, false) {
-            // A program can set O_DIRECT after its open. The kernel may have cached attributes during this write.
-            self.forget(vec![KernelEntry::Attributes(ino)]).await;
-        }
-        let end = request.offset.saturating_add(request.data.len() as u64);
-        let guard = self.mapped_pages.begin_write(ino, request.offset..end);
-        if let Some(stale) = guard.stale_range.clone() {
+        let range = request.offset..request.offset.saturating_add(request.data.len() as u64);
+        let guard = self.mapped_pages.begin_write(ino, range.clone());
+        if let Some(stale) = guard.stale_range.clone().filter(|_| !may_lock_page) {
             let len = u32::try_from(stale.end - stale.start).unwrap_or(u32::MAX);
             guard.keep_old(&stale, &self.read(ino, stale.start, len).await?);
         }
         let written = self.write_bytes(fence, request).await;
-        if guard.may_be_stale() {
-            self.invalidations().push(ino);
+        drop(turn);
+        // Until now, a reader could fetch the old bytes: `fuse_direct_io` locks no page, and `fuse_fill_write_pages`
+        // unlocks each complete one. A cached write has put its bytes into all pages that the kernel had before, and
+        // `fuse_cache_write_iter` makes one such write at a time.
+        if !is_cached || guard.may_be_stale() {
+            self.invalidations().push_range(ino, range);
+        }
+        // The drop waits for locked pages. So this write must not hold such a lock. Asynchronous writes must also leave
+        // room for the read of a locked page (`flush_bg_queue`). In both cases, `fuse_cache_read_iter` still gets the
+        // new bytes: it first asks for the attributes, and that answer waits for the drop.
+        if !may_lock_page && let Ok(_waiting) = self.page_waits.try_acquire() {
             self.invalidations().wait_delivered(ino).await;
         }
         written
@@ -108,7 +117,7 @@ impl Vfs {
             data: Data::Inline,
             kill_suid_sgid: request.kill_suid_sgid,
         };
-        // During the call, the kernel keeps these pages locked. But it must drop them before this node can
+        // During the call, the kernel may keep a page locked. But it must drop it before this node can
         // return the lease that another node may want.
         let reply = if request.from_mapping {
             self.submit_pages(PageWrite::Mapping, fence, op, request.data)

@@ -292,6 +292,8 @@ pub struct MachineFacts {
     pub lacks_memory_controller: bool,
     /// Whether the kernel is too old to hand the mount to the next daemon.
     pub cannot_continue_mount: bool,
+    /// Whether the kernel is too old to map a file whose writes bypass its page cache.
+    pub needs_cached_writes: bool,
     pub has_default_host_name: bool,
 }
 

@@ -124,6 +124,7 @@ async fn write_bytes(vfs: &Arc<Vfs>, ino: Ino, len: usize) {
         append: false,
         from_mapping: false,
         is_cached: false,
+        may_lock_page: false,
         kill_suid_sgid: false,
     };
     vfs.write(request).await.unwrap();

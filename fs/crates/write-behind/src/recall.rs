@@ -17,6 +17,8 @@ use super::pending::Files;
 /// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
 /// pages into the cache.
 const FORGET_TRIES: u32 = 8;
+/// While the kernel drops pages, a recall looks for a deadlock at this interval.
+const DEADLOCK_INTERVAL: Duration = Duration::from_secs(2);
 /// A run of changes delays a recall for at most this time, and so do locks.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
@@ -128,7 +130,18 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
             tries += 1;
             // The kernel waits for pages that it is reading, and these reads need the lease.
             shared.reopen(ino);
-            kernel_cache.drop_pages(ino).await;
+            let mut dropped = kernel_cache.drop_pages(ino);
+            while tokio::time::timeout(DEADLOCK_INTERVAL, &mut dropped)
+                .await
+                .is_err()
+            {
+                // A locked page can wait for a lease of the node that waits for this recall. Then only the release ends
+                // the deadlock. Calls on this node still wait for the drop.
+                let leases = &shared.state().leases;
+                if leases.requested().next().is_some() || !leases.is_recalled(ino) {
+                    break;
+                }
+            }
         }
         let mut changed = std::pin::pin!(shared.changed.notified());
         changed.as_mut().enable();

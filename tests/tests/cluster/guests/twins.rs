@@ -1,6 +1,7 @@
 //! Kernels differ in how they cache pages and report closes, so the comparison with ext4 also runs on those of Debian.
 
 use bramble_tests::guest::{AMD64, AMD64_BOOKWORM, Guest, GuestModel};
+use bramble_tests::run::try_sh;
 use bramble_tests::{Seed, package};
 
 use crate::twins::GUEST_COMMAND;
@@ -12,9 +13,18 @@ fn compare(model: &'static GuestModel, kernel: &str, end_daemon: &str) {
     assert!(guest.run("uname -r").starts_with(kernel));
     guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
     let seed = Seed::new().value;
-    let printed = guest.run(&format!(
+    let command = format!(
         "export tests=/root/tests end_daemon='{end_daemon}' BRAMBLE_TEST_SEED={seed}; {GUEST_COMMAND} 2>&1"
-    ));
+    );
+    let printed = std::thread::scope(|scope| {
+        let (comparison, other) = (scope.spawn(|| guest.run(&command)), guest.cluster.node(0));
+        // Another node takes the leases of the raced files, as soon as they exist.
+        while !comparison.is_finished() {
+            let _ = try_sh(&other.mount, "sleep 1; head -c 8 race-*");
+        }
+        comparison.join().unwrap()
+    });
+    eprintln!("{printed}");
     assert!(printed.contains("1 passed"), "{printed}");
 }
 

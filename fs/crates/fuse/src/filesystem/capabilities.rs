@@ -4,8 +4,6 @@ use fuser::{InitFlags, KernelConfig};
 
 /// Largest write that the kernel sends in one request, bytes.
 const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Requests in progress that no thread waits for: read-ahead, direct I/O, write-back of mapped pages.
-const BACKGROUND_MAX: u16 = 24;
 
 /// Features that the kernel should use if it supports them.
 const CAPABILITIES: [InitFlags; 18] = [
@@ -41,5 +39,5 @@ pub(super) fn negotiate(config: &mut KernelConfig) {
         }
     }
     let _ = config.set_max_write(WRITE_BYTES_MAX);
-    let _ = config.set_max_background(BACKGROUND_MAX);
+    let _ = config.set_max_background(bramble_posix::BACKGROUND_REQUESTS_MAX);
 }

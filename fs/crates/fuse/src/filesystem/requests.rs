@@ -444,6 +444,11 @@ impl Filesystem for BrambleFilesystem {
         let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
         // As with reads, a request for the page cache has no lock owner.
         let bypasses_cache = lock_owner.is_some();
+        let is_cached = !from_mapping && !bypasses_cache;
+        // `fuse_fill_write_pages` keeps a page locked only if the write fills a part of it, and ends the request there.
+        let page_bytes = rustix::param::page_size();
+        let ends_with_whole_page =
+            len >= page_bytes && (offset + len as u64).is_multiple_of(page_bytes as u64);
         let request = move |data| WriteRequest {
             ino: ino.0,
             handle: fh.0,
@@ -452,7 +457,8 @@ impl Filesystem for BrambleFilesystem {
             data,
             append: flags.0 & libc::O_APPEND != 0 && !from_mapping,
             from_mapping,
-            is_cached: !from_mapping && !bypasses_cache,
+            is_cached,
+            may_lock_page: is_cached && !ends_with_whole_page,
             kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
         let call = Call {
@@ -467,8 +473,8 @@ impl Filesystem for BrambleFilesystem {
             req,
             reply,
             |vfs| async move {
-                let (data, _turn) = queued.start().await?;
-                let written = vfs.write(request(data)).await?;
+                let (data, turn) = queued.start().await?;
+                let written = vfs.write_holding(request(data), turn).await?;
                 if synchronous {
                     vfs.sync(ino.0, Some(fh.0)).await?;
                 }

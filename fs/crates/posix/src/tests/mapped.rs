@@ -28,7 +28,7 @@ impl Mapping {
         });
         let (runtime, kernels) = (tokio::runtime::Handle::current(), vfs.clone());
         let kernel = std::thread::spawn(move || {
-            while let Some(dropped) = kernels.invalidations().next() {
+            while let Some((dropped, _)) = kernels.invalidations().next() {
                 if dropped == ino
                     && let Some(page) = dirty.take()
                 {
@@ -60,8 +60,6 @@ async fn a_page_that_the_kernel_read_before_a_write_brings_no_old_bytes_back() {
     let mapping = Mapping::change(&vfs, ino, 0, b"mapped").await;
     write(&vfs, ino, 6, b"written...").await;
     assert_eq!(read_all(&vfs, ino).await, "mappedwritten...");
-    // The mapping shows the new bytes, too.
-    assert!(!vfs.invalidations().is_cached(ino));
     mapping.end();
     vfs.release(ino, handle).await.unwrap();
 }
@@ -107,7 +105,7 @@ async fn a_page_that_the_kernel_reads_while_its_lease_is_recalled_holds_nobody_u
     let (runtime, vfs) = (tokio::runtime::Handle::current(), one.clone());
     let kernel = std::thread::spawn(move || {
         let mut reads = 2;
-        while let Some(dropped) = vfs.invalidations().next() {
+        while let Some((dropped, _)) = vfs.invalidations().next() {
             if dropped == ino && reads > 0 {
                 reads -= 1;
                 runtime.block_on(vfs.read_pages(ino, 0, PAGE)).unwrap();
@@ -123,4 +121,43 @@ async fn a_page_that_the_kernel_reads_while_its_lease_is_recalled_holds_nobody_u
     assert!(in_time.is_ok(), "the other node waited for a timeout");
     one.invalidations().detach();
     kernel.join().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_ends_only_after_the_kernel_has_dropped_its_pages() {
+    let (_, vfs, _) = two_nodes();
+    let ino = file(&vfs, "file").await;
+    vfs.open(ino, READ_WRITE).await.unwrap();
+    vfs.invalidations().attach();
+    for (is_cached, may_lock_page) in [(false, false), (true, false), (true, true)] {
+        vfs.read_pages(ino, 0, PAGE).await.unwrap();
+        let request = WriteRequest {
+            is_cached,
+            may_lock_page,
+            ..at(ino, 2, b"new")
+        };
+        let (writer, reader) = (vfs.clone(), vfs.clone());
+        let write = tokio::spawn(async move { writer.write(request).await });
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let stat = tokio::spawn(async move { reader.answer_getattr(1, ino).await.map(drop) });
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!((write.is_finished(), stat.is_finished()), (may_lock_page, false));
+        assert_eq!(vfs.invalidations().next(), Some((ino, 2..5)));
+        vfs.invalidations().delivered(ino);
+        write.await.unwrap().unwrap();
+        stat.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recall_waits_for_a_slow_kernel() {
+    let (_, _, one, other) = leases::leased_pair();
+    let ino = file(&one, "file").await;
+    one.invalidations().attach();
+    one.read_pages(ino, 0, PAGE).await.unwrap();
+    let writer = tokio::spawn(async move { write(&other, ino, 0, b"other").await });
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(!writer.is_finished());
+    one.invalidations().detach();
+    writer.await.unwrap();
 }

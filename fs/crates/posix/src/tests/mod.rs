@@ -129,6 +129,7 @@ fn at(ino: Ino, offset: u64, data: &[u8]) -> WriteRequest {
         append: false,
         from_mapping: false,
         is_cached: false,
+        may_lock_page: false,
         kill_suid_sgid: false,
     }
 }
@@ -154,7 +155,6 @@ const READ_WRITE: OpenFlags = OpenFlags {
     exclusive: false,
     kill_suid_sgid: false,
     is_mapped_root: false,
-    avoids_cache: false,
 };
 
 const READ: OpenFlags = OpenFlags {

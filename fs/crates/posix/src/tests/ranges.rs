@@ -67,7 +67,7 @@ async fn the_lease_of_a_mapped_file_stays_however_many_others_come() {
     let kernel = std::thread::spawn({
         let (one, forgotten) = (one.clone(), forgotten.clone());
         move || {
-            while let Some(next) = one.invalidations().next() {
+            while let Some((next, _)) = one.invalidations().next() {
                 let mut forgotten = forgotten.lock();
                 forgotten.push(next);
                 one.invalidations().delivered(next);

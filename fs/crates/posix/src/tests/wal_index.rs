@@ -120,7 +120,7 @@ async fn a_daemon_that_has_seen_no_lookup_finds_the_path() {
 }
 
 #[tokio::test]
-async fn the_size_decides_if_the_search_ends_at_its_limit() {
+async fn any_file_counts_as_an_index_if_the_search_ends_at_its_limit() {
     let cluster = cluster();
     let limits = PosixLimits {
         name_search_entries_max: 1,
@@ -128,19 +128,11 @@ async fn the_size_decides_if_the_search_ends_at_its_limit() {
     };
     let [one, other] = [(); 2].map(|()| cluster.vfs(limits).unwrap());
     file(&one, "first").await;
-    for (name, size, is_shared) in [
-        ("a-shm", 3, false),
-        ("b-shm", 32_768, false),
-        ("records", 200, true),
-    ] {
+    for (name, size) in [("a-shm", 3), ("b-shm", 32_768), ("c-shm", 200)] {
         let ino = file(&one, name).await;
         write(&one, ino, size - 1, b"x").await;
         one.lock(in_use(ino, 1), false).await.unwrap();
-        assert_eq!(
-            other.lock(in_use(ino, 1), false).await.is_ok(),
-            is_shared,
-            "{name}"
-        );
+        refused(other.lock(in_use(ino, 1), false).await, libc::EAGAIN);
     }
     assert!(other.wal_warnings()[0].contains("has inode"));
 }
