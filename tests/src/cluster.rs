@@ -328,6 +328,14 @@ impl Cluster {
     /// # Panics
     /// If the nodes have no devices of their own.
     pub fn cut_power_of(&self, indexes: &[usize]) {
+        self.cut_power_with(indexes, || {});
+    }
+
+    /// As [`Cluster::cut_power_of`]. `kill_programs` runs once the daemons are dead.
+    ///
+    /// # Panics
+    /// If the nodes have no devices of their own.
+    pub fn cut_power_with(&self, indexes: &[usize], kill_programs: impl FnOnce()) {
         let nodes = || indexes.iter().map(|index| self.node(*index));
         assert!(self.options.device_mib.is_some());
         nodes().for_each(|node| node.signal("STOP"));
@@ -337,6 +345,7 @@ impl Cluster {
             fs::write(device_dir.join("late"), "").unwrap_err();
             node.kill9();
         }
+        kill_programs();
         for (&index, device_dir) in indexes.iter().zip(&device_dirs) {
             let device = run("findmnt", ["-n", "-o", "SOURCE", device_dir.to_str().unwrap()]);
             self.plug_device(index, Some(&break_device(device.trim())));

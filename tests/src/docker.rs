@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, Options, OwnCluster};
 use crate::janitor::Janitor;
+use crate::node::{child_of, signal_process};
 use crate::run::{describe, run, sh, try_run, try_sh};
 use crate::wait_for;
 use crate::{assert_success, images};
@@ -227,6 +228,24 @@ impl DockerHost {
         wait_for("Docker to be gone", Duration::from_secs(30), || {
             (!self.try_docker(&["version"]).status.success()).then_some(())
         });
+    }
+
+    /// Sends a signal to `dockerd` alone.
+    ///
+    /// # Panics
+    /// If it does not run.
+    pub fn signal(&self, signal: &str) {
+        let dockerd = self.lock().as_ref().and_then(|host| child_of(host.id()));
+        signal_process(dockerd.expect("Docker runs"), signal);
+    }
+
+    /// Lets Docker stop its containers and end, as in a shutdown.
+    ///
+    /// # Panics
+    /// If it does not run.
+    pub fn stop(&self) {
+        self.signal("TERM");
+        self.lock().take().unwrap().wait().unwrap();
     }
 
     /// Deletes all data of a killed Docker, as if the host's disk had been replaced.

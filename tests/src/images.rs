@@ -12,6 +12,9 @@ pub const BUSYBOX: &str = "busybox";
 /// [`BUSYBOX`], and MariaDB's server and client.
 pub const MARIADB: &str = "mariadb";
 
+/// [`MARIADB`], PostgreSQL, SQLite and Redis, with `tests/stack/judged.sh`.
+pub const DATABASES: &str = "databases";
+
 /// [`MARIADB`], and PHP with its client for MariaDB.
 pub const PHP: &str = "php";
 
@@ -27,6 +30,10 @@ pub fn fill(name: &str, tree: &Path) {
     match name {
         BUSYBOX => {}
         MARIADB => mariadb(tree),
+        DATABASES => {
+            mariadb(tree);
+            other_databases(tree);
+        }
         PHP => {
             mariadb(tree);
             php(tree);
@@ -68,6 +75,17 @@ fn mariadb(tree: &Path) {
          echo 'root:x:0:0::/:/bin/sh' >etc/passwd
          echo 'hosts: files dns' >etc/nsswitch.conf",
     );
+}
+
+fn other_databases(tree: &Path) {
+    fs::write(tree.join("judged.sh"), include_str!("../stack/judged.sh")).unwrap();
+    sh(tree, "version=$(ls -v /usr/lib/postgresql | tail -n 1); own=/usr/lib/postgresql/$version
+         files=\"$own/bin/postgres $own/bin/initdb $own/lib/amcheck.so $own/lib/plpgsql.so $own/lib/dict_snowball.so
+             /usr/bin/sqlite3 /usr/bin/redis-server /usr/bin/redis-check-aof /usr/bin/flock\"
+         cp --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) /usr/share/zoneinfo/UTC .
+         cp -r --parents /usr/share/postgresql/$version .
+         chmod 1777 tmp
+         echo 'nobody:x:65534:65534::/:/bin/sh' >>etc/passwd");
 }
 
 fn php(tree: &Path) {

@@ -2,6 +2,7 @@
 
 mod sizes;
 mod slow_nodes;
+mod swarm;
 mod volume_commands;
 
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -1,0 +1,198 @@
+//! The services that judge, and their clients.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::TcpStream;
+use std::os::fd::AsFd as _;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bramble_tests::docker::DockerHost;
+use bramble_tests::gluster::beside;
+use bramble_tests::images::DATABASES;
+use bramble_tests::{Node, outcome, sh};
+
+/// The shell commands of a program's clients. They get `$port`, and `$dir` with the program's files.
+pub(super) struct Program {
+    /// For `tests/stack/judged.sh`.
+    name: &'static str,
+    /// As in the program's official image.
+    stop_signal: &'static str,
+    /// The body of the function `ask`, which sends `$1` to the server.
+    ask: &'static str,
+    /// Stores the row `$n`, and then prints its number.
+    insert: &'static str,
+    /// Fails if the program finds damage. Then prints all rows.
+    check: &'static str,
+}
+
+const SQL_INSERT: &str = r#"ask "insert into t values ($n); select $n""#;
+
+const POSTGRES: Program = Program {
+    name: "postgres",
+    stop_signal: "INT",
+    ask: r#"for psql in /usr/lib/postgresql/*/bin/psql; do :; done; $psql -XqAt -h 127.0.0.1 -p $port -U root postgres -c "$1""#,
+    insert: SQL_INSERT,
+    check: r#"damage=$(ask "select msg from pg_class, verify_heapam(oid) where relkind = 'r'"); test -z "$damage"
+        ask "select bt_index_parent_check(indexrelid, true) from pg_index"; ask 'select n from t'"#,
+};
+
+const MARIADB: Program = Program {
+    name: "mariadb",
+    stop_signal: "TERM",
+    ask: r#"mariadb --no-defaults -N -uroot -h 127.0.0.1 -P $port test -e "$1""#,
+    insert: SQL_INSERT,
+    check: "ask 'check table t extended' | grep -q 'status.OK'; ask 'select n from t'",
+};
+
+const SQLITE: Program = Program {
+    name: "sqlite",
+    stop_signal: "KILL",
+    ask: r#"printf '%s;\n.quit\n' "$1" | busybox nc 127.0.0.1 $port"#,
+    insert: SQL_INSERT,
+    check: "ask 'pragma integrity_check' | grep -qx ok; ask 'select n from t'",
+};
+
+const REDIS: Program = Program {
+    name: "redis",
+    stop_signal: "TERM",
+    ask: "redis-cli -e -p $port $1",
+    insert: r#"ask "sadd t $n" | grep -qx 1; echo $n"#,
+    // The check opens its files for writing, and must not see them grow.
+    check: r#"copy=$(mktemp -d); trap 'rm -r $copy' EXIT; cp $dir/appendonlydir/* $copy
+        redis-check-aof $copy/appendonly.aof.manifest >&2; ask 'smembers t'"#,
+};
+
+const SITE: Program = Program {
+    name: "site",
+    stop_signal: "KILL",
+    ask: r#"busybox wget -q -O - "http://127.0.0.1:$port/cgi-bin/$1""#,
+    insert: r#"ask "upload?$n""#,
+    check: "cd $dir; cat *.txt | tr -d ' '",
+};
+
+pub(super) struct Service {
+    pub(super) name: String,
+    program: &'static Program,
+    port: u16,
+    has_volume: bool,
+    pub(super) is_busy: bool,
+    next_row: AtomicU32,
+    confirmed: Mutex<BTreeSet<u32>>,
+}
+
+impl Service {
+    /// The first one is a busy PostgreSQL.
+    pub(super) fn all() -> Vec<Self> {
+        let kinds = [
+            (&POSTGRES, true, true),
+            (&POSTGRES, false, false),
+            (&MARIADB, false, true),
+            (&SQLITE, true, true),
+            (&SQLITE, false, false),
+            (&REDIS, false, true),
+            (&REDIS, true, false),
+            (&SITE, true, true),
+        ];
+        let services = (8001..)
+            .zip(kinds)
+            .map(|(port, (program, has_volume, is_busy))| Self {
+                name: format!("{}-{}", if is_busy { "busy" } else { "idle" }, program.name),
+                program,
+                port,
+                has_volume,
+                is_busy,
+                next_row: AtomicU32::new(1),
+                confirmed: Mutex::default(),
+            });
+        services.collect()
+    }
+
+    /// Whether each node runs the service.
+    pub(super) fn is_global(&self) -> bool {
+        self.program.name == SITE.name
+    }
+
+    fn directory(&self) -> String {
+        format!(
+            "{}/{}",
+            if self.has_volume { "volumes" } else { "plain" },
+            self.name
+        )
+    }
+
+    pub(super) fn deploy(&self, node: &Node, host: &DockerHost) {
+        let (name, directory) = (&self.name, self.directory());
+        let mount = if self.has_volume {
+            host.docker(&["volume", "create", "--driver", "bramble", name]);
+            format!("volume-driver=bramble,source={name}")
+        } else {
+            // Swarm fills the template in. The nodes of a test have different mount points.
+            let path = node.path(&directory).display().to_string();
+            format!(
+                "type=bind,source={}",
+                path.replace(&node.name, "{{.Node.Hostname}}")
+            )
+        };
+        sh(
+            &node.mount,
+            &format!("mkdir -p {directory}; chown 65534 {directory}; touch {directory}/.keep; sync ."),
+        );
+        let command = format!(
+            "service create --detach --no-resolve-image --name {name} --mode {} --network host --user 65534 \
+             --mount {mount},target=/data --restart-delay 2s --stop-grace-period 60s --stop-signal {} \
+             {DATABASES} sh /judged.sh {} {}",
+            if self.is_global() { "global" } else { "replicated" },
+            self.program.stop_signal,
+            self.program.name,
+            self.port
+        );
+        host.docker(&Vec::from_iter(command.split(' ')));
+    }
+
+    pub(super) fn listens_on(&self, node: &Node) -> bool {
+        let netns = File::open(format!("/run/netns/{}", node.netns.as_ref().unwrap())).unwrap();
+        let port = self.port;
+        let probe = std::thread::spawn(move || {
+            rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
+            TcpStream::connect(("127.0.0.1", port)).is_ok()
+        });
+        probe.join().unwrap()
+    }
+
+    fn run_client(&self, node: &Node, limit_s: &str, script: &str) -> Result<String, String> {
+        let mut client = beside(node, "timeout");
+        client.args([
+            limit_s,
+            "sh",
+            "-ec",
+            &format!("ask() {{ {}; }}; {script}", self.program.ask),
+        ]);
+        client
+            .env("port", self.port.to_string())
+            .env("dir", node.path(self.directory()));
+        outcome(&client.output().unwrap())
+    }
+
+    /// Returns whether a server on `node` has confirmed a new row.
+    pub(super) fn insert_on(&self, node: &Node) -> bool {
+        if !self.listens_on(node) {
+            return false;
+        }
+        let row = self.next_row.fetch_add(1, Ordering::Relaxed);
+        let answer = self.run_client(node, "30", &format!("n={row}; {}", self.program.insert));
+        answer.is_ok_and(|answer| answer.trim() == row.to_string())
+            && self.confirmed.lock().unwrap().insert(row)
+    }
+
+    /// Checks the integrity and the rows through the server on `node`. Returns the number of confirmed rows.
+    pub(super) fn check_on(&self, node: &Node) -> usize {
+        let (name, confirmed) = (&self.name, self.confirmed.lock().unwrap().clone());
+        let rows = self.run_client(node, "200", self.program.check);
+        let rows = rows.unwrap_or_else(|error| panic!("{name} fails its check: {error}"));
+        let rows = BTreeSet::from_iter(rows.split_whitespace().map(|row| row.parse().expect(name)));
+        let lost = Vec::from_iter(confirmed.difference(&rows));
+        assert!(lost.is_empty(), "{name} has lost confirmed rows: {lost:?}");
+        confirmed.len()
+    }
+}
