@@ -25,7 +25,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::injector::Injector;
 use crate::node::Node;
 use crate::report::Report;
-use crate::{administrator, limping, lockers, os, publisher, silent_node, trace};
+use crate::{administrator, limping, lockers, os, publisher, readers, silent_node, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -233,11 +233,13 @@ impl<'a> Round<'a> {
                 .then(|| scope.spawn(move || publisher::work(hosts, dir, stop)));
             let lockers = (fills || self.rng.random_bool(0.5))
                 .then(|| scope.spawn(move || lockers::work(cluster, dir, stop)));
+            let readers = scope.spawn(move || readers::work(cluster, dir, stop));
             let consequences = self.inject(report);
             stop.store(true, Ordering::Relaxed);
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
+            join_within(LOOK_TIME_MAX, "the readers' calls", vec![readers]);
             join_within(LOOK_TIME_MAX, "the publisher's calls", Vec::from_iter(publisher));
             for turns in join_within(LOOK_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
                 lockers::check(&turns, report);

@@ -13,7 +13,7 @@ use crate::injector::{Injector, pick};
 use crate::node::Node;
 use crate::report::Report;
 use crate::synced_file::SyncedFile;
-use crate::{admin, os, progress, trace};
+use crate::{admin, late_leader, os, progress, trace};
 
 /// Five minutes on the fastest clock, less the time since the last keep-alive.
 pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
@@ -34,12 +34,15 @@ pub enum Scenario {
     LoneWitness,
     /// Beside a witness, a blank device replaces that of a node with data. Then the other one dies
     ReplacedHome,
+    /// Round trips to the leader take 0.4 to 5 seconds
+    LateLeader,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
+            Self::LateLeader => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
@@ -77,6 +80,7 @@ impl Scenario {
             Self::ThreeDeadVoters => run.three_dead_voters(report),
             Self::LoneWitness => run.lone_witness(),
             Self::ReplacedHome => run.replaced_home(),
+            Self::LateLeader => late_leader::play(cluster, report),
         }
         run.finish();
         *report.faults.entry(format!("{self:?}")).or_default() += 1;

@@ -32,6 +32,8 @@ enum Rival {
     Neighbour,
     /// Creates files in a directory that the silent node has never used.
     Stranger,
+    /// Creates a file in a directory that the silent node has read.
+    Uploader,
     /// Reads a file that the database has open for writing. It has the lease already.
     Successor,
     WantsLease,
@@ -48,16 +50,17 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
     // The feature level may still have to rise, and the commands of the round have to end.
     sleep(Duration::from_secs(10));
     let leads = cluster.leader() == Some(fault.node);
-    let rival = match (pick(0..6), fault.kind) {
+    let rival = match (pick(0..7), fault.kind) {
         // A leader goes on without its own journal, so its programs keep their locks.
         (_, FaultKind::StalledDevice) if leads => Rival::Absent,
-        (0, FaultKind::StalledDevice) => Rival::Neighbour,
+        (0, _) => Rival::Neighbour,
         (1, _) => Rival::WantsLease,
         // Here the kernel counts no I/O, so each start seems to make progress.
         (2, kind) if kind != FaultKind::StalledStart => Rival::WantsLock,
         (3, _) => Rival::Stranger,
         // A start that makes progress is not silent.
         (4, kind) if kind != FaultKind::StalledStart => Rival::Successor,
+        (5, _) => Rival::Uploader,
         _ => Rival::Absent,
     };
     let [dir, other_dir] = [fault.node, fault.other].map(|node| {
@@ -93,6 +96,7 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
                 .iter()
                 .for_each(|page| drop(create(&*other_dir, page).unwrap())),
             Rival::Stranger => create(&*elsewhere, "new").unwrap().sync().unwrap(),
+            Rival::Uploader => create(&*other_dir, "upload").unwrap().sync().unwrap(),
             Rival::Successor => drop(read_idle().unwrap()),
             Rival::WantsLease => drop(other_table.write_at(b"rival", 0).unwrap()),
             Rival::WantsLock => other_lock
@@ -123,12 +127,13 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
         .and_then(|()| table.write_at(b"last", 0))
         .and_then(|_| table.sync());
     match rival {
-        Rival::Absent | Rival::Neighbour | Rival::Stranger => {
+        Rival::Absent | Rival::Neighbour | Rival::Stranger | Rival::Uploader => {
             assert!(
                 outcome.is_ok(),
                 "invariant 16: nobody wanted the files, but {fault:?} gave {outcome:?}"
             );
             other_lock.lock(RangeLock::Write).unwrap_err();
+            assert_eq!(dir.mode_of("upload").is_ok(), rival == Rival::Uploader);
         }
         Rival::WantsLock => assert!(outcome.is_err(), "the database writes without its lock"),
         Rival::Successor => assert!(

@@ -77,6 +77,11 @@ fn a_learner_takes_the_vote_of_a_silent_voter() {
 }
 
 #[test]
+fn a_leader_with_late_answers_gives_way() {
+    play_scenario("late-leader", "LateLeader");
+}
+
+#[test]
 #[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");

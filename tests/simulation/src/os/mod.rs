@@ -60,6 +60,7 @@ type TimerKey = (Duration, u64);
 enum Timer {
     Wake(ThreadId),
     Transmit(descriptors::ObjectId),
+    Arrive(descriptors::ObjectId),
     ProbeConnections,
 }
 
@@ -89,6 +90,7 @@ impl World {
             match first.remove() {
                 Timer::Wake(thread) => self.end_sleep(thread),
                 Timer::Transmit(socket) => self.transmit(socket),
+                Timer::Arrive(socket) => self.arrive(socket),
                 Timer::ProbeConnections => self.probe_connections(),
             }
         }

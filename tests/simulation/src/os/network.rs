@@ -40,6 +40,8 @@ pub enum Link {
         host: HostId,
         bytes_per_s: u32,
     },
+    /// Delays each packet by this time, and keeps its rate.
+    Late(Duration),
     Cut,
     /// A firewall answers each packet with a reset.
     Rejecting,
@@ -72,7 +74,7 @@ impl World {
         *affected += 1;
         match *link {
             Link::Bad { lost_percent, .. } if self.rng.random_ratio(lost_percent, 100) => PacketFate::Lost,
-            Link::Good | Link::Bad { .. } | Link::Slow { .. } => PacketFate::Arrives,
+            Link::Good | Link::Bad { .. } | Link::Slow { .. } | Link::Late(_) => PacketFate::Arrives,
             Link::Cut => PacketFate::Lost,
             Link::Rejecting => PacketFate::Rejected,
         }
@@ -164,6 +166,7 @@ impl World {
     fn deliver(&mut self, id: ObjectId, peer: ObjectId) {
         let socket = self.socket(id).expect("it has just sent a packet");
         socket.retries = 0;
+        let way = (socket.host, socket.peer.0);
         let mut bytes = vec![0; socket.unsent.len().min(socket.burst_bytes)];
         std::io::Read::read_exact(&mut socket.unsent, &mut bytes).expect("the bytes are there");
         let is_last = socket.unsent.is_empty() && socket.is_shut_down;
@@ -173,9 +176,21 @@ impl World {
             self.descriptors.sockets.remove(&id);
         }
         let receiver = self.socket(peer).expect("it is receiving");
-        receiver.received.extend(&bytes);
-        receiver.has_received_all |= is_last;
-        self.socket_changed(peer);
+        receiver.arriving.push_back((bytes, is_last));
+        match self.network.links.get(&way) {
+            Some(&(Link::Late(delay), _)) => _ = self.set_timer(self.now + delay, Timer::Arrive(peer)),
+            _ => self.arrive(peer),
+        }
+    }
+
+    pub(super) fn arrive(&mut self, id: ObjectId) {
+        if let Some(receiver) = self.socket(id)
+            && let Some((bytes, is_last)) = receiver.arriving.pop_front()
+        {
+            receiver.received.extend(&bytes);
+            receiver.has_received_all |= is_last;
+            self.socket_changed(id);
+        }
     }
 
     /// Sends the keep-alive probes of TCP.

@@ -31,6 +31,8 @@ pub(super) struct Socket {
     pub(super) port: u16,
     pub(super) peer: (HostId, u16),
     pub(super) received: VecDeque<u8>,
+    /// Bytes on their way through a late link, each with whether they are the last.
+    pub(super) arriving: VecDeque<(Vec<u8>, bool)>,
     /// The peer sends nothing more.
     pub(super) has_received_all: bool,
     pub(super) unsent: VecDeque<u8>,
