@@ -336,7 +336,7 @@ pub struct Session {
 pub enum Suspension {
     /// No other session has got one of its leases.
     LeasesKept,
-    /// A leader that does not know its leases grants leases to others. Only that leader can tell whether they conflict.
+    /// A leader grants leases to others without asking it. Only that leader can tell whether they conflict.
     LeasesBypassed,
 }
 

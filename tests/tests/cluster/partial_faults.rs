@@ -13,8 +13,9 @@ use bramble_tests::cluster::OwnCluster;
 use bramble_tests::database::{Database, POSTGRESQL};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
 use bramble_tests::node::signal_process;
+use bramble_tests::sys::MappedFile;
 use bramble_tests::{
-    Cluster, Options, assert_in_time, assert_success, brief_or_full, read_or_empty, wait_for,
+    Cluster, Options, assert_in_time, assert_success, brief_or_full, read_or_empty, sh, wait_for,
 };
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -105,6 +106,42 @@ fn programs_go_on_after_a_pulled_cable() {
         assert_eq!(
             fs::read(other.path(format!("log{victim}"))).unwrap(),
             b"unsynced later"
+        );
+        cluster.wait_healthy();
+    }
+}
+
+#[test]
+fn a_silent_reader_loses_only_its_leases() {
+    let cluster = with_links("silent_reader");
+    for victim in [cluster.follower(), cluster.leader()] {
+        let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
+        // The victim has the exclusive lease of one file, and the shared lease of another.
+        sh(&node.mount, "rm -rf site; mkdir site; echo old >site/own; sync .");
+        sh(&other.mount, "echo old >site/read; sync .");
+        let [own, read] = ["site/own", "site/read"].map(|name| fs::File::open(node.path(name)).unwrap());
+        let mapping = MappedFile::read_only(&read, 3).unwrap();
+        assert_eq!(mapping.read(0..3), b"old");
+        let log = node.open(&format!("log{victim}"));
+        log.lock().unwrap();
+        log.sync_all().unwrap();
+        log.write_all_at(b"unsynced ", 0).unwrap();
+        cut_until_suspended(&cluster, victim);
+        sh(
+            &other.mount,
+            "echo new | tee site/own site/read site/upload; sync .",
+        );
+        cluster.network().heal(victim);
+        log.write_all_at(b"later", 9).unwrap();
+        log.sync_all().unwrap();
+        assert_eq!(
+            [own, read].map(|file| std::io::read_to_string(file).unwrap()),
+            ["new\n"; 2]
+        );
+        assert_eq!(mapping.read(0..3), b"new");
+        assert_eq!(
+            sh(&node.mount, &format!("cat site/upload log{victim}")),
+            "new\nunsynced later"
         );
         cluster.wait_healthy();
     }

@@ -106,6 +106,8 @@ pub trait KernelCache: Send + Sync + 'static {
     /// Whether programs may read such pages without a call to this node: the inode is open, so it may be
     /// mapped.
     fn may_be_mapped(&self, ino: Ino) -> bool;
+    /// Whether a program may change this file without reading it again: it has the file open for writing.
+    fn has_writer(&self, ino: Ino) -> bool;
     /// Makes the kernel drop all pages of this inode.
     async fn drop_pages(&self, ino: Ino);
     /// Whether [`KernelCache::forget`] works for such answers.

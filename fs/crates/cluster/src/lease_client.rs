@@ -162,6 +162,9 @@ impl LeaseClient {
         loop {
             if let Err(error) = self.leader.remember_leader(self.link(session, holder).await) {
                 tracing::debug!(%error, "cannot open a lease connection");
+                if matches!(error, WireError::Refused(_)) {
+                    holder.bypassed();
+                }
             }
             self.leader.long_pause().await;
         }

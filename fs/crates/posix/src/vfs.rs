@@ -554,6 +554,10 @@ impl KernelCache for Vfs {
         self.invalidations.is_cached(ino) && self.open.is_open(ino)
     }
 
+    fn has_writer(&self, ino: Ino) -> bool {
+        self.locks.is_written(ino)
+    }
+
     async fn drop_pages(&self, ino: Ino) {
         self.invalidations.push(ino);
         self.invalidations.wait_delivered(ino).await;

@@ -152,6 +152,8 @@ impl WriteBehindShared {
                     self.flush(&Files::These(files)).await?;
                 }
                 Err(_) => {
+                    // A silent node must be able to give these leases up.
+                    drop(pins.take_if(|_| !self.state().is_valid(self.now())));
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
                 }
             }

@@ -55,6 +55,23 @@ impl LeaseHolder for WriteBehindHolder {
         self.shared().changed.notify_waiters();
     }
 
+    fn bypassed(&self) {
+        let Some(kernel_cache) = self.shared().kernel_cache() else {
+            return;
+        };
+        let state = &mut *self.shared().state();
+        state.leases.keep_only(self.shared().now(), |ino, last_change| {
+            if state.pending.has_uncommitted(ino, last_change) {
+                Some(LeaseMode::Exclusive)
+            } else {
+                // A writer does not know of another node's change, and its mapped pages could undo that.
+                kernel_cache.has_writer(ino).then_some(LeaseMode::Shared)
+            }
+        });
+        kernel_cache.drop_all_pages();
+        self.shared().changed.notify_waiters();
+    }
+
     fn granted(&self, id: u64, log_index: u64) {
         let now = self.shared().now();
         self.shared().state().leases.granted(id, log_index, now);

@@ -13,7 +13,7 @@ use bramble_tests::{Cluster, assert_success, figure, sh, wait_for};
 
 use super::{PATIENCE, with_links};
 
-const CUTS_S: [u64; 3] = [10, 30, 120];
+const CUTS_S: [u64; 3] = [15, 30, 120];
 
 /// Each service has its files in the directory of its name, and listens only inside the node's network namespace.
 const SERVERS: [(&str, &str); 3] = [
@@ -62,15 +62,26 @@ fn choose_leader(cluster: &Cluster, victim: usize, leads: bool) {
     drained().for_each(|node| drop(node.cli_ok(&["drain", "--undo"])));
 }
 
-/// Cuts the link of the node that `choose` returns, as a follower and as the leader. Calls `check` after each cut.
+/// Cuts the link of the node that `choose` returns, as a follower and as the leader. The other nodes upload meanwhile.
+/// Calls `check` after each cut.
 fn pull_cables(cluster: &Cluster, choose: impl Fn() -> usize, mut check: impl FnMut()) {
     for (role, leads) in [("follower", false), ("leader", true)] {
         for seconds in CUTS_S {
             let victim = choose();
             choose_leader(cluster, victim, leads);
+            sh(
+                &cluster.node(victim).mount,
+                "mkdir -p uploads; sync .; ls -l uploads",
+            );
+            let end = Instant::now() + Duration::from_secs(seconds);
             cluster.network().cut(victim);
             assert!(!cluster.network().reaches((victim + 1) % 3, victim));
-            sleep(Duration::from_secs(seconds));
+            for other in [1, 2].into_iter().cycle().take_while(|_| Instant::now() < end) {
+                sh(
+                    &cluster.node((victim + other) % 3).path("uploads"),
+                    "date | tee picture $$; sleep 1",
+                );
+            }
             cluster.network().heal(victim);
             let healed = Instant::now();
             check();
@@ -132,8 +143,6 @@ fn five_services_go_on_after_a_pulled_cable() {
         assert_success(&database.try_query("insert into t values (1)"), || "MariaDB");
     };
     check();
-    // The node must not keep the exclusive lease of the root, which the health checks of other nodes use.
-    fs::read_dir(&cluster.node(0).mount).unwrap().for_each(drop);
     let session = node.status().number("/node/session");
     pull_cables(&cluster, || 1, check);
     assert_eq!(node.status().number("/node/session"), session);

@@ -688,6 +688,25 @@ impl LeaseCache {
         (!leases.is_empty()).then_some(ToLeader::Release { leases })
     }
 
+    /// Reduces each unused lease to the mode that `needed` returns for its inode and the number of its last change. Only
+    /// the next link tells the leader.
+    pub fn keep_only(&mut self, now: Duration, needed: impl Fn(Ino, u64) -> Option<LeaseMode>) {
+        let mut unneeded = Vec::new();
+        for (&ino, held) in &mut self.held {
+            match needed(ino, held.last_change).filter(|_| !is_range(ino)) {
+                _ if held.pins > 0 || held.kernel.until() > now => {}
+                None => unneeded.push(ino),
+                Some(mode) if mode < held.mode => {
+                    held.mode = mode;
+                    self.revealed_grants = self.grants;
+                    self.log.lease(ino, false);
+                }
+                Some(_) => {}
+            }
+        }
+        self.drop_held(&unneeded);
+    }
+
     /// For a new link to a leader: returns all leases that this node holds, and its unanswered requests.
     pub fn reconnected(&mut self) -> (Vec<Lease>, Vec<ToLeader>) {
         self.unclaimed.clear();

@@ -141,6 +141,9 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// The leader has found that another session holds conflicting leases of these inodes. This cannot happen
     /// while sessions work. The holder must drop its leases.
     fn refused(&self, inodes: Vec<Ino>);
+    /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these leases away
+    /// while this node was silent. The session ends unless the next report lacks them.
+    fn bypassed(&self) {}
     /// The leader has granted a request. The leases can be used once this node has applied `log_index`: then
     /// its state contains all changes of earlier holders.
     fn granted(&self, id: u64, log_index: u64);

@@ -1,13 +1,13 @@
 //! Keeps the leader's lease table, and its connections to the lease holders.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition};
 use bramble_backend::lease::{Lease, ToLeader};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::kv::KvError;
-use raftstore::meta::{Event, MetaStore, NodeId, Observer, SessionId};
+use raftstore::meta::{Event, Ino, MetaStore, NodeId, Observer, SessionId};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -17,6 +17,10 @@ use crate::client::wire::WireError;
 /// Orders that may wait to be sent to one holder. If there are more, the link is closed, and the holder
 /// starts again.
 pub const ORDERS_MAX: usize = 4096;
+
+/// A session ends after this many reports with a lease that another session has got. The first refusal makes its node
+/// give up all leases that it can. The second one allows for a lost answer.
+const REFUSED_REPORTS_MAX: u32 = 3;
 
 /// Sends orders to a lease holder.
 pub type Orders = mpsc::Sender<Result<ToHolder, WireError>>;
@@ -56,8 +60,8 @@ pub(super) enum LeaseKnowledge {
     Awaited,
     /// The leader grants leases without that report.
     Bypassed,
-    /// The report has named a lease that another session had got meanwhile.
-    Taken,
+    /// The session cannot do without this lease, which another session has got meanwhile.
+    Taken(Ino),
     Reported,
 }
 
@@ -73,8 +77,8 @@ struct LeaseState {
     table: Option<LeaseTable>,
     term: u64,
     links: BTreeMap<SessionId, Outgoing>,
-    /// See [`LeaseKnowledge::Taken`].
-    taken_from: BTreeSet<SessionId>,
+    /// For bypassed sessions: a taken lease of their last report, and the number of such reports.
+    taken_from: BTreeMap<SessionId, (Ino, u32)>,
     next_number: u64,
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
@@ -152,20 +156,24 @@ impl LeaseManager {
 
     pub(super) fn knowledge(&self, session: SessionId) -> LeaseKnowledge {
         let state = self.state();
+        if let Some(&(lease, REFUSED_REPORTS_MAX..)) = state.taken_from.get(&session) {
+            return LeaseKnowledge::Taken(lease);
+        }
         match &state.table {
-            _ if state.taken_from.contains(&session) => LeaseKnowledge::Taken,
             Some(table) if table.bypassed().any(|other| other == session) => LeaseKnowledge::Bypassed,
             Some(table) if !table.awaited().contains(&session) => LeaseKnowledge::Reported,
             _ => LeaseKnowledge::Awaited,
         }
     }
 
-    /// Stops waiting for the report of a session, if this node still leads in `term`. This node must have applied the
+    /// Stops waiting for a session, if this node still leads in `term`. This node must have applied the
     /// session's suspension.
     pub(super) fn bypass(&self, session: SessionId, term: u64) {
         let mut guard = self.state();
         let state = &mut *guard;
         if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
+            // Its node must report its leases again.
+            state.links.remove(&session);
             table.bypass(session);
             self.dispatch(state);
         }
@@ -175,7 +183,8 @@ impl LeaseManager {
     /// caller's last keep-alive said.
     ///
     /// # Errors
-    /// [`WireError::NotNow`] if this node does not lead, or has no such session.
+    /// [`WireError::NotNow`] if this node does not lead, or has no such session. [`WireError::Refused`] if another
+    /// session has got one of the reported leases.
     pub fn hello(
         &self,
         caller: NodeId,
@@ -192,9 +201,15 @@ impl LeaseManager {
         let Some(table) = &mut state.table else {
             return Err(WireError::NotNow("this node does not lead now".into()));
         };
-        if state.taken_from.contains(&hello.session) || table.has_taken_from(hello.session, &hello.held) {
-            state.taken_from.insert(hello.session);
-            return Err(WireError::NotNow(
+        if let Some(lease) = table.taken_from(hello.session, &hello.held) {
+            let reports = state
+                .taken_from
+                .get(&hello.session)
+                .map_or(0, |(_, reports)| *reports);
+            state
+                .taken_from
+                .insert(hello.session, (lease, reports.saturating_add(1)));
+            return Err(WireError::Refused(
                 "another node has got a lease of this session".into(),
             ));
         }
@@ -218,6 +233,7 @@ impl LeaseManager {
         if !is_report {
             state.links.insert(hello.session, outgoing);
         }
+        state.taken_from.remove(&hello.session);
         table.hello(hello.session, hello.held);
         self.dispatch(state);
         Ok(HolderLink {
@@ -299,6 +315,7 @@ impl LeaseManager {
                 return;
             }
             for order in orders {
+                tracing::debug!(?order, "sending an order about leases");
                 let (session, order) = match order {
                     LeaseOrder::Grant { session, id } => (session, ToHolder::Granted { id, log_index }),
                     LeaseOrder::Recall { session, leases } => (session, ToHolder::Recalled(leases)),

@@ -23,6 +23,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(180);
 /// Time for a silent node to return a lease. It needs no device for a lease without uncommitted changes.
 const SILENT_RECALL_MAX: Duration = Duration::from_secs(1);
 
+const LOCK_WANTED: SessionVerdict =
+    SessionVerdict::End("another node waits for one of its locks or open files");
+const TIME_OVER: SessionVerdict = SessionVerdict::End("it has been silent for 3 minutes");
+
 // This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
 const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INVALID_AFTER.as_millis());
 
@@ -58,7 +62,10 @@ pub struct JudgedSession {
 pub enum SessionVerdict {
     /// Its node is silent, and no other node wants the session.
     Suspend,
-    End,
+    /// As `Suspend`, but other nodes wait for its leases, or for its report of them.
+    Bypass,
+    /// With the reason.
+    End(&'static str),
 }
 
 #[derive(Debug)]
@@ -125,18 +132,19 @@ impl SessionTimer {
     }
 
     pub(super) fn verdict(&self, now: Duration, session: &JudgedSession) -> Option<SessionVerdict> {
-        // Without the session's report, no node is known to want its leases. The suspension ends the wait for it.
-        let is_lease_wanted =
-            session.is_blocking && !session.is_awaited && now >= self.unwanted_at + SILENT_RECALL_MAX;
-        let is_wanted = self.is_lock_wanted || is_lease_wanted;
+        let verdict = if now >= self.heard_at + SILENCE_MAX {
+            return Some(TIME_OVER);
+        } else if self.is_lock_wanted {
+            LOCK_WANTED
+        } else if session.is_awaited || (session.is_blocking && now >= self.unwanted_at + SILENT_RECALL_MAX) {
+            SessionVerdict::Bypass
+        } else {
+            SessionVerdict::Suspend
+        };
         // A suspended session has no valid lease, so no node needs to wait for it.
         let is_due = now >= self.deadline(session.is_blocking)
-            || (session.is_suspended && (is_wanted || session.is_awaited));
-        if (is_due && is_wanted) || now >= self.heard_at + SILENCE_MAX {
-            Some(SessionVerdict::End)
-        } else {
-            is_due.then_some(SessionVerdict::Suspend)
-        }
+            || (session.is_suspended && verdict != SessionVerdict::Suspend);
+        is_due.then_some(verdict)
     }
 
     /// Until then, other nodes wait for the session.

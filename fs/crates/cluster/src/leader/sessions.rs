@@ -1,9 +1,11 @@
-//! Suspends the sessions of silent nodes. Ends such a session if another node wants it, and resumes it otherwise.
+//! Suspends the sessions of silent nodes. Ends such a session if another node needs its locks or its changed files,
+//! and resumes it otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_backend::lease::leased_project;
 use bramble_base::task;
 use bramble_proto::{LastContactRequest, MembersRequest};
 use futures::StreamExt;
@@ -177,39 +179,44 @@ impl SessionWatch {
         let can_suspend = self.parts.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
         for (session, suspension) in sessions {
             let (id, leases) = (session.id, self.parts.leadership.leases().knowledge(session.id));
-            match verdicts.get(&id) {
-                Some(SessionVerdict::End) => {
-                    self.end(id, "another node wants it, or its time is over").await?
+            let is_record_lost =
+                suspension == Some(Suspension::LeasesBypassed) && !state.bypassed.contains(&(term, id));
+            match (verdicts.get(&id), leases) {
+                (Some(SessionVerdict::End(reason)), _) => self.end(&session, reason).await?,
+                (Some(_), _) if !can_suspend => self.end(&session, "its node is silent").await?,
+                (_, LeaseKnowledge::Taken(lease)) => {
+                    let what =
+                        leased_project(lease).map_or_else(|| format!("inode {lease}"), |_| "a volume".into());
+                    let reason = format!("another node has used {what}, which the silent node was changing");
+                    self.end(&session, &reason).await?;
                 }
-                Some(SessionVerdict::Suspend) if !can_suspend => self.end(id, "its node is silent").await?,
-                _ if leases == LeaseKnowledge::Taken => {
-                    self.end(id, "another node has got its leases").await?
+                _ if is_record_lost => {
+                    self.end(&session, "an earlier leader may have granted its leases")
+                        .await?
                 }
-                _ if suspension == Some(Suspension::LeasesBypassed)
-                    && !state.bypassed.contains(&(term, id)) =>
-                {
-                    self.end(id, "an earlier leader may have granted its leases")
-                        .await?;
-                }
-                Some(SessionVerdict::Suspend) => {
+                (Some(verdict), _) => {
                     state.resumptions.remove(&(term, id));
-                    self.suspend(state, term, id, suspension).await?;
+                    self.suspend(state, term, id, suspension, *verdict).await?;
                 }
-                None if suspension.is_some()
-                    && leases == LeaseKnowledge::Reported
-                    && !liveness.is_suspect(id) =>
-                {
+                (None, LeaseKnowledge::Reported) if suspension.is_some() && !liveness.is_suspect(id) => {
                     self.resume(state, term, &session).await?;
                 }
-                None => {}
+                (None, _) => {}
             }
         }
         Ok(())
     }
 
-    async fn end(&self, session: SessionId, reason: &str) -> Result<(), RoundError> {
+    async fn end(&self, session: &Session, reason: &str) -> Result<(), RoundError> {
+        let nodes = self.parts.meta.reader().nodes()?;
+        let node = nodes
+            .iter()
+            .find(|node| node.id == session.node)
+            .map(|node| node.name.as_str());
+        let session = session.id;
         tracing::warn!(
             session = session.0,
+            node,
             reason,
             "expiring the session of a silent node"
         );
@@ -241,9 +248,10 @@ impl SessionWatch {
         term: u64,
         session: SessionId,
         before: Option<Suspension>,
+        verdict: SessionVerdict,
     ) -> Result<(), RoundError> {
         let leases = self.parts.leadership.leases();
-        if leases.knowledge(session) == LeaseKnowledge::Awaited {
+        if verdict == SessionVerdict::Bypass {
             self.set_suspension(term, session, Some(Suspension::LeasesBypassed))
                 .await?;
             state.bypassed.insert((term, session));
@@ -280,8 +288,11 @@ impl SessionWatch {
                 self.set_suspension(term, session.id, None).await
             }
             Some(false) => {
-                self.end(session.id, "another node may have opened its files")
-                    .await
+                self.end(
+                    session,
+                    "another node may have opened a file that it has open for writing",
+                )
+                .await
             }
             None => Ok(()),
         }

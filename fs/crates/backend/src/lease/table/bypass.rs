@@ -1,6 +1,6 @@
-//! Lets a new leader grant leases although a suspended session has not reported its own.
+//! Lets the leader grant leases without asking a suspended session.
 //!
-//! The table records what other sessions get meanwhile. If the session reports a conflicting lease later, it must end.
+//! The table records what other sessions get meanwhile. The session can go on only without the conflicting leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,12 +37,16 @@ impl TakenLeases {
 }
 
 impl LeaseTable {
-    /// Stops waiting for the report of `session`. It must be unable to use its leases, and to commit.
+    /// Stops waiting for the report of `session`, and for its leases. It must be unable to use them, and to commit.
     pub fn bypass(&mut self, session: SessionId) {
-        if self.awaited.remove(&session) {
-            self.bypassed.insert(session, TakenLeases::default());
-            self.check_requests(BTreeSet::from_iter(self.requests.keys().copied()));
-        }
+        let mut taken = self.bypassed.remove(&session).unwrap_or_default();
+        self.awaited.remove(&session);
+        self.remove_session(session);
+        // The session may have created a file in the range of another one, and not yet have claimed it.
+        let ranges = self.entries.keys().filter(|key| is_range(**key));
+        taken.0.extend(ranges.map(|range| (*range, LeaseMode::Shared)));
+        self.bypassed.insert(session, taken);
+        self.check_requests(BTreeSet::from_iter(self.requests.keys().copied()));
     }
 
     /// The bypassed sessions that have not reported their leases since.
@@ -50,12 +54,12 @@ impl LeaseTable {
         self.bypassed.keys().copied()
     }
 
-    /// Whether another session has got one of the leases that a bypassed session reports. Then the caller must end that
-    /// session in place of [`LeaseTable::hello`].
+    /// Finds a lease in the report of a bypassed session that another session has got. Then the caller must not pass
+    /// that report to [`LeaseTable::hello`].
     #[must_use]
-    pub fn has_taken_from(&self, session: SessionId, held: &[Lease]) -> bool {
-        let taken = self.bypassed.get(&session);
-        taken.is_some_and(|taken| held.iter().any(|lease| taken.conflict_with(lease)))
+    pub fn taken_from(&self, session: SessionId, held: &[Lease]) -> Option<Ino> {
+        let taken = self.bypassed.get(&session)?;
+        Some(held.iter().find(|lease| taken.conflict_with(lease))?.ino)
     }
 
     pub(super) fn note_taken(&mut self, Lease { ino, mode }: Lease) {
@@ -103,10 +107,18 @@ mod tests {
             (20_001, Shared, false),
             (20_001, Exclusive, true),
         ] {
-            let found = table.has_taken_from(silent, &[lease(ino, mode)]);
+            let found = table.taken_from(silent, &[lease(ino, mode)]).is_some();
             assert_eq!(found, is_taken, "{ino} {mode:?}");
         }
         table.hello(silent, [lease(12, Exclusive)]);
         assert_eq!(table.bypassed().next(), None);
+        table.acquire(other, 3, &[lease(12, Shared)]).unwrap();
+        table.bypass(silent);
+        assert!(table.blocking().is_empty());
+        assert_eq!(table.taken_from(silent, &[lease(12, Exclusive)]), Some(12));
+        assert_eq!(
+            table.taken_from(silent, &[lease(20_001, Exclusive)]),
+            Some(20_001)
+        );
     }
 }

@@ -55,27 +55,30 @@ fn a_wait_for_the_report_of_a_session_does_not_end_it() {
         timer.verdict(MS(at), &awaited)
     };
     assert_eq!(verdict(5_499, false), None);
-    assert_eq!(verdict(5_500, false), Some(SessionVerdict::Suspend));
-    assert_eq!(verdict(0, true), Some(SessionVerdict::Suspend));
+    assert_eq!(verdict(5_500, false), Some(SessionVerdict::Bypass));
+    assert_eq!(verdict(0, true), Some(SessionVerdict::Bypass));
 }
 
 #[test]
-fn a_silent_session_ends_only_if_another_node_wants_it() {
-    use SessionVerdict::{End, Suspend};
+fn a_silent_session_ends_only_if_another_node_wants_its_lock() {
+    use SessionVerdict::{Bypass, Suspend};
     let mut timer = SessionTimer::new(MS(0));
     timer.note_lock_wanted();
     timer.note_keep_alive(MS(0), false);
     timer.note_unwanted(MS(2_000));
     assert_eq!(timer.verdict(MS(5_999), &session(true, false)), None);
-    assert_eq!(timer.verdict(MS(6_000), &session(true, false)), Some(End));
+    assert_eq!(timer.verdict(MS(6_000), &session(true, false)), Some(Bypass));
     assert_eq!(timer.verdict(MS(6_000), &session(false, false)), Some(Suspend));
     assert_eq!(timer.verdict(MS(179_999), &session(false, true)), Some(Suspend));
-    assert_eq!(timer.verdict(MS(180_000), &session(false, true)), Some(End));
+    assert_eq!(timer.verdict(MS(180_000), &session(false, true)), Some(TIME_OVER));
     timer.note_unwanted(MS(90_000));
     assert_eq!(timer.verdict(MS(90_999), &session(true, true)), Some(Suspend));
-    assert_eq!(timer.verdict(MS(91_000), &session(true, true)), Some(End));
+    assert_eq!(timer.verdict(MS(91_000), &session(true, true)), Some(Bypass));
     timer.note_lock_wanted();
-    assert_eq!(timer.verdict(MS(90_000), &session(false, true)), Some(End));
+    assert_eq!(
+        timer.verdict(MS(90_000), &session(false, true)),
+        Some(LOCK_WANTED)
+    );
 }
 
 #[test]
@@ -86,6 +89,6 @@ fn keep_alives_do_not_protect_a_suspended_session() {
     assert_eq!(timer.verdict(MS(31_000), &session(false, true)), None);
     assert_eq!(
         timer.verdict(MS(31_000), &session(true, true)),
-        Some(SessionVerdict::End)
+        Some(SessionVerdict::Bypass)
     );
 }
