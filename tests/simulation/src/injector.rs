@@ -94,7 +94,8 @@ impl<'a> Injector<'a> {
                 node.daemon().into_iter().for_each(os::spare);
             }
             FaultKind::CrashInWrite => {
-                let mount = node.mount().expect("no other fault ends this mount");
+                // The end of its session can have cost the node its mount.
+                let Some(mount) = node.mount() else { return false };
                 mount.kill_before_write_replies((0..pick(1..4)).map(|_| pick(0..2)).collect());
                 self.last(fault.lasts);
                 mount.kill_before_write_replies(Vec::new());

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble::embedded::{DaemonExit, KeptDescriptors, StopRequest, StorePlace, new_mount_log};
+use bramble::embedded::{
+    DaemonExit, KeptDescriptors, StopRequest, StorePlace, is_continuable, new_mount_log,
+};
 use bramble_tests::status::Status;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::{Disk as _, SimDisk};
@@ -201,24 +203,38 @@ impl Node {
         std::thread::spawn(move || node.manage());
     }
 
-    /// Starts one daemon after the other, until the mount ends.
-    fn manage(&self) {
+    /// Ends the last mount, if there is one. A daemon cannot mount here, so it gets a new mount to continue.
+    fn mount_again(&self, listener: OwnedFd) -> Arc<KeptDescriptors> {
         let kernel = Kernel::new(self.host);
-        let kept = Arc::new(KeptDescriptors {
-            connection: os::open_device(kernel.clone()),
+        let last = self.state().kernel.replace(kernel.clone());
+        last.inspect(|last| last.abort());
+        Arc::new(KeptDescriptors {
+            connection: os::open_device(kernel),
             log: new_mount_log(kernel::VERSION, kernel::CAPABILITIES).unwrap(),
-            listener: TcpListener::bind(self.address()).unwrap().into(),
-        });
-        self.state().kernel = Some(kernel.clone());
+            listener,
+        })
+    }
+
+    /// Starts one daemon after the other, until the service stops.
+    fn manage(&self) {
+        let mut kept = self.mount_again(TcpListener::bind(self.address()).unwrap().into());
         while !self.state().is_stopping && os::has_power(self.host) {
             let exit = self.run_daemon(&kept);
             trace::line(Some(self.host), format_args!("the daemon has ended: {exit:?}"));
+            let is_fenced = !is_continuable(kept.log.try_clone().unwrap());
+            if is_fenced {
+                kept = self.mount_again(kept.listener.try_clone().unwrap());
+            }
             let mut state = self.state();
             state.ended_daemons += 1;
             state.unserved_since.get_or_insert_with(os::now);
             state.errors.extend(exit.clone().and_then(|exit| exit.error));
             if exit.is_some_and(|exit| !exit.keeps_mount) {
-                assert!(state.is_stopping, "{} has unmounted its filesystem", self.name());
+                assert!(
+                    state.is_stopping || is_fenced,
+                    "{} has unmounted its filesystem",
+                    self.name()
+                );
             }
             if !state.is_stopping && os::has_power(self.host) {
                 let delay = RESTART_DELAY + std::mem::take(&mut state.start_delay);
@@ -226,7 +242,7 @@ impl Node {
                 std::thread::sleep(delay);
             }
         }
-        kernel.abort();
+        self.state().kernel.iter().for_each(|kernel| kernel.abort());
         let mut state = self.state();
         (state.kernel, state.daemon, state.unserved_since, state.is_managed) = (None, None, None, false);
     }

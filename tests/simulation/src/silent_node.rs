@@ -126,6 +126,11 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Repor
     let outcome = outcome
         .and_then(|()| table.write_at(b"last", 0))
         .and_then(|_| table.sync());
+    // PostgreSQL recovers from an error in this way.
+    assert!(
+        outcome.is_ok() || dir.open("table", OFlags::WRONLY, 0).is_err(),
+        "invariant 5: the database has opened its file again"
+    );
     match rival {
         Rival::Absent | Rival::Neighbour | Rival::Stranger | Rival::Uploader => {
             assert!(

@@ -2,7 +2,7 @@
 //!
 //! Every node sees a change once its call has returned. The change is safe once its node has synced it, or
 //! once another node has used the object. Until then, a crash of its node can undo the latest changes. The
-//! end of the node's session can do the same, and the next fsync on that node must report it.
+//! end of the node's session can do the same, and no file that was open then may hide that in an fsync.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -282,11 +282,10 @@ fn synced(state: &State, daemon: DaemonRun) -> State {
     state
 }
 
-/// Whether a successful fsync hides a loss. A file that was opened after the loss need not report it if
-/// another file has.
+/// Whether a successful fsync hides a loss. A file that was opened after the loss need not report it.
 fn hides_loss(state: &State, daemon: DaemonRun, opened_us: u64) -> bool {
     state.losses.get(&daemon).is_some_and(|reports| {
-        let is_new = opened_us >= reports.since_us && !reports.files.is_empty();
+        let is_new = opened_us >= reports.since_us;
         !reports.files.contains(&opened_us) && !is_new
     })
 }

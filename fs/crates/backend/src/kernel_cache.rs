@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raftstore::meta::{Event, Ino};
+use raftstore::meta::{Event, Ino, SessionId};
 
 use super::ReadSet;
 
@@ -117,6 +117,8 @@ pub trait KernelCache: Send + Sync + 'static {
     async fn forget(&self, entries: Vec<KernelEntry>) -> bool;
     /// Makes the kernel drop everything that it has cached. Must not wait.
     fn drop_all_pages(&self);
+    /// Reports the end of this node's session, before any program learns of it.
+    fn session_over(&self, session: SessionId);
 }
 
 /// Sends notifications to the kernel.

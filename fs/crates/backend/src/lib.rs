@@ -45,6 +45,9 @@ pub enum BackendError {
     NoSpace,
     #[error("the file has lost bytes, so it cannot get this name: write it again")]
     Incomplete,
+    /// See [`mount_log::MountLog::fence`].
+    #[error("this node has lost its session, and ends its mount")]
+    Fenced,
     #[error(transparent)]
     Kv(#[from] KvError),
     /// The node is shutting down, or its journal has failed.

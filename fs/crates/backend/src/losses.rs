@@ -18,7 +18,7 @@ const INODES_MAX: usize = 65_536;
 /// Subjects of losses that are no inode.
 const COMMON_SUBJECTS: usize = 3;
 /// In place of a `data_version`: the file's writer may go on without knowing of the loss, so a write repairs nothing.
-const UNNOTICED: Option<u64> = Some(u64::MAX);
+const UNNOTICED: u64 = u64::MAX;
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,9 +38,8 @@ struct LossTable {
     log: Arc<MountLog>,
     newest: u64,
     losses: BTreeMap<LossSubject, Loss>,
-    /// Files that lost bytes, with the `data_version` of what is left of them, or [`UNNOTICED`]. After the end of a
-    /// session, the version is `None` until this node has applied everything that the session committed.
-    incomplete: BTreeMap<Ino, Option<u64>>,
+    /// Files that lost bytes, with the `data_version` of what is left of them, or [`UNNOTICED`].
+    incomplete: BTreeMap<Ino, u64>,
 }
 
 /// The lost changes of one node.
@@ -69,12 +68,12 @@ impl Losses {
             table.set(*subject, loss);
         }
         for (ino, version) in &earlier.incomplete {
-            table.set_incomplete(*ino, *version);
+            table.set_incomplete(*ino, version.unwrap_or(UNNOTICED));
         }
     }
 
     /// Records that changes of these inodes are lost. `names` says whether changes of names or attributes are
-    /// among them: then every fsync on this node reports the loss.
+    /// among them: then every file that is open on this node reports the loss.
     pub fn add(&self, inodes: impl IntoIterator<Item = Ino>, names: bool, cause: BackendError) {
         let mut table = self.lock();
         table.newest += 1;
@@ -95,28 +94,13 @@ impl Losses {
         }
     }
 
-    /// Records files that lost bytes with a session. Call [`Losses::settle_incomplete`] once the next session
-    /// is open.
-    pub fn add_incomplete(&self, files: Vec<Ino>) {
-        self.mark_incomplete(files, None);
-    }
-
     /// Records files with bytes that the cluster could not store.
     pub fn add_unstored(&self, files: Vec<Ino>, cause: BackendError) {
         self.add(files.iter().copied(), false, cause);
-        self.mark_incomplete(files, UNNOTICED);
-    }
-
-    /// A program has truncated the file to nothing, so it misses no lost bytes.
-    pub fn note_emptied(&self, ino: Ino) {
-        self.lock().set_complete(ino);
-    }
-
-    fn mark_incomplete(&self, files: Vec<Ino>, version: Option<u64>) {
         let mut table = self.lock();
         files
             .into_iter()
-            .for_each(|ino| table.set_incomplete(ino, version));
+            .for_each(|ino| table.set_incomplete(ino, UNNOTICED));
         // The files with the lowest inode numbers are the oldest. Most likely they have been removed or
         // written again.
         while table.incomplete.len() > INODES_MAX
@@ -126,25 +110,9 @@ impl Losses {
         }
     }
 
-    /// Notes the present `data_version` of files that lost bytes. `data_version` returns `None` for a file
-    /// that does not exist.
-    ///
-    /// # Errors
-    /// If `data_version` fails. The remaining files then stay incomplete, even if programs write to them.
-    pub fn settle_incomplete<E>(
-        &self,
-        data_version: impl Fn(Ino) -> Result<Option<u64>, E>,
-    ) -> Result<(), E> {
-        let mut table = self.lock();
-        let unsettled = table.incomplete.iter().filter(|(_, version)| version.is_none());
-        let unsettled: Vec<Ino> = unsettled.map(|(ino, _)| *ino).collect();
-        for ino in unsettled {
-            match data_version(ino)? {
-                Some(version) => table.set_incomplete(ino, Some(version)),
-                None => table.set_complete(ino),
-            }
-        }
-        Ok(())
+    /// A program has truncated the file to nothing, so it misses no lost bytes.
+    pub fn note_emptied(&self, ino: Ino) {
+        self.lock().set_complete(ino);
     }
 
     /// Whether [`Losses::refuses_name`] can be true for any file.
@@ -162,10 +130,10 @@ impl Losses {
             None => false,
             // The name may be free because the program has moved the old version aside. This error tells it of the loss.
             Some(UNNOTICED) => {
-                table.set_incomplete(inode.ino, Some(inode.data_version));
+                table.set_incomplete(inode.ino, inode.data_version);
                 true
             }
-            Some(Some(version)) if version != inode.data_version => {
+            Some(version) if version != inode.data_version => {
                 table.set_complete(inode.ino);
                 false
             }
@@ -174,12 +142,16 @@ impl Losses {
         }
     }
 
-    /// The losses that a newly opened file need not report: all of them, unless a loss that concerns it was
-    /// never reported.
+    /// The losses that a newly opened file need not report: all of them, unless a loss of its own inode was
+    /// never reported. A lost name counts for its directory, and each loss for the root.
     #[must_use]
     pub fn mark_for_open(&self, what: SyncWhat) -> LossMark {
         let table = self.lock();
-        if table.concerning(what).all(|loss| loss.is_reported) {
+        let own = match what {
+            SyncWhat::Inode(ino) => table.of_inode(ino),
+            SyncWhat::Everything => table.losses.get(&LossSubject::Anything),
+        };
+        if own.is_none_or(|loss| loss.is_reported) {
             LossMark(table.newest)
         } else {
             LossMark::default()
@@ -235,8 +207,8 @@ impl LossTable {
         self.losses.insert(subject, loss);
     }
 
-    fn set_incomplete(&mut self, ino: Ino, version: Option<u64>) {
-        self.log.loss(LossRecord::Incomplete(ino, version));
+    fn set_incomplete(&mut self, ino: Ino, version: u64) {
+        self.log.loss(LossRecord::Incomplete(ino, Some(version)));
         self.incomplete.insert(ino, version);
     }
 
@@ -352,6 +324,10 @@ mod tests {
         let mut root = losses.mark_for_open(SyncWhat::Everything);
         let mut another = losses.mark_for_open(ANOTHER);
         losses.add([7], true, full());
+        assert!(
+            !fails(&losses, ANOTHER, &mut losses.mark_for_open(ANOTHER)),
+            "opened after the loss"
+        );
         assert!(fails(&losses, ANOTHER, &mut another));
         // Close reports only losses of the file itself.
         assert!(losses.of_inode(8, LossMark::default()).is_none());

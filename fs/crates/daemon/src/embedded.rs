@@ -54,7 +54,7 @@ pub struct KeptDescriptors {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaemonExit {
     pub error: Option<String>,
-    /// Whether the next daemon continues the mount.
+    /// False if the daemon has unmounted the filesystem.
     pub keeps_mount: bool,
 }
 
@@ -124,6 +124,12 @@ pub(super) fn open_in_memory(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, 
     let mut store = Store::open(disk, path)?;
     store.config.engine = EngineKind::Memory;
     Ok(store)
+}
+
+/// Whether a daemon can continue the mount with this log. If not, it would mount again.
+#[must_use]
+pub fn is_continuable(log: OwnedFd) -> bool {
+    MountLog::is_valid(log)
 }
 
 /// Creates the log of a mount that no daemon has served yet. The arguments are those of the kernel's INIT request.

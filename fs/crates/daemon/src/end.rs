@@ -20,6 +20,8 @@ pub(super) enum EndCause {
     ProgramReplaced,
     /// Someone else has unmounted the filesystem.
     Unmounted,
+    /// The session has ended, and programs have relied on it.
+    Fenced,
     /// The store has damage that the next start repairs.
     Damaged,
     /// The failure is recorded, and other nodes have the files. So the next daemon is a temporary node.
@@ -75,6 +77,8 @@ pub(super) enum MountEnd {
     HandOver,
     /// The daemon ends at once. The next daemon continues the mount, with all uncommitted changes.
     Abandon,
+    /// The daemon makes all calls on the mount fail. The next daemon mounts again.
+    Abort,
 }
 
 /// What the next daemon knows of the device.
@@ -98,7 +102,7 @@ pub(super) struct DaemonEnd {
 impl DaemonEnd {
     pub(super) fn decide(cause: EndCause, stage: MountStage) -> Self {
         use DeviceEnd::{Forget, Recheck, Remember};
-        use MountEnd::{Abandon, HandOver, Unmount, Untouched};
+        use MountEnd::{Abandon, Abort, HandOver, Unmount, Untouched};
         use MountStage::{Absent, Continuable, Inherited, Served};
         use ProcessEnd::{Failure, Restart, Success};
 
@@ -113,6 +117,7 @@ impl DaemonEnd {
             (EndCause::Signal(StopRequest::Restart), Inherited) => (Success, Abandon, Remember),
             (EndCause::Signal(_), _) => (Success, Unmount, Forget),
             (EndCause::ProgramReplaced | EndCause::DeviceReady, _) => (Success, HandOver, Recheck),
+            (EndCause::Fenced, _) => (Restart("mount the filesystem again"), Abort, Remember),
             (EndCause::Unmounted, _) => (Restart("mount the filesystem again"), stop, Remember),
             (EndCause::Damaged | EndCause::DeviceFailed, Continuable) => (Success, Abandon, Remember),
             (EndCause::Damaged, _) => (Restart("repair damaged data"), stop, Remember),

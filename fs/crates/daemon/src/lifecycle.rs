@@ -167,6 +167,7 @@ async fn serve(
     };
     let reporting = report_ready(Arc::clone(node.inspector()));
     let unmounted = mounted.removed_by_others();
+    let (log, is_temporary) = (Arc::clone(&mounted.log), node.store().identity.is_temporary);
     tokio::select! {
         never = reporting => match never {},
         request = signals.next() => EndCause::Signal(request),
@@ -187,7 +188,15 @@ async fn serve(
             TemporaryEnd::MemoryFull => EndCause::MemoryFull,
         },
         () = unmounted => EndCause::Unmounted,
-        () = removed => EndCause::Removed { is_temporary: node.store().identity.is_temporary },
+        () = removed => EndCause::Removed { is_temporary },
+        _ = log.fenced() => {
+            // The removal of a node ends its session, too.
+            if !is_temporary && node.commands().cluster.directory.was_removed(node.id()) {
+                EndCause::Removed { is_temporary }
+            } else {
+                EndCause::Fenced
+            }
+        }
     }
 }
 

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bramble_backend::mount_log::MountLog;
-use bramble_backend::{Backend, QuorumTimeout, SyncWhat};
-use bramble_base::mount::mount_point;
+use bramble_backend::mount_log::{FenceCause, MountLog};
+use bramble_backend::{Backend, KernelCache as _, QuorumTimeout, SyncWhat};
+use bramble_base::mount::{mount_point, users};
 use bramble_base::task::{self, SpawnBoxed as _};
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
-use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes, refused_files};
+use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
 use bramble_status::events::EventKind;
@@ -31,6 +31,9 @@ use super::run_error::RunError;
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// With `on_quorum_loss = error`, a call fails after this time without a quorum.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
+
+/// The event about a lost session names at most this many programs.
+const NAMED_PROGRAMS_MAX: usize = 5;
 
 /// Interval between checks whether the mount still exists.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +69,7 @@ pub(super) struct MountedFilesystem {
     plugin: Option<DockerPlugin>,
     handle: MountHandle,
     backend: Arc<LeasedBackend>,
-    log: Arc<MountLog>,
+    pub(super) log: Arc<MountLog>,
     /// Commits the changes that programs have made.
     pub(super) flusher: JoinHandle<()>,
     /// Runs the snapshot schedules and drops abandoned copies, until it is dropped.
@@ -162,14 +165,7 @@ impl MountedFilesystem {
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
-        let vfs = Weak::clone(&node.mount().vfs.lock());
         let shown = Arc::clone(&node.mount().cut_off);
-        task::spawn(refused_files::watch(
-            vfs,
-            mount.to_owned(),
-            docker.clone(),
-            Arc::clone(&shown),
-        ));
         let scheduler = start_scheduler(node, Arc::clone(&volumes));
         let name = &node.store().config.name;
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
@@ -178,8 +174,8 @@ impl MountedFilesystem {
             let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(volume)) if DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden));
             task::spawn(local_volumes::watch(docker, is_known, found));
         }
-        if let Some(docker) = docker.filter(|_| !containers.is_empty()) {
-            task::spawn(cut_off::restart(docker, mount.to_owned(), containers, shown));
+        if let Some(docker) = docker {
+            task::spawn(cut_off::restart_all(docker, mount.to_owned(), containers, shown));
         }
         Ok(Self {
             plugin,
@@ -242,6 +238,34 @@ impl MountedFilesystem {
     pub(super) fn abandon(self) {
         // Dropping it would unmount the filesystem.
         std::mem::forget(self.handle);
+    }
+
+    /// Ends a [fenced](MountLog::fence) mount, and reports why.
+    pub(super) async fn abort(mut self, node: &RunningNode) {
+        let ((cause, ino), mount) = (self.log.fenced().await, self.handle.path().to_owned());
+        let aborting = tokio::task::spawn_blocking(move || {
+            let programs = users::programs_below(&mount);
+            if let Err(error) = mount_point::abort(&mount) {
+                tracing::warn!(%error, "cannot abort the mount: it ends with this daemon");
+            }
+            programs
+        });
+        let programs = aborting.await.unwrap_or_default();
+        let vfs = node.mount().vfs.lock().upgrade();
+        if let Some(vfs) = vfs {
+            let file = vfs.describe_file(ino).await;
+            tracing::warn!(?file, %cause, ?programs, "ending the mount, because its session has ended; the leader's log says why");
+        }
+        let mut event = "lost its session, and mounted the filesystem again".to_owned();
+        if let Some(named) = programs.chunks(NAMED_PROGRAMS_MAX).next() {
+            event += &format!(
+                ". Restart the programs outside of containers: {}",
+                named.join(", ")
+            );
+        }
+        node.commands().events.record(EventKind::Repair, &event);
+        self.stop_plugin().await;
+        self.abandon();
     }
 
     /// Unmounts, and commits all changes.
@@ -317,7 +341,9 @@ fn take_over(
             vfs.take_over(&earlier.mount);
         }
         (Some(session), None) => {
-            backend.note_lost(session, earlier);
+            if let Some(ino) = earlier.mount.uncommitted_inode() {
+                log.fence(FenceCause::LostChange, ino);
+            }
             vfs.take_over(&earlier.mount);
             vfs.session_over(session);
             log.session_over(session);

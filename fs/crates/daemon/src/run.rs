@@ -50,9 +50,10 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
     if let Some(locks) = &locks {
         instance_locks::lock_store(locks, &memory)?;
     }
+    // First, so that a temporary node also follows a fenced mount.
+    let device = OwnDevice::new(memory.clone(), &kept);
     predecessor::drop_ended_connection(&mut kept);
     let had_mount = kept.contains_key(fd_store::LOG);
-    let device = OwnDevice::new(memory.clone(), &kept);
     let stage = MountStage::unserved(had_mount);
     let mut end = run_node(store, &device, plugin, kept, locks.as_ref())
         .unwrap_or_else(|error| DaemonEnd::decide(EndCause::Error(error), stage));

@@ -14,12 +14,17 @@ use super::temporary::OwnDevice;
 pub(super) async fn shut_down(
     end: &DaemonEnd,
     node: RunningNode,
-    mounted: Option<MountedFilesystem>,
+    mut mounted: Option<MountedFilesystem>,
     signals: &mut Signals,
     device: &OwnDevice,
 ) {
-    let is_planned =
-        matches!(end.process, ProcessEnd::Success) && (end.mount != MountEnd::Abandon || mounted.is_none());
+    if let Some(mounted) = mounted.take_if(|_| end.mount == MountEnd::Abort) {
+        node.mount().set_mounted(false);
+        mounted.abort(&node).await;
+    }
+    let is_planned = end.mount == MountEnd::Abort
+        || (matches!(end.process, ProcessEnd::Success)
+            && (end.mount != MountEnd::Abandon || mounted.is_none()));
     let state = if is_planned {
         RunState::Stopped
     } else {
@@ -32,6 +37,7 @@ pub(super) async fn shut_down(
             let to_recheck = (end.device == DeviceEnd::Recheck).then_some(device);
             hand_over(&node, mounted, signals, to_recheck).await;
         }
+        (MountEnd::Abort, _) => drop(tokio::time::timeout(STOP_TIMEOUT, node.prepare_new_mount()).await),
         (MountEnd::Abandon, Some(mounted)) => mounted.abandon(),
         (MountEnd::HandOver | MountEnd::Abandon, None) => {}
     }

@@ -1,4 +1,4 @@
-//! Restarts containers that lost the filesystem when an earlier daemon ended.
+//! Restarts containers that lost the filesystem when an earlier mount ended.
 //!
 //! The kernel keeps a dead mount in each container that used it. All calls there fail until the container is
 //! restarted, and Docker does not notice.
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::mount::users;
 use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -23,8 +24,6 @@ pub struct CutOffContainers {
     running: Mutex<Vec<String>>,
     /// Neither Docker nor this daemon could start them.
     pub(super) given_up: Mutex<Vec<String>>,
-    /// A warning about programs outside of containers, which this daemon cannot restart.
-    pub(super) programs: Mutex<Option<String>>,
 }
 
 impl CutOffContainers {
@@ -37,11 +36,6 @@ impl CutOffContainers {
         let names = self.given_up.lock().join(" ");
         (!names.is_empty())
             .then(|| format!("containers cannot start with their volumes: `docker start {names}` says why"))
-    }
-
-    #[must_use]
-    pub fn programs_warning(&self) -> Option<String> {
-        self.programs.lock().clone()
     }
 
     #[must_use]
@@ -79,8 +73,31 @@ pub async fn find(docker: &DockerSocket, mount: &Path) -> Vec<Container> {
     containers.into_iter().filter(uses).collect()
 }
 
+/// Restarts the containers that [`find`] has found, and then all others with a dead mount. Those remain if Docker was
+/// stalled at the mount, or if the last daemon ended during its restarts.
+pub async fn restart_all(
+    docker: DockerSocket,
+    mount: PathBuf,
+    found: Vec<Container>,
+    shown: Arc<CutOffContainers>,
+) {
+    restart(docker.clone(), mount.clone(), found, Arc::clone(&shown)).await;
+    while docker.is_running() {
+        if let Ok(mut containers) = docker.containers().await {
+            let path = mount.clone();
+            let groups = tokio::task::spawn_blocking(move || users::groups_with_dead_mount(&path));
+            let groups = groups.await.unwrap_or_default();
+            containers.retain(|container| {
+                container.uses_filesystem(&mount) && groups.iter().any(|group| group.contains(&container.id))
+            });
+            return restart(docker, mount, containers, shown).await;
+        }
+        tokio::time::sleep(RESTART_INTERVAL).await;
+    }
+}
+
 /// Restarts the containers, one after the other. Returns once `status` names none of them.
-pub async fn restart(
+pub(super) async fn restart(
     docker: DockerSocket,
     mount: PathBuf,
     containers: Vec<Container>,

@@ -12,7 +12,6 @@ mod driver;
 pub mod local_volumes;
 mod plugin;
 mod refusal;
-pub mod refused_files;
 mod server;
 mod socket;
 mod store;

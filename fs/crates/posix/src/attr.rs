@@ -3,7 +3,6 @@
 use bramble_backend::ReadSet;
 use raftstore::meta::{AttrChange, FILE_BYTES_MAX, FileKind, Ino, Inode, Op, Refusal};
 
-use super::lock_table::Changer;
 use super::vfs::present;
 use super::{FsError, Vfs};
 
@@ -23,10 +22,7 @@ impl Vfs {
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(Refusal::TooLarge.into());
         }
-        let fence = match change.size {
-            Some(_) => self.fence(ino, Changer::through(handle))?,
-            None => self.fence_now(),
-        };
+        let fence = self.fence_now();
         // A later write-back would replace the time. During a truncation, the kernel holds write-backs up.
         if change.mtime.is_some() && change.size.is_none() {
             self.collect_changed_pages(ino).await;

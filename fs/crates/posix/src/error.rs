@@ -21,9 +21,8 @@ pub enum FsError {
     /// ENOLCK: this node's lock table is full.
     #[error("this node has too many lock owners")]
     NoLocks,
-    /// EIO: this node lost its session after the file was opened or written, or after the call began. Other
-    /// nodes may have changed the file since, and some of its bytes may be lost.
-    #[error("this node lost its session since the file was opened or written: close and reopen it")]
+    /// EIO: other nodes may have changed the same files since the call began.
+    #[error("this node has lost its session during the call")]
     SessionLost,
     /// ENOSPC, EDQUOT, or EIO: a change was lost after it was acknowledged.
     #[error("a change was lost after it was acknowledged: {0}")]
@@ -120,6 +119,7 @@ fn backend_errno(error: &BackendError) -> i32 {
         | BackendError::ChunkGone(_)
         | BackendError::ChunkLost(_)
         | BackendError::Incomplete
+        | BackendError::Fenced
         | BackendError::NoQuorum(_)
         | BackendError::Kv(_)
         | BackendError::Stopped(_) => libc::EIO,

@@ -231,7 +231,7 @@ impl Vfs {
             kind: LockKind::Posix,
             token,
         };
-        self.locks.owner_closed(ino, token);
+        self.locks.descriptor_closed(ino);
         self.release_locks(holder, LockRange::WHOLE).await
     }
 
@@ -378,11 +378,10 @@ struct LockProposal {
 
 impl LockProposal {
     /// Repeats the proposal until the cluster has decided. If the session ends meanwhile, its locks end too.
-    /// Then the lock is proposed under the next session, unless the file has lost other locks.
+    /// Then the lock is proposed under the next session, unless the mount is fenced.
     async fn run(self) -> Result<LockOutcome, FsError> {
         let ino = self.request.ino;
         loop {
-            self.active.check(self.request.handle)?;
             let session = self.backend.session();
             let lock = self.request.lock(session);
             let before = self.held_within(&lock)?;

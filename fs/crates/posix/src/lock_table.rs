@@ -1,20 +1,19 @@
-//! What this node knows about locks and open files: which owners may hold locks, which requests wait, and which
-//! open files have lost their session. Closing a file without locks costs nothing.
+//! What this node knows about locks and open files: which owners may hold locks, and which requests wait.
+//! Closing a file without locks costs nothing.
 //!
 //! The locks themselves are replicated state. Waiting is local: each inode has a list of waiters. Only a
 //! held lock blocks a request, never another waiter.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
 use bramble_backend::LossMark;
-use bramble_backend::mount_log::{KeptHandle, KeptLockOwner, KeptMount, LossRecord, MountLog};
+use bramble_backend::mount_log::{FenceCause, KeptHandle, KeptLockOwner, KeptMount, LossRecord, MountLog};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{Ino, Lock, LockKind, LockOwner, SessionId};
 use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
 
-use super::FsError;
 use super::open_handles::{OpenHandle, OpenHandles};
 
 /// How many owners are followed in the search for a deadlock.
@@ -66,16 +65,6 @@ struct LockHolderState {
     turn: Arc<Turn<()>>,
 }
 
-/// Locks on an inode that were lost with a session.
-#[derive(Debug, Default)]
-struct LostLocks {
-    /// The session that ended. All files that were open then have lost their locks: this node does not know
-    /// which of its programs relies on which lock.
-    session: SessionId,
-    /// Kernel tokens of the owners that had locks.
-    owners: HashSet<u64>,
-}
-
 #[derive(Debug)]
 struct Waiter {
     id: u64,
@@ -103,7 +92,6 @@ struct LockQueue {
 struct LockTableState {
     held: BTreeMap<LockHolder, LockHolderState>,
     open: OpenHandles,
-    lost: HashMap<Ino, LostLocks>,
     /// The newest session of this node that has ended.
     last_ended_session: SessionId,
     waiting: HashMap<Ino, LockQueue>,
@@ -118,31 +106,11 @@ impl LockTableState {
     fn is_reader(&self, holder: LockHolder, handle: u64) -> bool {
         holder.kind == LockKind::Posix && self.open.get(holder.ino, handle).is_some_and(|open| !open.writes)
     }
-
-    fn refuses_changes(&self, open: &OpenHandle) -> bool {
-        open.writes && open.opened_after < self.last_ended_session
-    }
-
-    /// Fails if `by` relies on locks that are lost.
-    fn check_locks(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
-        let Some(lost) = self.lost.get(&ino) else {
-            return Ok(());
-        };
-        let handle = by.handle.and_then(|handle| self.open.get(ino, handle));
-        let is_lost = by.mapped
-            || handle.is_some_and(|open| open.opened_after < lost.session)
-            || by.owner.is_some_and(|owner| lost.owners.contains(&owner));
-        if is_lost {
-            Err(FsError::SessionLost)
-        } else {
-            Ok(())
-        }
-    }
 }
 
 /// Lock holders, waiters and open files of one node.
 pub(super) struct LockTable {
-    log: Arc<MountLog>,
+    pub(super) log: Arc<MountLog>,
     inner: Mutex<LockTableState>,
     owners_max: usize,
 }
@@ -258,16 +226,17 @@ impl LockTable {
     }
 
     pub(super) fn opened(&self, ino: Ino, handle: u64, open: OpenHandle) {
+        let mut inner = self.lock();
         let kept = KeptHandle {
             writes: open.writes,
-            opened_after: open.opened_after,
+            opened_after: inner.last_ended_session,
         };
         self.log_mark(ino, handle, open.reported);
         self.log.opened(ino, handle, kept);
-        self.lock().open.insert(ino, handle, open);
+        inner.open.insert(ino, handle, open);
     }
 
-    /// Takes over the lock owners of an earlier daemon, whose session goes on.
+    /// Takes over the lock owners of an earlier daemon.
     pub(super) fn take_over(&self, earlier: &KeptMount) {
         let mut inner = self.lock();
         inner.last_ended_session = earlier.last_ended_session;
@@ -328,51 +297,36 @@ impl LockTable {
         }
     }
 
-    /// A handle was closed. Lost locks are forgotten with the last handle that was open when they were lost.
-    /// Returns false if it was not open.
+    /// A handle was closed. Returns false if it was not open.
     pub(super) fn closed(&self, ino: Ino, handle: u64) -> bool {
         let mut inner = self.lock();
         if !inner.open.remove(ino, handle) {
             return false;
         }
         self.log.closed(ino, handle);
-        if let Some(lost) = inner.lost.get(&ino)
-            && !inner
-                .open
-                .of_inode(ino)
-                .any(|open| open.opened_after < lost.session)
-        {
-            inner.lost.remove(&ino);
-        }
         true
     }
 
-    /// A process closed a descriptor of the file. POSIX releases its locks then, so it relies on none of
-    /// them.
-    pub(super) fn owner_closed(&self, ino: Ino, token: u64) {
-        let mut inner = self.lock();
-        for (_, held) in inner.held.range_mut(LockHolder::all_of(ino)) {
+    pub(super) fn descriptor_closed(&self, ino: Ino) {
+        for (_, held) in self.lock().held.range_mut(LockHolder::all_of(ino)) {
             held.saw_close = true;
-        }
-        if let Some(lost) = inner.lost.get_mut(&ino) {
-            lost.owners.remove(&token);
         }
     }
 
-    /// `session` has ended, and its locks are lost.
+    /// `session` has ended, and its locks are lost. Fences the mount if a program has such a lock, or can write.
     pub(super) fn session_over(&self, session: SessionId) {
-        let mut guard = self.lock();
-        let inner = &mut *guard;
-        inner.last_ended_session = inner.last_ended_session.max(session);
+        let mut inner = self.lock();
+        if session <= inner.last_ended_session {
+            return;
+        }
+        inner.last_ended_session = session;
+        if let Some((ino, _)) = inner.open.iter().find(|(_, open)| open.writes) {
+            self.log.fence(FenceCause::Writer, ino);
+        }
         for (holder, held) in &mut inner.held {
-            if held.session.is_none_or(|under| under > session) {
-                continue;
-            }
-            held.session = None;
-            if held.handle != NO_HANDLE && inner.open.of_inode(holder.ino).next().is_some() {
-                let lost = inner.lost.entry(holder.ino).or_default();
-                lost.session = session;
-                lost.owners.insert(holder.token);
+            let is_of_program = held.handle != NO_HANDLE && holder.kind != LockKind::Execution;
+            if held.session.take_if(|under| *under <= session).is_some() && is_of_program {
+                self.log.fence(FenceCause::Lock, holder.ino);
             }
         }
         inner
@@ -380,39 +334,9 @@ impl LockTable {
             .retain(|_, held| held.users > 0 || held.session.is_some());
     }
 
-    /// Fails with [`FsError::SessionLost`] if `by` must not change `ino`. A file that was open for writing
-    /// when a session ended must not be changed through that handle: its program does not know what other
-    /// nodes have changed since. Mapped pages are refused too then, because the kernel does not say which
-    /// program changed them.
-    pub(super) fn check(&self, ino: Ino, by: Changer) -> Result<(), FsError> {
-        let inner = self.lock();
-        inner.check_locks(ino, by)?;
-        let is_old = |open: &OpenHandle| inner.refuses_changes(open);
-        let is_lost = if by.mapped {
-            inner.open.of_inode(ino).any(is_old)
-        } else {
-            let handle = by.handle.and_then(|handle| inner.open.get(ino, handle));
-            handle.is_some_and(is_old)
-        };
-        if is_lost {
-            Err(FsError::SessionLost)
-        } else {
-            Ok(())
-        }
-    }
-
-    pub(super) fn refused_files(&self) -> Vec<Ino> {
-        let inner = self.lock();
-        let refused = inner.open.iter().filter(|(_, open)| inner.refuses_changes(open));
-        refused.map(|(ino, _)| ino).collect()
-    }
-
     pub(super) fn written_files(&self) -> Vec<Ino> {
         let inner = self.lock();
-        let written = inner
-            .open
-            .iter()
-            .filter(|(_, open)| open.writes && !inner.refuses_changes(open));
+        let written = inner.open.iter().filter(|(_, open)| open.writes);
         written.map(|(ino, _)| ino).collect()
     }
 
@@ -454,26 +378,6 @@ impl LockTable {
 
     fn lock(&self) -> MutexGuard<'_, LockTableState> {
         self.inner.lock()
-    }
-}
-
-/// Who changes a file, as far as the kernel says.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Changer {
-    pub(super) handle: Option<u64>,
-    /// The kernel's owner token.
-    pub(super) owner: Option<u64>,
-    /// The change comes from a mapping. The kernel does not say through which open file.
-    pub(super) mapped: bool,
-}
-
-impl Changer {
-    /// A change through this open file, if one is named.
-    pub(super) fn through(handle: Option<u64>) -> Self {
-        Self {
-            handle,
-            ..Self::default()
-        }
     }
 }
 
@@ -536,16 +440,6 @@ impl ActiveHolder {
         if let Some(held) = self.table.lock().held.get_mut(&self.holder) {
             held.session = None;
         }
-    }
-
-    /// Fails if the request relies on locks that are lost.
-    pub(super) fn check(&self, handle: u64) -> Result<(), FsError> {
-        let by = Changer {
-            handle: Some(handle),
-            owner: Some(self.holder.token),
-            mapped: false,
-        };
-        self.table.lock().check_locks(self.holder.ino, by)
     }
 }
 

@@ -1,13 +1,19 @@
 //! Finds the name of an inode. The metadata has no index for that, so a search reads directories.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, Inode, ROOT_INO, Reader};
 
+use super::Vfs;
+
 /// Entries that a search reads before it lets other tasks run.
 const PAGE_ENTRIES: usize = 256;
+
+/// A line of the log waits no longer for a path.
+const DESCRIPTION_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SearchedName {
@@ -102,5 +108,33 @@ impl NameSearch {
             }
         }
         Ok(SearchedName::Unknown)
+    }
+}
+
+impl Vfs {
+    /// Names a file for the log: by its path, or by its inode if the search fails.
+    pub async fn describe_file(&self, ino: Ino) -> String {
+        let mut search = NameSearch::new(self.backend.reader(), self.limits.name_search_entries_max);
+        let path = async move {
+            let inode = search.reader.inode(ino).ok()??;
+            if inode.kind == FileKind::Directory {
+                return search.path(ino, b"").await.ok();
+            }
+            match search.in_project(&inode).await.ok()? {
+                SearchedName::Found { parent, name } => search.path(parent, &name).await.ok(),
+                SearchedName::Missing | SearchedName::Unknown => None,
+            }
+        };
+        let found = tokio::time::timeout(DESCRIPTION_TIME_MAX, async {
+            // The device may hang. That must cost one thread at most, and never that of the tasks.
+            let turn = self.description_turn.clone().lock_owned().await;
+            let search = tokio::task::spawn_blocking(|| (futures::executor::block_on(path), turn));
+            search.await.ok()?.0
+        });
+        found
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| format!("inode {ino}"))
     }
 }

@@ -3,12 +3,10 @@
 use bramble_backend::ReadSet;
 use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{
-    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, SessionId,
-    UNNAMED_FILES_LEVEL,
+    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, UNNAMED_FILES_LEVEL,
 };
 
 use super::free_space::ENTRY_BYTES;
-use super::lock_table::Changer;
 use super::open_handles::handle_of_request;
 use super::open_inodes::Opening;
 use super::vfs::{LOOKUP_TRIES, check_name_length, present};
@@ -31,9 +29,6 @@ impl Vfs {
         let opening = self.open.begin_open(ino);
         self.backend.announce_open(ino).await;
         let inode = self.still_there(&opening, ino).await?;
-        // If the session ends after this, the handle is lost. An open that had to wait for a new session is
-        // valid.
-        let opened_after = self.locks.last_ended_session();
         if (flags.write || flags.truncate) && inode.kind == FileKind::Regular {
             self.check_writable(&inode)?;
             self.check_not_running(&inode).await?;
@@ -45,7 +40,7 @@ impl Vfs {
             // In a box, because few opens need this large future.
             Box::pin(self.mark_running(ino, handle, token)).await?;
         }
-        self.add_handle(ino, handle, flags.write, opened_after);
+        self.add_handle(ino, handle, flags.write);
         opening.succeed();
         // Pages that this daemon does not know come from an earlier one. No lease covers them.
         let is_known = self.invalidations().is_cached(ino);
@@ -68,7 +63,7 @@ impl Vfs {
             return Err(Refusal::NotDirectory.into());
         }
         opening.succeed();
-        let handle = self.new_handle(ino, false, self.locks.last_ended_session());
+        let handle = self.new_handle(ino, false);
         self.directory_locks.opened(ino, handle);
         let cache = self
             .listings
@@ -114,10 +109,8 @@ impl Vfs {
         let caller = Caller {
             uid: new.uid,
             gid: new.gid,
-            handle: None,
         };
         let creating = self.open.begin_create();
-        let opened_after = self.locks.last_ended_session();
         let reply = self
             .submit(Op::Create {
                 parent,
@@ -130,7 +123,7 @@ impl Vfs {
         match reply {
             Reply::Inode(inode) => {
                 self.open.record_ino(inode.ino);
-                let handle = self.new_handle(inode.ino, flags.write, opened_after);
+                let handle = self.new_handle(inode.ino, flags.write);
                 self.open.begin_open(inode.ino).succeed();
                 drop(creating);
                 Ok(Some(OpenedFile {
@@ -180,23 +173,10 @@ impl Vfs {
         inodes.map(|ino| (ino, self.locks.is_written(ino))).collect()
     }
 
-    /// The inode of each handle that takes changes, in ascending order.
+    /// The inode of each writable handle, in ascending order.
     #[must_use]
     pub fn written_files(&self) -> Vec<Ino> {
         self.locks.written_files()
-    }
-
-    /// The newest session of this node that has ended.
-    #[must_use]
-    pub fn last_ended_session(&self) -> SessionId {
-        self.locks.last_ended_session()
-    }
-
-    /// The inode of each handle that was open for writing when a session ended, in ascending order. Such a handle
-    /// takes no changes.
-    #[must_use]
-    pub fn refused_files(&self) -> Vec<Ino> {
-        self.locks.refused_files()
     }
 
     pub fn release_dir(&self, ino: Ino, handle: u64) {
@@ -254,7 +234,7 @@ impl Vfs {
         }
         self.drop_capability(&inode).await?;
         let ino = inode.ino;
-        let fence = self.fence(ino, Changer::default())?;
+        let fence = self.fence_now();
         let change = AttrChange {
             size: Some(0),
             kill_suid_sgid: flags.kill_suid_sgid,

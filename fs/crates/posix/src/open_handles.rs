@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bramble_backend::LossMark;
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::Ino;
 
 /// Handles from here on belong to a request of the kernel. Older daemons count from 1, or from the highest open handle.
 pub(super) const FIRST_REQUEST_HANDLE: u64 = 1 << 56;
@@ -19,8 +19,6 @@ pub(super) fn handle_of_request(request: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenHandle {
     pub(super) writes: bool,
-    /// The newest session of this node that had ended when it was opened.
-    pub(super) opened_after: SessionId,
     /// The losses that an fsync through it has reported, or need not report.
     pub(super) reported: LossMark,
     /// The losses before it was opened. Its close does not report them.
@@ -29,7 +27,7 @@ pub(super) struct OpenHandle {
 
 #[derive(Debug, Default)]
 pub(super) struct OpenHandles {
-    /// By inode and handle. Handles differ only after a session has ended, so they share their values to save memory.
+    /// By inode and handle. Handles differ only after a loss, so they share their values to save memory.
     handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
     last_reader: Option<Arc<OpenHandle>>,
     last_writer: Option<Arc<OpenHandle>>,

@@ -4,7 +4,6 @@ use bramble_backend::{ReadSet, SyncWhat};
 use bytes::Bytes;
 use raftstore::meta::{AttrChange, Fallocate, FileKind, Ino, Inode, Op, Refusal, Reply, Source};
 
-use super::lock_table::Changer;
 use super::vfs::present;
 use super::{Caller, FsError, Vfs, WriteRequest};
 
@@ -39,7 +38,7 @@ impl Vfs {
         if len == 0 {
             return Err(Refusal::Invalid.into());
         }
-        let fence = self.fence(ino, Changer::through(caller.handle))?;
+        let fence = self.fence_now();
         let _reservation = match what {
             Fallocate::PunchHole => None,
             _ => Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?),
@@ -126,7 +125,7 @@ impl Vfs {
         if source_ino == target_ino && source_offset.abs_diff(target_offset) < len {
             return Err(Refusal::Invalid.into());
         }
-        let fence = self.fence(target_ino, Changer::through(caller.handle))?;
+        let fence = self.fence_now();
         self.refresh(ReadSet::whole(&[source_ino])).await?;
         let original = present(&self.backend.reader(), source_ino)?;
         // `cp` asks for a huge length, and then once more at the end of the file.
@@ -136,8 +135,6 @@ impl Vfs {
         {
             let request = WriteRequest {
                 ino: target_ino,
-                handle: caller.handle.unwrap_or_default(),
-                owner: None,
                 offset: target_offset,
                 data: self.read(source_ino, source_offset, left_bytes).await?,
                 append: false,

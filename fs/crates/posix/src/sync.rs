@@ -3,7 +3,6 @@
 use bramble_backend::{LossMark, ReadSet, SyncWhat};
 use raftstore::meta::{Ino, ROOT_INO};
 
-use super::lock_table::Changer;
 use super::{FsError, Vfs};
 
 impl Vfs {
@@ -12,8 +11,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Also fails if some of these changes were lost since the last call through `handle`, or since the file
-    /// was opened. Through a handle that was open for writing when this node lost its session, each call
-    /// fails.
+    /// was opened.
     pub async fn sync(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
         // Read first, so that two concurrent calls both report a loss.
         let since = self.reported(ino, handle);
@@ -21,12 +19,8 @@ impl Vfs {
         let reported = self.report_losses(ino, handle, since);
         synced?;
         reported?;
-        if self.backend.is_fresh(ReadSet::SESSION) {
-            return Ok(());
-        }
         // Without pending changes, no commit has shown that the session still has its locks.
-        self.backend.refresh(ReadSet::SESSION).await?;
-        self.report_losses(ino, handle, since)
+        Ok(self.refresh(ReadSet::SESSION).await?)
     }
 
     fn report_losses(&self, ino: Ino, handle: Option<u64>, since: LossMark) -> Result<(), FsError> {
@@ -37,7 +31,7 @@ impl Vfs {
                 return Err(FsError::Lost(cause));
             }
         }
-        self.locks.check(ino, Changer::through(handle))
+        Ok(())
     }
 
     /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.

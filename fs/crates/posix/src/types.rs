@@ -10,8 +10,6 @@ pub struct Caller {
     pub uid: u32,
     /// Effective (filesystem) gid.
     pub gid: u32,
-    /// The open file through which the request is made, if there is one.
-    pub handle: Option<u64>,
 }
 
 impl Caller {
@@ -60,9 +58,6 @@ pub enum OpenCache {
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
     pub ino: Ino,
-    pub handle: u64,
-    /// The kernel's token for the lock owner, if it sends one.
-    pub owner: Option<u64>,
     /// With `append`, this is where the kernel expects the end of the file.
     pub offset: u64,
     pub data: Bytes,

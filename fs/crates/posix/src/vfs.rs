@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_backend::mount_log::{KeptMount, MountLog, present_request};
+use bramble_backend::mount_log::{FenceCause, KeptMount, MountLog, present_request};
 use bramble_backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
     KernelNotifier, LossMark, PageWrite, ReadSet,
@@ -24,7 +24,7 @@ use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
 use super::load::LoadMeter;
 use super::lock_directories::DirectoryLocks;
-use super::lock_table::{Changer, LockTable};
+use super::lock_table::LockTable;
 use super::mapped_pages::MappedPages;
 use super::open_handles::{FIRST_REQUEST_HANDLE, OpenHandle, handle_of_request};
 use super::path_walks::PathWalks;
@@ -145,6 +145,7 @@ pub struct Vfs {
     pub(super) space: Mutex<SpaceAccount>,
     pub(super) removals: Removals,
     pub(super) load: LoadMeter,
+    pub(super) description_turn: Arc<tokio::sync::Mutex<()>>,
     next_handle: AtomicU64,
 }
 
@@ -178,6 +179,7 @@ impl Vfs {
             space: Mutex::default(),
             removals: Removals::default(),
             load: LoadMeter::default(),
+            description_turn: Arc::default(),
             next_handle: AtomicU64::new(1),
         })
     }
@@ -186,6 +188,9 @@ impl Vfs {
     pub fn take_over(&self, earlier: &KeptMount) {
         self.locks.take_over(earlier);
         for ((ino, handle), open) in &earlier.open {
+            if open.writes && open.opened_after < earlier.last_ended_session {
+                self.locks.log.fence(FenceCause::Writer, *ino);
+            }
             self.open.record_ino(*ino);
             self.open.begin_open(*ino).succeed();
             if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
@@ -194,7 +199,6 @@ impl Vfs {
             }
             let open = OpenHandle {
                 writes: open.writes,
-                opened_after: open.opened_after,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
@@ -218,11 +222,6 @@ impl Vfs {
             self.invalidations.mark_cached(*ino);
         }
         self.invalidations.push_all();
-    }
-
-    /// This session has ended, and its locks are lost.
-    pub fn session_over(&self, session: SessionId) {
-        self.locks.session_over(session);
     }
 
     /// Finds the end of `session` in the metadata. A session that cannot be read counts as ended.
@@ -379,10 +378,9 @@ impl Vfs {
         self.backend.cache_permit(answer, stamp)
     }
 
-    /// Returns a new handle for a file or directory. `opened_after` is the newest session that had ended when
-    /// it was opened.
-    pub(super) fn new_handle(&self, ino: Ino, writes: bool, opened_after: SessionId) -> u64 {
-        self.add_handle(ino, self.handle_number(), writes, opened_after)
+    /// Returns a new handle for a file or directory.
+    pub(super) fn new_handle(&self, ino: Ino, writes: bool) -> u64 {
+        self.add_handle(ino, self.handle_number(), writes)
     }
 
     pub(super) fn handle_number(&self) -> u64 {
@@ -393,10 +391,9 @@ impl Vfs {
     }
 
     /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].
-    pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool, opened_after: SessionId) -> u64 {
+    pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool) -> u64 {
         let open = OpenHandle {
             writes,
-            opened_after,
             reported: self.mark_for_open(ino),
             earlier_losses: self
                 .backend
@@ -418,14 +415,6 @@ impl Vfs {
         if self.may_have_changed_pages(ino) {
             self.drop_pages(ino).await;
         }
-    }
-
-    /// For a change of the file's bytes that begins now. Fails if `by` must not make it.
-    pub(super) fn fence(&self, ino: Ino, by: Changer) -> Result<Fence, FsError> {
-        // Before the check, so that the fence never has a later session than the check.
-        let fence = self.fence_now();
-        self.locks.check(ino, by)?;
-        Ok(fence)
     }
 
     /// For a change that begins now.
@@ -575,6 +564,10 @@ impl KernelCache for Vfs {
         };
         let tell = move || entries.iter().all(|entry| notifier.forget(entry));
         tokio::task::spawn_blocking(tell).await.unwrap_or(false)
+    }
+
+    fn session_over(&self, session: SessionId) {
+        self.locks.session_over(session);
     }
 
     fn drop_all_pages(&self) {

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
 
-use super::lock_table::Changer;
 use super::vfs::{Fence, present};
 use super::{FsError, Vfs, WriteRequest, Written};
 
@@ -17,12 +16,7 @@ impl Vfs {
 
     /// As [`Vfs::write`]. Drops `turn` once the bytes are applied, so that the wait for the kernel delays no other write.
     pub async fn write_holding(&self, request: WriteRequest, turn: impl Send) -> Result<Written, FsError> {
-        let by = Changer {
-            handle: (!request.from_mapping).then_some(request.handle),
-            owner: request.owner,
-            mapped: request.from_mapping,
-        };
-        let fence = self.fence(request.ino, by)?;
+        let fence = self.fence_now();
         if request.from_mapping {
             return self.write_back(fence, request).await;
         }

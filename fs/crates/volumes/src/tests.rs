@@ -117,8 +117,6 @@ impl Bench {
 async fn write_bytes(vfs: &Arc<Vfs>, ino: Ino, len: usize) {
     let request = WriteRequest {
         ino,
-        handle: 0,
-        owner: None,
         offset: 0,
         data: vec![1; len].into(),
         append: false,

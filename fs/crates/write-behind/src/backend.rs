@@ -82,6 +82,20 @@ impl WriteBehindShared {
         self.kernel_cache.get().and_then(Weak::upgrade)
     }
 
+    pub(super) fn end_session(&self, session: SessionId) {
+        let kernel_cache = self.kernel_cache();
+        // First, because a program that gets an error may close its files, and open them again.
+        kernel_cache
+            .iter()
+            .for_each(|kernel_cache| kernel_cache.session_over(session));
+        self.state().end_session(session);
+        kernel_cache
+            .iter()
+            .for_each(|kernel_cache| kernel_cache.drop_all_pages());
+        self.changed.notify_waiters();
+        self.wake_flusher.notify_one();
+    }
+
     fn applied(&self) -> u64 {
         *self.applied.borrow()
     }
@@ -491,11 +505,6 @@ impl LeasedBackend {
     /// Continues to report what earlier daemons have lost. Must be called before the session is continued.
     pub fn take_over_losses(&self, earlier: &EarlierLog) {
         self.shared.losses.take_over(&earlier.mount.losses);
-    }
-
-    /// Records what an earlier daemon had acknowledged and not committed when its session ended.
-    pub fn note_lost(&self, session: SessionId, earlier: &EarlierLog) {
-        self.shared.state().note_lost(session, earlier);
     }
 
     /// Sets the kernel cache that must be cleared before leases are released.

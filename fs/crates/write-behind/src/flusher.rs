@@ -231,13 +231,8 @@ impl WriteBehindShared {
                         .note_completed(completed, now.saturating_sub(began), now);
                 }
             }
-            // The cluster has applied nothing of this batch, and never will. `session_over` records the loss.
-            Err(BackendError::Meta(MetaError::SessionExpired(_))) => {
-                self.state().end_session(session);
-                if let Some(kernel_cache) = self.kernel_cache() {
-                    kernel_cache.drop_all_pages();
-                }
-            }
+            // The cluster has applied nothing of this batch, and never will.
+            Err(BackendError::Meta(MetaError::SessionExpired(_))) => self.end_session(session),
             Err(error) => return Err(error),
         }
         self.changed.notify_waiters();

@@ -107,18 +107,7 @@ impl LeaseHolder for WriteBehindHolder {
     }
 
     fn session_over(&self, session: SessionId) {
-        {
-            let mut state = self.shared().state();
-            if state.session != Some(session) {
-                return;
-            }
-            state.session_over();
-        }
-        if let Some(kernel_cache) = self.shared().kernel_cache() {
-            kernel_cache.drop_all_pages();
-        }
-        self.shared().changed.notify_waiters();
-        self.shared().wake_flusher.notify_one();
+        self.shared().end_session(session);
     }
 
     fn status(&self) -> HolderStatus {

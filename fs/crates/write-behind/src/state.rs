@@ -7,10 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::lease::cache::{LeaseCache, Pinned};
-use bramble_backend::lease::{
-    CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader, leased_project,
-};
-use bramble_backend::mount_log::{EarlierLog, MountLog};
+use bramble_backend::lease::{CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader};
+use bramble_backend::mount_log::{EarlierLog, FenceCause, MountLog};
 use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, PageWrite, ReadSet};
 use bytes::Bytes;
 use raftstore::clock::Timestamp;
@@ -196,9 +194,6 @@ impl WriteBehindState {
             self.session_over();
             self.session = Some(session);
             self.log.session(session);
-            // This must not happen earlier. Now this node has applied the opening of the new session, and so
-            // everything that the last session committed.
-            self.settle_incomplete();
         }
         let (held, requests) = self.leases.reconnected();
         for request in requests {
@@ -206,13 +201,6 @@ impl WriteBehindState {
         }
         self.link = Some(link);
         held
-    }
-
-    fn settle_incomplete(&self) {
-        let data_version = |ino| Ok(self.reader.inode(ino)?.map(|inode| inode.data_version));
-        if let Err(error) = self.losses.settle_incomplete::<KvError>(data_version) {
-            tracing::error!(%error, "cannot check which files lost data with the last session");
-        }
     }
 
     /// Releases unused leases if there are more than `leases_max`. It releases many at once, so that not
@@ -300,7 +288,7 @@ impl WriteBehindState {
     }
 
     /// The session has ended, and with it all leases and uncommitted changes.
-    pub(super) fn session_over(&mut self) {
+    fn session_over(&mut self) {
         let gone = self.session.unwrap_or_default();
         self.lose_session(&BackendError::Meta(MetaError::SessionExpired(gone)));
     }
@@ -313,25 +301,26 @@ impl WriteBehindState {
         self.leases.clear();
         self.flush_requests.complete(&self.pending);
         let (queued, names) = (self.pending.queued(), self.pending.has_names());
-        let files = self.pending.uncommitted_files();
         let lost = self.pending.clear();
-        if !lost.is_empty() {
+        if let Some(&ino) = lost.first() {
             tracing::error!(
                 changes = queued,
                 files = lost.len(),
                 "the session of this node has ended: changes that were not fsynced are lost"
             );
             self.losses.add(lost, names, cause.clone());
-            self.losses.add_incomplete(files);
+            // With any other cause, this daemon ends.
+            if matches!(cause, BackendError::Meta(MetaError::SessionExpired(_))) {
+                self.log.fence(FenceCause::LostChange, ino);
+            }
         }
-        // After the losses: this record makes the log forget the changes.
+        // After the fence: this record makes the log forget the changes.
         if let Some(gone) = gone {
             self.log.session_over(gone);
         }
         self.flush_requests.fail(cause);
     }
 
-    /// The cluster has refused a change because `session` has ended.
     pub(super) fn end_session(&mut self, session: SessionId) {
         if self.session == Some(session) {
             self.session_over();
@@ -371,6 +360,9 @@ impl WriteBehindState {
     }
 
     pub(super) fn failure(&self) -> Result<(), BackendError> {
+        if self.log.is_fenced() {
+            return Err(BackendError::Fenced);
+        }
         self.failed.clone().map_or(Ok(()), Err)
     }
 
@@ -680,8 +672,6 @@ impl WriteBehindState {
     ) -> Result<usize, BackendError> {
         self.session = Some(session);
         self.log.session(session);
-        // The last daemon may have ended right after it opened this session.
-        self.settle_incomplete();
         let leases = earlier.leases.take();
         let leases = leases.iter().map(Lease::logged);
         // The kernel caches no answer beyond the validity of its leases.
@@ -710,26 +700,6 @@ impl WriteBehindState {
                 .note_change(change.inodes.iter().copied(), self.pending.number(), now);
         }
         Ok(changes.len())
-    }
-
-    /// The session of an earlier daemon has ended, and its uncommitted changes are lost.
-    pub(super) fn note_lost(&mut self, session: SessionId, earlier: &EarlierLog) {
-        let (mut files, mut others) = earlier.mount.uncommitted_inodes();
-        for leases in [&mut files, &mut others] {
-            leases.retain(|lease| leased_project(*lease).is_none());
-        }
-        if files.is_empty() && others.is_empty() {
-            return;
-        }
-        tracing::error!(
-            files = files.len(),
-            others = others.len(),
-            "the session of this node ended while no daemon ran: changes that were not fsynced are lost"
-        );
-        let cause = BackendError::Meta(MetaError::SessionExpired(session));
-        let names = !others.is_empty();
-        self.losses.add(files.iter().copied().chain(others), names, cause);
-        self.losses.add_incomplete(files.into_iter().collect());
     }
 
     /// Drops the uncommitted bytes of a file that nobody can read any more: it has no name, it is not open on

@@ -311,20 +311,14 @@ impl KeptMount {
         dirty
     }
 
-    /// The files with uncommitted bytes, and the inodes of all other uncommitted changes.
+    /// An inode whose bytes, names or attributes have an uncommitted change.
     #[must_use]
-    pub fn uncommitted_inodes(&self) -> (BTreeSet<Ino>, BTreeSet<Ino>) {
-        let (mut files, mut others) = (BTreeSet::new(), BTreeSet::new());
-        for change in self.changes.values() {
+    pub fn uncommitted_inode(&self) -> Option<Ino> {
+        let mut changes = self.changes.values().filter(|change| {
             let uncommitted = self.uncommitted(change);
-            if uncommitted.bytes {
-                files.extend(&change.inodes);
-            }
-            if uncommitted.queued && change.op.lock_change().is_none() {
-                others.extend(&change.inodes);
-            }
-        }
-        (files, others)
+            uncommitted.bytes || (uncommitted.queued && change.op.lock_change().is_none())
+        });
+        changes.find_map(|change| change.inodes.first().copied())
     }
 
     /// Removes and returns the answers that requests got before the daemon ended.

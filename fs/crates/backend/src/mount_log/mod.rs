@@ -8,6 +8,7 @@
 //! meaning replaces it. Large payloads are stored apart, and freed as soon as they are committed.
 
 mod earlier_leases;
+mod fence;
 mod kept;
 mod losses;
 mod memory_file;
@@ -29,8 +30,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::Timestamp;
 use raftstore::meta::{Ino, Op, Reply, SessionId};
+use tokio::sync::SetOnce;
 
 pub use self::earlier_leases::EarlierLeases;
+pub use self::fence::FenceCause;
 pub use self::kept::{EarlierAnswers, KeptMount};
 pub use self::losses::{KeptLoss, KeptLosses, LossRecord, LossSubject};
 pub use self::memory_file::Announced;
@@ -56,6 +59,7 @@ pub struct MountLog {
     is_enabled: AtomicBool,
     /// Answers for requests that the kernel repeats.
     earlier_answers: Mutex<BTreeMap<u64, EarlierAnswers>>,
+    fence: SetOnce<(FenceCause, Ino)>,
 }
 
 struct LogWriter {
@@ -141,6 +145,12 @@ impl MountLog {
         Ok((Arc::new(Self::with(LogWriter::new(file))), kept))
     }
 
+    /// False after [`MountLog::disable`].
+    #[must_use]
+    pub fn is_valid(file: OwnedFd) -> bool {
+        MemoryFile::open(file).is_ok()
+    }
+
     /// Begins a log that will replace an earlier one in the same file. Until [`MountLog::replace_earlier`], the
     /// earlier one counts.
     ///
@@ -162,7 +172,7 @@ impl MountLog {
         Self {
             writer: Mutex::new(Some(writer)),
             is_enabled: AtomicBool::new(true),
-            earlier_answers: Mutex::default(),
+            ..Self::default()
         }
     }
 

@@ -22,7 +22,8 @@ pub struct Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptHandle {
     pub writes: bool,
-    /// The newest session of this node that had ended when it was opened.
+    /// The newest session of this node that had ended when it was opened. Only daemons up to version 0.4 keep a writable
+    /// handle beyond its session.
     pub opened_after: SessionId,
 }
 

@@ -223,6 +223,18 @@ pub fn unmount_unused(path: &Path) -> UnmountAttempt {
     }
 }
 
+/// Makes all calls fail on the Bramble mount on `path`, also on its copies in containers (`fuse_umount_begin`). The dead
+/// mount stays, so that no program takes the empty directory below it for the filesystem.
+pub fn abort(path: &Path) -> io::Result<()> {
+    find_device(&mount_table::read_own()?, path).ok_or(io::ErrorKind::NotFound)?;
+    // This sends no request, and keeps the mount busy.
+    let _root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    match rustix::mount::unmount(path, rustix::mount::UnmountFlags::FORCE) {
+        Ok(()) | Err(Errno::BUSY) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Unmounts lazily: the mount point is free at once, and files that are still open there fail.
 pub fn detach(path: &Path) -> Result<(), MountPointError> {
     rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH)

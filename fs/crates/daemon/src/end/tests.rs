@@ -30,6 +30,7 @@ fn each_cause_has_its_exit_status_mount_and_device() {
         (Signal(Restart), Continuable, (0,  HandOver,  Recheck,  false)),
         (ProgramReplaced, Continuable, (0,  HandOver,  Recheck,  false)),
         (DeviceReady,     Continuable, (0,  HandOver,  Recheck,  false)),
+        (Fenced,          Served,      (75, Abort,     Remember, true)),
         (Unmounted,       Served,      (75, Unmount,   Remember, true)),
         (Unmounted,       Continuable, (75, Unmount,   Remember, true)),
         (Damaged,         Absent,      (75, Untouched, Remember, true)),

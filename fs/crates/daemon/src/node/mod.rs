@@ -306,6 +306,15 @@ impl RunningNode {
         }
     }
 
+    /// Prepares the end of this process. Unlike [`RunningNode::stop`], it leaves a temporary node in the cluster.
+    pub(super) async fn prepare_new_mount(self) {
+        if self.store.identity.is_temporary {
+            self.prepare_successor().await;
+        } else {
+            self.stop().await;
+        }
+    }
+
     /// Whether the device has no space for the metadata or the journal.
     #[must_use]
     pub(super) fn lacks_space(&self) -> bool {

@@ -68,7 +68,6 @@ impl DaemonState for ThisDaemon {
     fn volume_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.mount.cut_off.start_warning());
         // Not among the warnings of the node, because those stop an upgrade.
-        warnings.extend(self.mount.cut_off.programs_warning());
         let vfs = self.mount.vfs.lock().upgrade();
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));

@@ -37,18 +37,7 @@ fn caller(req: &Request) -> Caller {
         .zip(req.gid())
         .or_else(|| CallingThread(req.pid()).ids());
     let (uid, gid) = ids.unwrap_or((u32::MAX, u32::MAX));
-    Caller {
-        uid,
-        gid,
-        handle: None,
-    }
-}
-
-fn caller_through(req: &Request, fh: FileHandle) -> Caller {
-    Caller {
-        handle: Some(fh.0),
-        ..caller(req)
-    }
+    Caller { uid, gid }
 }
 
 fn new_inode(owner: Owner, kind: FileKind, mode: u32, umask: u32) -> NewInode {
@@ -451,8 +440,6 @@ impl Filesystem for BrambleFilesystem {
             len >= page_bytes && (offset + len as u64).is_multiple_of(page_bytes as u64);
         let request = move |data| WriteRequest {
             ino: ino.0,
-            handle: fh.0,
-            owner: lock_owner.map(|owner| owner.0),
             offset,
             data,
             append: flags.0 & libc::O_APPEND != 0 && !from_mapping,
@@ -732,7 +719,7 @@ impl Filesystem for BrambleFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        fh: FileHandle,
+        _fh: FileHandle,
         offset: u64,
         length: u64,
         mode: i32,
@@ -741,7 +728,7 @@ impl Filesystem for BrambleFilesystem {
         let Some(what) = convert::fallocate_mode(mode) else {
             return reply.error(Errno::EOPNOTSUPP);
         };
-        let caller = caller_through(req, fh);
+        let caller = caller(req);
         let work = |vfs: Arc<Vfs>| async move { vfs.fallocate(ino.0, what, offset, length, caller).await };
         self.serve(CallKind::Write.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
@@ -779,7 +766,7 @@ impl Filesystem for BrambleFilesystem {
         _source_fh: FileHandle,
         source_offset: u64,
         target: INodeNo,
-        target_fh: FileHandle,
+        _target_fh: FileHandle,
         target_offset: u64,
         len: u64,
         flags: CopyFileRangeFlags,
@@ -788,7 +775,7 @@ impl Filesystem for BrambleFilesystem {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        let caller = caller_through(req, target_fh);
+        let caller = caller(req);
         // The length in the reply has 32 bits.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftstore::meta::{AttrChange, Fallocate, LockKind, Op, SessionId};
+use raftstore::meta::{LockKind, Op, SessionId};
 use tokio::sync::Notify;
 
 use super::super::lock_table::LockTable;
@@ -455,93 +455,6 @@ async fn a_request_that_outlives_its_session_is_made_again_under_the_next() {
     assert_ne!(held[0].owner.session, first);
     refused(other.lock(flock(ino, 1), false).await, libc::EAGAIN);
     one.unlock(&flock(ino, 2)).await.unwrap();
-    assert_eq!(cluster.reader().locks(ino).unwrap(), []);
-}
-
-#[tokio::test]
-async fn files_that_lost_locks_with_the_session_take_no_changes_until_they_are_closed() {
-    let (cluster, one, other) = two_nodes();
-    let (ino, bystander) = (file(&one, "f").await, file(&one, "g").await);
-    write(&one, ino, 0, b"old").await;
-    let handle = one.open(ino, READ_WRITE).await.unwrap().handle;
-    let locked = LockRequest {
-        handle,
-        ..posix(ino, 1)
-    };
-    let through = |handle| WriteRequest {
-        handle,
-        ..at(ino, 0, b"new")
-    };
-    let caller = |handle| Caller {
-        handle: Some(handle),
-        ..ROOT
-    };
-    let size = AttrChange {
-        size: Some(1),
-        ..AttrChange::default()
-    };
-    one.lock(locked, false).await.unwrap();
-    one.write(through(handle)).await.unwrap();
-    commit_all(&one).await;
-    // A write that begins under the session and arrives after its end.
-    cluster.set_quorum(false);
-    let late = tokio::spawn({
-        let (vfs, request) = (one.clone(), through(handle));
-        async move { vfs.write(request).await }
-    });
-    settle().await;
-    expire_all(&cluster, ino);
-    cluster.set_quorum(true);
-    if LEASED {
-        // The write was acknowledged under the lease, and lost with it before it was synced. The next fsync
-        // reports this.
-        soon(late).await.unwrap();
-        other.lock(posix(ino, 1), false).await.unwrap();
-        refused(one.sync(ino, None).await, libc::EIO);
-        one.sync(ino, None).await.unwrap();
-    } else {
-        refused(soon(late).await, libc::EIO);
-        other.lock(posix(ino, 1), false).await.unwrap();
-    }
-    write(&other, ino, 0, b"far").await;
-    other.unlock(&posix(ino, 1)).await.unwrap();
-
-    refused(one.write(through(handle)).await, libc::EIO);
-    refused(one.setattr_through(ino, Some(handle), size).await, libc::EIO);
-    let punch = Fallocate::PunchHole;
-    refused(one.fallocate(ino, punch, 0, 1, caller(handle)).await, libc::EIO);
-    let copy = one.copy_range((bystander, 0), (ino, 0), 1, caller(handle)).await;
-    refused(copy, libc::EIO);
-    refused(one.lock(locked, false).await, libc::EIO);
-    refused(one.lock(locked, true).await, libc::EIO);
-    assert_eq!(read_all(&other, ino).await[..], *b"far");
-    // Other files can be changed. This file can be changed through a new handle, but not by the owner of the
-    // lost lock.
-    write(&one, bystander, 0, b"x").await;
-    let fresh = one.open(ino, READ_WRITE).await.unwrap().handle;
-    let by_owner = WriteRequest {
-        owner: Some(1),
-        ..through(fresh)
-    };
-    refused(one.write(by_owner.clone()).await, libc::EIO);
-    let mapped = WriteRequest {
-        from_mapping: true,
-        ..through(fresh)
-    };
-    refused(one.write(mapped.clone()).await, libc::EIO);
-    one.write(through(fresh)).await.unwrap();
-    // After the file was closed, everything works again.
-    one.unlock_process(ino, 1).await.unwrap();
-    one.write(by_owner).await.unwrap();
-    refused(one.write(through(handle)).await, libc::EIO);
-    one.release(ino, handle).await.unwrap();
-    one.write(mapped).await.unwrap();
-    let again = LockRequest {
-        handle: fresh,
-        ..locked
-    };
-    one.lock(again, false).await.unwrap();
-    one.release(ino, fresh).await.unwrap();
     assert_eq!(cluster.reader().locks(ino).unwrap(), []);
 }
 

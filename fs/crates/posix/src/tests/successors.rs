@@ -529,7 +529,10 @@ fn a_file_that_lost_bytes_replaces_no_other_under_the_next_daemon() {
     let made = node.run(async |vfs| {
         let (_old, made) = (file(vfs, "conf").await, file(vfs, "made").await);
         commit_all(vfs).await;
-        vfs.backend.losses().unwrap().add_incomplete(vec![made]);
+        vfs.backend
+            .losses()
+            .unwrap()
+            .add_unstored(vec![made], BackendError::NoSpace);
         made
     });
     let replace = async |vfs: &Vfs| {
