@@ -245,7 +245,8 @@ pub enum LockKind {
     Posix,
     /// flock locks, always on the whole file.
     Flock,
-    /// A node runs the file as a program. Always shared, and only from [`EXECUTION_LOCKS_LEVEL`] on.
+    /// Shared: a node runs the file as a program. Exclusive: it runs the PostgreSQL of this `postmaster.pid`.
+    /// Only from [`EXECUTION_LOCKS_LEVEL`] on.
     Execution,
 }
 

@@ -405,6 +405,11 @@ const EXAMPLES: &[ExampleStack] = &[
         ],
     },
     ExampleStack {
+        file: "postgres.yml",
+        stack: "postgres",
+        services: &[("db", &[("/var/lib/postgresql/data", "volume:postgres_db")])],
+    },
+    ExampleStack {
         file: "portainer.yml",
         stack: "portainer",
         services: &[

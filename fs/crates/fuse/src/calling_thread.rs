@@ -50,11 +50,22 @@ impl CallingThread {
         Some((directory.uid(), directory.gid()))
     }
 
+    /// False if /proc cannot tell.
+    pub(super) fn is_gone(self) -> bool {
+        matches!(std::fs::exists(format!("/proc/{}", self.0)), Ok(false))
+    }
+
+    /// The id of the thread's process.
+    pub(super) fn process(self) -> Option<u32> {
+        let status = self.read("status")?;
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
+    }
+
     /// Has the name of the process, because databases name their threads.
     pub(super) fn program(self) -> Option<CallingProgram> {
-        let status = self.read("status")?;
-        let process = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
-        let name = Self(process.trim().parse().ok()?).read("comm")?;
+        let name = Self(self.process()?).read("comm")?;
         Some(CallingProgram {
             name: name.trim_end().to_owned(),
             container_id: self.read("cgroup").as_deref().and_then(container_id),

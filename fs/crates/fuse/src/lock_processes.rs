@@ -1,6 +1,7 @@
-//! Notices the end of processes that hold fcntl locks through files opened for reading only.
+//! Notices the end of processes that hold fcntl locks through files opened for reading only, or the lock of a
+//! `postmaster.pid`.
 //!
-//! The kernel does not report the close of such a descriptor (`FOPEN_NOFLUSH`). If a child has inherited the
+//! The kernel does not report the close of a read-only descriptor (`FOPEN_NOFLUSH`). If a child has inherited the
 //! descriptor, the lock would outlive its process.
 
 use std::collections::HashMap;
@@ -9,8 +10,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use bramble_base::task;
-use bramble_posix::{LockRequest, Vfs};
+use bramble_posix::{FsError, LockRequest, Vfs};
 use parking_lot::Mutex;
+use raftstore::meta::Ino;
 use rustix::process::{Pid, PidfdFlags, Resource};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -21,6 +23,8 @@ use super::calling_thread::CallingThread;
 const PROCESSES_MAX: u64 = 16_384;
 /// Each watch needs a descriptor. They may take one in this many of the daemon's descriptors.
 const DESCRIPTOR_SHARE: u64 = 4;
+
+const UNKNOWN_TOKEN: u64 = 0;
 
 pub(super) struct LockProcesses {
     vfs: Arc<Vfs>,
@@ -46,6 +50,9 @@ impl LockProcesses {
             }
             Err(error) => tracing::warn!(%error, "cannot find the processes that hold read locks"),
         }
+        for pid in processes.vfs.pid_file_holders() {
+            processes.watch(pid, UNKNOWN_TOKEN);
+        }
         processes
     }
 
@@ -68,6 +75,34 @@ impl LockProcesses {
         request
     }
 
+    /// Returns the process of `thread` if its end will release its locks.
+    pub(super) fn watch_caller(self: &Arc<Self>, thread: CallingThread) -> Option<u32> {
+        let pid = thread.process()?;
+        self.watch(pid, UNKNOWN_TOKEN);
+        self.watched.lock().contains_key(&pid).then_some(pid)
+    }
+
+    pub(super) async fn remove_pid_file(
+        self: &Arc<Self>,
+        parent: Ino,
+        thread: CallingThread,
+    ) -> Result<(), FsError> {
+        // A new server can be faster than the watch of its predecessor.
+        for pid in self.vfs.pid_file_holders() {
+            if CallingThread(pid).is_gone() {
+                self.vfs.unlock_pid_files(pid).await?;
+            }
+        }
+        self.vfs
+            .remove_pid_file(parent, self.watch_caller(thread).unwrap_or(0))
+            .await
+    }
+
+    async fn unlock_ended(&self, pid: u32) -> Result<(), FsError> {
+        self.vfs.unlock_pid_files(pid).await?;
+        self.vfs.unlock_ended_reader(pid).await
+    }
+
     fn watch(self: &Arc<Self>, pid: u32, token: u64) {
         let Some(process) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
             return;
@@ -86,7 +121,7 @@ impl LockProcesses {
             processes.watched.lock().remove(&pid);
             if let Err(error) = ended {
                 tracing::debug!(pid, %error, "cannot watch a process that holds a lock");
-            } else if let Err(error) = processes.vfs.unlock_ended_reader(pid).await {
+            } else if let Err(error) = processes.unlock_ended(pid).await {
                 tracing::warn!(pid, %error, "cannot release the locks of a process that has ended");
             }
         });

@@ -33,6 +33,9 @@ pub enum FsError {
     /// ETXTBSY.
     #[error("another node runs this file as a program")]
     Running,
+    /// EBUSY.
+    #[error("a running PostgreSQL has created the postmaster.pid of this directory: stop that server first")]
+    PidFileInUse,
     /// ENXIO: there is no data (or no hole) at or after this offset.
     #[error("no such data or hole at or after the offset")]
     BeyondEnd,
@@ -66,6 +69,7 @@ impl FsError {
             Self::Deadlock => libc::EDEADLK,
             Self::NoLocks => libc::ENOLCK,
             Self::Interrupted => libc::EINTR,
+            Self::PidFileInUse => libc::EBUSY,
             Self::Running => libc::ETXTBSY,
             Self::BeyondEnd => libc::ENXIO,
             Self::BufferTooSmall => libc::ERANGE,

@@ -23,6 +23,7 @@ mod open;
 mod open_handles;
 mod open_inodes;
 mod path_walks;
+mod pid_file;
 mod pieces;
 mod read;
 mod read_ahead;
@@ -55,6 +56,7 @@ pub use kernel_inodes::KernelInodes;
 pub use lock::LockRequest;
 pub use lock_directories::DirectoryLock;
 pub use open_inodes::OpenInodes;
+pub use pid_file::{PID_FILE_NAME, claims_pid_file};
 pub use space::Seek;
 pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,

@@ -138,7 +138,7 @@ impl Vfs {
 
     async fn publish_marks(&self, held: &BTreeSet<DirectoryLock>) -> Result<(), FsError> {
         // The table also has the marks of an earlier daemon, and lacks those of an ended session.
-        for holder in self.locks.holders_without_handle() {
+        for holder in self.locks.holders_with(NO_HANDLE) {
             let lock = DirectoryLock::of_mark(holder.ino, holder.token);
             if !held.contains(&lock) {
                 self.unlock(&lock.mark()).await?;

@@ -20,6 +20,8 @@ use super::open_handles::{OpenHandle, OpenHandles};
 const DEADLOCK_DEPTH_MAX: usize = 64;
 /// The handle of locks that the node takes for itself. No program relies on them.
 pub(super) const NO_HANDLE: u64 = u64::MAX;
+/// The handle of the [locks of PostgreSQL](super::pid_file). They outlive the close of their file.
+pub(super) const PID_FILE_HANDLE: u64 = u64::MAX - 1;
 
 /// An owner of locks on this node, for one inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -170,9 +172,9 @@ impl LockTable {
             .collect()
     }
 
-    pub(super) fn holders_without_handle(&self) -> Vec<LockHolder> {
+    pub(super) fn holders_with(&self, handle: u64) -> Vec<LockHolder> {
         let inner = self.lock();
-        let found = inner.held.iter().filter(|(_, held)| held.handle == NO_HANDLE);
+        let found = inner.held.iter().filter(|(_, held)| held.handle == handle);
         found.map(|(holder, _)| *holder).collect()
     }
 
@@ -324,7 +326,8 @@ impl LockTable {
             self.log.fence(FenceCause::Writer, ino);
         }
         for (holder, held) in &mut inner.held {
-            let is_of_program = held.handle != NO_HANDLE && holder.kind != LockKind::Execution;
+            let is_of_program = held.handle == PID_FILE_HANDLE
+                || (held.handle != NO_HANDLE && holder.kind != LockKind::Execution);
             if held.session.take_if(|under| *under <= session).is_some() && is_of_program {
                 self.log.fence(FenceCause::Lock, holder.ino);
             }

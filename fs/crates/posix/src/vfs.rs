@@ -24,7 +24,7 @@ use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
 use super::load::LoadMeter;
 use super::lock_directories::DirectoryLocks;
-use super::lock_table::LockTable;
+use super::lock_table::{LockTable, PID_FILE_HANDLE};
 use super::mapped_pages::MappedPages;
 use super::open_handles::{FIRST_REQUEST_HANDLE, OpenHandle, handle_of_request};
 use super::path_walks::PathWalks;
@@ -544,7 +544,8 @@ impl KernelCache for Vfs {
     }
 
     fn has_writer(&self, ino: Ino) -> bool {
-        self.locks.is_written(ino)
+        // A node with version 0.4 removes the file of a silent PostgreSQL without its lock.
+        self.locks.is_written(ino) || !self.locks.holders_through(ino, PID_FILE_HANDLE).is_empty()
     }
 
     async fn drop_pages(&self, ino: Ino) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bramble_backend::mount_log;
-use bramble_posix::{Caller, FsError, LockRequest, Seek, Vfs, WriteRequest};
+use bramble_posix::{Caller, FsError, LockRequest, PID_FILE_NAME, Seek, Vfs, WriteRequest, claims_pid_file};
 use bytes::Bytes;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
@@ -247,7 +247,14 @@ impl Filesystem for BrambleFilesystem {
             return replay.change_name(reply);
         }
         let name = owned(name);
-        let work = |vfs: Arc<Vfs>| async move { vfs.unlink(parent.0, &name).await };
+        let (processes, thread) = (self.lock_processes.clone(), CallingThread(req.pid()));
+        let work = |vfs: Arc<Vfs>| async move {
+            if name != PID_FILE_NAME {
+                return vfs.unlink(parent.0, &name).await;
+            }
+            // In a box, because few requests need this large future.
+            Box::pin(processes.remove_pid_file(parent.0, thread)).await
+        };
         self.serve(CallKind::Change.on(parent), req, reply, work, |reply, ()| {
             reply.ok()
         });
@@ -338,12 +345,20 @@ impl Filesystem for BrambleFilesystem {
         let new = new_inode(owner, FileKind::Regular, mode, umask);
         let mut open_flags = convert::open_flags(flags, kill_suid_sgid);
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
-        let direct = self.direct;
+        let (direct, processes, thread) =
+            (self.direct, self.lock_processes.clone(), CallingThread(req.pid()));
         self.serve(
             CallKind::Change.on(parent),
             req,
             reply,
-            |vfs| async move { vfs.create(parent.0, &name, new, open_flags).await },
+            |vfs| async move {
+                if claims_pid_file(&name, open_flags)
+                    && let Some(pid) = processes.watch_caller(thread)
+                {
+                    return Box::pin(vfs.create_pid_file(parent.0, new, open_flags, pid)).await;
+                }
+                vfs.create(parent.0, &name, new, open_flags).await
+            },
             move |reply, file| {
                 reply.created(
                     &TTL,

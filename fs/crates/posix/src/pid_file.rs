@@ -1,0 +1,111 @@
+//! Makes PostgreSQL's lock file work across nodes and containers.
+//!
+//! A server creates `postmaster.pid` with O_EXCL. A second server cannot see the process that the file names, so it
+//! removes the file. If that fails, it ends before it has changed anything (`CreateLockFile`). So the creator holds a
+//! lock of the file until it ends, and each removal needs that lock.
+
+use bramble_backend::mount_log::repeated_request;
+use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, LockKind, NewInode, Refusal};
+
+use super::lock_table::PID_FILE_HANDLE;
+use super::vfs::LOOKUP_TRIES;
+use super::{FsError, LockRange, LockRequest, OpenFlags, OpenedFile, Vfs};
+
+pub const PID_FILE_NAME: &[u8] = b"postmaster.pid";
+
+/// Whether a server creates its lock file. A program that copies or restores the file opens it only for writing.
+#[must_use]
+pub fn claims_pid_file(name: &[u8], flags: OpenFlags) -> bool {
+    name == PID_FILE_NAME && flags.exclusive && flags.read && flags.write
+}
+
+fn lock_for(ino: Ino, pid: u32) -> LockRequest {
+    LockRequest {
+        ino,
+        handle: PID_FILE_HANDLE,
+        token: pid.into(),
+        // This kind conflicts with no lock that a program takes itself.
+        kind: LockKind::Execution,
+        pid,
+        exclusive: true,
+        range: LockRange::WHOLE,
+    }
+}
+
+impl Vfs {
+    /// As [`Vfs::create`]. The caller must call [`Vfs::unlock_pid_files`] when the process `pid` has ended.
+    pub async fn create_pid_file(
+        &self,
+        parent: Ino,
+        new: NewInode,
+        flags: OpenFlags,
+        pid: u32,
+    ) -> Result<OpenedFile, FsError> {
+        let file = self.create(parent, PID_FILE_NAME, new, flags).await?;
+        let error = match self.lock_pid_file(parent, file.inode.ino, pid).await {
+            Ok(true) => return Ok(file),
+            // Another server has taken the new file for an old one. After this error, PostgreSQL begins again.
+            Ok(false) | Err(FsError::PidFileInUse) => Refusal::Exists.into(),
+            Err(error) => error,
+        };
+        self.release(file.inode.ino, file.handle).await?;
+        Err(error)
+    }
+
+    /// As [`Vfs::unlink`], with the same duty as for [`Vfs::create_pid_file`].
+    pub async fn remove_pid_file(&self, parent: Ino, pid: u32) -> Result<(), FsError> {
+        for _ in 0..LOOKUP_TRIES {
+            let Some(ino) = self.pid_file_in(parent).await? else {
+                // The kernel has found the name, so the last daemon may have removed it for this request.
+                return repeated_request().map(drop).ok_or(Refusal::NotFound.into());
+            };
+            if self.lock_pid_file(parent, ino, pid).await? {
+                self.unlink(parent, PID_FILE_NAME).await?;
+                return self.unlock(&lock_for(ino, pid)).await;
+            }
+        }
+        Err(FsError::PidFileInUse)
+    }
+
+    /// The processes on this node that hold such a lock.
+    #[must_use]
+    pub fn pid_file_holders(&self) -> Vec<u32> {
+        let holders = self.locks.holders_with(PID_FILE_HANDLE).into_iter();
+        holders
+            .filter_map(|holder| holder.token.try_into().ok())
+            .collect()
+    }
+
+    pub async fn unlock_pid_files(&self, pid: u32) -> Result<(), FsError> {
+        for holder in self.locks.holders_with(PID_FILE_HANDLE) {
+            if holder.token == u64::from(pid) {
+                self.unlock(&lock_for(holder.ino, pid)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn pid_file_in(&self, parent: Ino) -> Result<Option<Ino>, FsError> {
+        Ok(self
+            .find_name(parent, PID_FILE_NAME)
+            .await?
+            .map(|found| found.inode.ino))
+    }
+
+    /// Returns false, and keeps no lock, if the file has lost its name meanwhile.
+    async fn lock_pid_file(&self, parent: Ino, ino: Ino, pid: u32) -> Result<bool, FsError> {
+        if self.backend.reader().feature_level()? < EXECUTION_LOCKS_LEVEL {
+            return Ok(true);
+        }
+        match self.lock(lock_for(ino, pid), false).await {
+            Err(FsError::WouldBlock) => return Err(FsError::PidFileInUse),
+            Err(FsError::Refused(Refusal::Stale)) => return Ok(false),
+            locked => locked?,
+        }
+        let has_name = self.pid_file_in(parent).await? == Some(ino);
+        if !has_name {
+            self.unlock(&lock_for(ino, pid)).await?;
+        }
+        Ok(has_name)
+    }
+}

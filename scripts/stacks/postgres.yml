@@ -1,0 +1,57 @@
+# PostgreSQL on a Bramble volume. It can run on any node. Bramble keeps a second server out of its directory.
+#
+# Requirements:
+#
+# - a Swarm whose nodes run Bramble 0.5 or later
+# - 128 MB of free memory on one node; the stack uses at most 320 MB
+#
+# Deploy it on a manager:
+#
+#     head -c 24 /dev/urandom | base64 | docker secret create postgres_password -
+#     docker stack deploy --compose-file postgres.yml postgres
+#
+# Give your application that secret and the network postgres_inside. It connects to the host db, as the user postgres.
+
+version: "3.8"
+
+services:
+  db:
+    image: postgres:17
+    # Small buffers and few connections, for nodes with 1 GB of memory.
+    command: ["-c", "shared_buffers=64MB", "-c", "max_connections=40"]
+    environment:
+      POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password
+    secrets: [postgres_password]
+    volumes: ["db:/var/lib/postgresql/data"]
+    networks: [inside]
+    healthcheck:
+      # Each second until the program answers, and then every 20 seconds: see README.md.
+      test: "[ ! -e /dev/shm/up ] || sleep 20; pg_isready -h 127.0.0.1 -U postgres && touch /dev/shm/up"
+      interval: 1s
+      timeout: 30s
+      retries: 6
+      # The first start creates the database. This takes long on a slow device.
+      start_period: 10m
+    # The database needs time to write its pages when it stops.
+    stop_grace_period: 2m
+    deploy:
+      replicas: 1
+      update_config: { order: stop-first, failure_action: rollback }
+      rollback_config: { order: stop-first }
+      # A successor ends while the old server runs, so Swarm must keep trying.
+      restart_policy: { condition: any, delay: 1s }
+      resources:
+        limits: { memory: 320M }
+        reservations: { memory: 128M }
+
+networks:
+  inside:
+
+volumes:
+  db:
+    driver: bramble
+    driver_opts: { size: 2G }
+
+secrets:
+  postgres_password:
+    external: true
