@@ -318,3 +318,22 @@ fn names(dir: &Path) -> Vec<String> {
 fn file_of(name: &str) -> usize {
     name.split('-').next().unwrap().parse().unwrap()
 }
+
+/// Without the stat, Linux can fail the last rename with ESTALE: `__d_unalias` needs a lock that the rename holds.
+#[test]
+fn after_a_stat_a_directory_that_another_node_has_moved_moves_on() {
+    let cluster = Cluster::shared("moved_directory");
+    let [one, other] = [0, 1].map(|node| cluster.dir(node));
+    for job in 0..10 {
+        let [new, taken, done] = ["new", "taken", "done"].map(|stage| {
+            fs::create_dir_all(one.join(stage)).unwrap();
+            format!("{stage}/{job}")
+        });
+        fs::create_dir(one.join(&new)).unwrap();
+        fs::write(one.join(&new).join("file"), "work").unwrap();
+        fs::rename(other.join(&new), other.join(&taken)).unwrap();
+        fs::metadata(one.join(&taken)).unwrap();
+        fs::rename(one.join(&taken), one.join(&done)).unwrap();
+        assert_eq!(fs::read(other.join(&done).join("file")).unwrap(), b"work");
+    }
+}

@@ -136,6 +136,7 @@ pub async fn follow_roles(raft: &Raft, mut action: impl FnMut()) {
 mod tests {
     use super::*;
     use crate::client::followers::{STRAY_AFTER, STRAY_PAUSE};
+    use crate::client::raft_network::HEARTBEAT_TIMEOUT;
 
     #[test]
     fn the_configuration_is_sound() {
@@ -146,6 +147,9 @@ mod tests {
             HEARTBEAT_INTERVAL + Duration::from_millis(config.heartbeat_min_interval.unwrap_or_default());
         assert!(silence > 2 * quiet);
         assert!(STRAY_AFTER > quiet);
+        assert!(
+            HEARTBEAT_TIMEOUT > Duration::from_millis(2 * config.election_timeout_max) + HEARTBEAT_INTERVAL
+        );
         assert!(STRAY_PAUSE > Duration::from_millis(3 * config.election_timeout_max) + HEARTBEAT_INTERVAL);
     }
 }

@@ -1,15 +1,18 @@
 //! Tells Raft's network about the roles and the last answers of the other nodes.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
+use parking_lot::Mutex;
 use raftstore::TypeConfig;
 use raftstore::meta::NodeId;
+use tokio::time::Instant;
 
-use crate::raft::Raft;
+use crate::raft::{HEARTBEAT_INTERVAL, Raft};
 
 /// A voter is stray if it has answered this much later than the last majority.
 pub(crate) const STRAY_AFTER: Duration = Duration::from_millis(1100);
@@ -20,6 +23,8 @@ pub(crate) const STRAY_PAUSE: Duration = Duration::from_secs(4);
 pub(super) struct Followers {
     /// Set later, because Raft is built from its network.
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
+    /// For nodes that answer heartbeats late: the sum of these round trips in a row, and the end of the last one.
+    late: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
 }
 
 impl Followers {
@@ -36,17 +41,39 @@ impl Followers {
         })
     }
 
-    /// Whether `node` is a voter that follows this leader although no majority does. Heartbeats would make it refuse its
-    /// vote to the others. Of three voters none is ever stray, because one follower makes a majority.
+    /// `node` has answered a heartbeat. Returns false if the answer is too late to confirm this leader: behind such a link,
+    /// the keep-alives of the other nodes would time out.
+    pub(super) fn note_answer(&self, node: NodeId, round_trip: Duration) -> bool {
+        let mut late = self.late.lock();
+        let before = late.remove(&node).map_or(Duration::ZERO, |(sum, _)| sum);
+        let is_prompt = round_trip <= HEARTBEAT_INTERVAL;
+        if !is_prompt {
+            late.insert(node, (before + round_trip, Instant::now()));
+        }
+        is_prompt
+    }
+
+    /// Whether `node` is a voter that hears this leader although no majority confirms it. Heartbeats would make it refuse
+    /// its vote to the others.
     ///
-    /// openraft's `quorum_loss_probe_interval` also pauses the heartbeats to silent voters. Then the leader misses the end
-    /// of a short outage.
+    /// openraft's `quorum_loss_probe_interval` needs no such evidence. So it also deposes a leader that has stood still for
+    /// half a second, and lets it miss the end of a short outage.
     pub(super) fn is_stray(&self, node: NodeId) -> bool {
+        // One short delay must cause no election.
+        let late = self
+            .late
+            .lock()
+            .get(&node)
+            .copied()
+            .filter(|(sum, _)| *sum > STRAY_AFTER);
         let ages = self.metrics.get().and_then(|metrics| {
             let metrics = metrics.borrow_watched();
-            let answered = (*metrics.heartbeat.as_ref()?.get(&node)?)?;
+            let age = match late {
+                Some((_, answered)) => answered.elapsed(),
+                None => (*metrics.heartbeat.as_ref()?.get(&node)?)?.elapsed(),
+            };
             let majority_age = metrics.last_quorum_acked.map_or(Duration::MAX, |at| at.elapsed());
-            Some((answered.elapsed(), majority_age))
+            Some((age, majority_age))
         });
         ages.is_some_and(|(age, majority_age)| age < STRAY_PAUSE && majority_age > age + STRAY_AFTER)
             && !self.is_learner(node)

@@ -41,6 +41,8 @@ use super::wire::{WireError, decode, encode};
 use crate::frames::FrameProtocol;
 use crate::raft::Raft;
 
+/// Raft sends a node one heartbeat at a time. If they get no answer, the pauses between them suffice for an election.
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A vote has to wait for the voter's device.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// If an append stream does not open within this time, the peer counts as unreachable.
@@ -107,6 +109,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+        // The answers of an earlier term say nothing about this one.
+        self.followers.note_answer(target, Duration::ZERO);
         self.client(target, node, Lane::Urgent)
     }
 }
@@ -194,14 +198,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let sent = tokio::time::Instant::now();
         let answer: WireAppendAnswer = self
-            .call(&rpc, option.hard_ttl(), |mut client, request| async move {
+            .call(&rpc, HEARTBEAT_TIMEOUT, |mut client, request| async move {
                 client.append(request).await
             })
             .await?;
-        answer.into_result(&rpc).map_err(rpc_error)
+        let answer = answer.into_result(&rpc).map_err(rpc_error)?;
+        if !self.network.followers.note_answer(self.target, sent.elapsed()) && answer.is_ok() {
+            return Err(rpc_error(WireError::Unknown("the answer is late".into())));
+        }
+        Ok(answer)
     }
 
     fn stream_append<'s, S>(
