@@ -5,6 +5,7 @@
 //! have threads of their own: see [`bramble_posix::Invalidations`].
 
 mod call;
+mod call_log;
 mod calling_thread;
 mod convert;
 mod filesystem;

@@ -31,6 +31,10 @@ const NAMES: [&str; 8] = [
 static TIMES: LazyLock<[LatencyCounter; NAMES.len()]> = LazyLock::new(Default::default);
 
 impl CallKind {
+    pub(super) fn name(self) -> &'static str {
+        NAMES[self as usize]
+    }
+
     /// Starts to time a request. The returned function counts it, and returns its duration.
     pub(super) fn start(self) -> impl FnOnce() -> Duration + Send {
         let start = Instant::now();

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
+use super::call_log::LoggedCall;
 use super::calling_thread::CallingThread;
 use super::reply::Refuse;
 
@@ -67,10 +68,11 @@ impl Tasks {
         }
     }
 
-    /// Runs the request `unique`, and replies to it.
+    /// Runs the request `unique`, and replies to it. `call` is `None` for a replayed call.
     pub(super) fn serve<R: Refuse, T: Send + 'static>(
         &self,
         unique: u64,
+        call: Option<LoggedCall>,
         policy: InterruptPolicy,
         reply: R,
         work: impl Future<Output = Result<T, FsError>> + Send + 'static,
@@ -82,7 +84,7 @@ impl Tasks {
         let mut work = Box::pin(for_request(unique, work));
         let done = match work.as_mut().now_or_never() {
             Some((outcome, has_changed)) if !is_for_successor(&self.log, &outcome) => {
-                finish(reply, outcome, answer);
+                finish(call, reply, outcome, answer);
                 if has_changed {
                     self.log.answered(unique);
                 }
@@ -100,6 +102,7 @@ impl Tasks {
                 None => tokio::select! {
                     biased;
                     done = work => done,
+                    never = log_long_wait(call.as_ref()) => match never {},
                     () = wait_for_interrupt(interrupted, policy) => (Err(FsError::Interrupted), true),
                 },
             };
@@ -108,7 +111,7 @@ impl Tasks {
             }
             // Before the reply: the kernel may reuse the number right after it.
             lock(&running).remove(&unique);
-            finish(reply, outcome, answer);
+            finish(call, reply, outcome, answer);
             if has_changed {
                 log.answered(unique);
             }
@@ -154,17 +157,26 @@ fn is_for_successor<T>(log: &MountLog, outcome: &Result<T, FsError>) -> bool {
     log.is_enabled() && outcome.as_ref().is_err_and(FsError::is_end_of_daemon)
 }
 
-fn finish<R: Refuse, T>(reply: R, outcome: Result<T, FsError>, answer: impl FnOnce(R, T)) {
+fn finish<R: Refuse, T>(
+    call: Option<LoggedCall>,
+    reply: R,
+    outcome: Result<T, FsError>,
+    answer: impl FnOnce(R, T),
+) {
     match outcome {
         Ok(value) => answer(reply, value),
         Err(error) => {
-            let errno = error.errno();
-            if errno == libc::EIO {
-                tracing::warn!(%error, "a request failed with EIO");
-            }
-            reply.refuse(errno);
+            call.inspect(|call| call.note_failure(&error));
+            reply.refuse(error.errno());
         }
     }
+}
+
+async fn log_long_wait(call: Option<&LoggedCall>) -> std::convert::Infallible {
+    if let Some(call) = call {
+        call.watch().await;
+    }
+    std::future::pending().await
 }
 
 /// Completes when a signal must end the request.
@@ -226,6 +238,7 @@ mod tests {
         tokio::time::pause();
         tasks.serve(
             7,
+            None,
             InterruptPolicy::IfKilled(CallingThread(0)),
             TestReply(answer),
             work,
@@ -245,6 +258,7 @@ mod tests {
         };
         tasks.serve(
             8,
+            None,
             InterruptPolicy::Notify(CallingThread(std::process::id()), told),
             TestReply(answer),
             work,
@@ -272,7 +286,14 @@ mod tests {
                     failed()
                 };
                 let begun = Instant::now();
-                tasks.serve(7, InterruptPolicy::Never, TestReply(answer), work, |_, ()| {});
+                tasks.serve(
+                    7,
+                    None,
+                    InterruptPolicy::Never,
+                    TestReply(answer),
+                    work,
+                    |_, ()| {},
+                );
                 assert_eq!(answered.await, Ok(libc::EIO));
                 assert!(begun.elapsed() >= wait + delay);
                 assert!(begun.elapsed() <= wait + delay + Duration::from_secs(1));

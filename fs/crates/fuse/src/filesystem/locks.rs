@@ -74,9 +74,12 @@ impl BrambleFilesystem {
                 vfs.lock(request, false).await
             }
         };
+        let logged = self.call_log.call(CallKind::Lock, request.ino, thread.0);
         let count = CallKind::Lock.start();
         let work = work.inspect(|_| _ = count());
         self.tasks
-            .serve(req.unique().0, policy, reply, work, |reply, ()| reply.ok());
+            .serve(req.unique().0, Some(logged), policy, reply, work, |reply, ()| {
+                reply.ok()
+            });
     }
 }

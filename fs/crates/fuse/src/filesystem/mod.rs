@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 
 pub(super) use self::capabilities::may_bypass_cache;
 use super::call::Call;
+use super::call_log::CallLog;
 use super::calling_thread::CallingThread;
 use super::convert;
 use super::kernel_locks::KernelLocks;
@@ -42,6 +43,7 @@ pub(super) struct BrambleFilesystem {
     vfs: Arc<Vfs>,
     readers: Readers,
     tasks: Tasks,
+    call_log: Arc<CallLog>,
     writes: WriteQueue,
     replayers: Arc<ReplayCallers>,
     lock_processes: Arc<LockProcesses>,
@@ -63,6 +65,7 @@ impl BrambleFilesystem {
         Self {
             lock_processes: LockProcesses::new(vfs.clone()),
             kernel_locks: KernelLocks::new(vfs.clone(), path),
+            call_log: CallLog::new(vfs.clone()),
             vfs,
             readers: Readers::default(),
             tasks: Tasks::new(runtime.clone(), log),
@@ -100,6 +103,7 @@ impl BrambleFilesystem {
         if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
             return reply.refuse(REFUSAL);
         }
+        let logged = self.call_log.call(call.kind, call.ino.0, thread);
         let count = call.start(&vfs, thread);
         let work = work(self.vfs.clone()).inspect(move |outcome| {
             count(&vfs, outcome.as_ref().ok());
@@ -108,7 +112,8 @@ impl BrambleFilesystem {
             }
         });
         let policy = InterruptPolicy::IfKilled(CallingThread(thread));
-        self.tasks.serve(req.unique().0, policy, reply, work, answer);
+        self.tasks
+            .serve(req.unique().0, Some(logged), policy, reply, work, answer);
     }
 
     /// Serves a request that returns the inode of a new name.

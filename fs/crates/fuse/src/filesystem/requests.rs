@@ -506,6 +506,7 @@ impl Filesystem for BrambleFilesystem {
         let work = async move { vfs.release(ino.0, fh.0).await };
         self.tasks.serve(
             req.unique().0,
+            Some(self.call_log.call(CallKind::Close, ino.0, req.pid())),
             InterruptPolicy::Never,
             reply,
             work,

@@ -40,8 +40,14 @@ impl ReplayRequest<'_> {
             Ok(value) => answer(reply, value),
             Err(_) => reply.refuse(REFUSAL),
         };
-        self.tasks
-            .serve(self.unique, self.policy, reply, work(self.vfs).map(Ok), answer);
+        self.tasks.serve(
+            self.unique,
+            None,
+            self.policy,
+            reply,
+            work(self.vfs).map(Ok),
+            answer,
+        );
     }
 
     pub(crate) fn lookup(self, parent: Ino, name: Bytes, reply: ReplyEntry) {
