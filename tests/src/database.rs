@@ -96,6 +96,10 @@ impl Database {
         )
     }
 
+    pub fn has_ended(&mut self) -> bool {
+        self.process.try_wait().unwrap().is_some()
+    }
+
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.id()

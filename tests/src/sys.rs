@@ -228,3 +228,12 @@ pub fn try_lock_range(file: &File, kind: RangeLock, start: i64, len: i64) -> boo
         Err(error) => panic!("cannot lock: {error}"),
     }
 }
+
+/// Whether a call has failed as it does on a mount that has lost its session.
+#[must_use]
+pub fn is_fenced(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EIO | libc::ECONNABORTED | libc::ENOTCONN)
+    )
+}

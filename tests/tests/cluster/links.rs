@@ -178,6 +178,7 @@ fn a_node_that_was_cut_off_reports_what_it_lost_and_changes_nothing() {
         )
         .unwrap();
     });
+    map.write(0, b"old");
     let waiting = std::thread::spawn(move || waited.sync_all());
     let healed = Arc::new(AtomicBool::new(false));
     let over = Arc::clone(&healed);
@@ -201,7 +202,7 @@ fn a_node_that_was_cut_off_reports_what_it_lost_and_changes_nothing() {
     let mut succeeded = Vec::new();
     let mut fails = |what: &str, outcome: io::Result<()>| {
         match outcome {
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
+            Err(error) if bramble_tests::sys::is_fenced(&error) => {}
             other => succeeded.push(format!("{what}: {other:?}")),
         };
     };
@@ -222,14 +223,16 @@ fn a_node_that_was_cut_off_reports_what_it_lost_and_changes_nothing() {
         "write through an old descriptor",
         idle.write_all_at(b"old node", 0),
     );
-    map.write(0, b"old");
     fails("msync of an old mapping", map.sync());
     assert!(succeeded.is_empty(), "{succeeded:#?}");
     for name in ["blocked", "idle", "mapped"] {
         assert_eq!(fs::read(new.path(name)).unwrap(), b"new node", "{name}");
     }
 
-    // Programs that open their files again can continue.
+    // Only the new mount opens files, and it reports no loss of the old one.
+    bramble_tests::wait_for_ok("the new mount", PATIENCE, || File::open(&old.mount)?.sync_all());
+    rustix::fs::openat(&root, "idle", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty()).unwrap_err();
+    old.open("new").sync_all().unwrap();
     let again = open(&old.path("idle"));
     again.write_all_at(b"goes on.", 0).unwrap();
     again.sync_all().unwrap();

@@ -191,7 +191,7 @@ fn fsync_fails_after_its_lock_is_lost_although_nothing_is_pending() {
     thread::sleep(Duration::from_millis(200));
     cluster.node(victim).signal("CONT");
     let error = synced.join().unwrap().expect_err("fsync has succeeded");
-    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+    assert!(bramble_tests::sys::is_fenced(&error), "{error}");
 }
 
 #[test]

@@ -12,7 +12,6 @@ use std::time::Duration;
 use bramble_tests::cluster::OwnCluster;
 use bramble_tests::database::{Database, POSTGRESQL};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
-use bramble_tests::node::signal_process;
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{
     Cluster, Options, assert_in_time, assert_success, brief_or_full, read_or_empty, sh, wait_for,
@@ -188,20 +187,19 @@ fn an_idle_postgresql_goes_on_unless_another_node_has_read_its_files() {
     cut_until_suspended(&cluster, victim);
     let seen = read_log();
     cluster.network().heal(victim);
-    let pid = database.pid();
-    // PostgreSQL would recover from the refused write, as it does on any disk.
-    signal_process(pid, "STOP");
     let has_inserted = insert(3);
+    wait_for("PostgreSQL to give its recovery up", PATIENCE, || {
+        database.has_ended().then_some(())
+    });
     let is_unchanged = read_log() == seen;
-    signal_process(pid, "CONT");
     assert!(!has_inserted && is_unchanged, "{has_inserted} {is_unchanged}");
     drop(statements);
     client.wait().unwrap();
 }
 
 #[test]
-fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
-    let cluster = docker_cluster("refused_files", 3);
+fn after_a_lost_session_containers_restart_and_an_event_names_other_programs() {
+    let cluster = docker_cluster("fenced_containers", 3);
     cluster.wait_voters();
     let victim = cluster.follower();
     let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
@@ -235,28 +233,92 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
     kept.sync_all().unwrap();
 
     cluster.network().cut(victim);
-    // This write waits for the end of the victim's session.
     other.open("kept").write_all_at(b"y", 0).unwrap();
+    // So the next daemon cannot list the containers before it mounts.
+    host.signal("STOP");
     cluster.network().heal(victim);
     assert!(kept.write_all_at(b"z", 0).is_err(), "the session has survived");
+    wait_for("the new mount", PATIENCE, || {
+        fs::write(node.path("later"), "x").ok()
+    });
+    assert!(
+        other.path("later").exists(),
+        "the bare mount point has taken a write"
+    );
+    host.signal("CONT");
 
     let log_bytes = || fs::metadata(other.path("volumes/site/log")).unwrap().len();
     let old_bytes = log_bytes();
     wait_for("the writer to go on", PATIENCE, || {
         (log_bytes() > old_bytes).then_some(())
     });
-    let last_starts = starts();
-    assert_eq!(
-        [0, 1].map(|index| last_starts[index] != first_starts[index]),
-        [true, false]
-    );
-    let is_named = || {
-        node.status_text()
-            .contains(&format!("(process {})", std::process::id()))
-    };
-    wait_for("status to name this program", PATIENCE, || {
-        is_named().then_some(())
+    wait_for("both containers to restart", PATIENCE, || {
+        starts()
+            .iter()
+            .all(|start| !first_starts.contains(start))
+            .then_some(())
     });
-    drop(kept);
-    wait_for("the warning to end", PATIENCE, || (!is_named()).then_some(()));
+    let events = node.cli_ok(&["events"]);
+    assert!(
+        events.contains(&format!("(process {})", std::process::id())),
+        "{events}"
+    );
+    assert!(node.log_contains("cause=a program has the file open for writing"));
+}
+
+#[test]
+fn a_node_without_its_device_mounts_again_after_a_lost_session() {
+    let options = Options {
+        parents: true,
+        device_mib: Some(512),
+        ..Options::default()
+    };
+    let cluster = Cluster::own("fenced_temporary", options);
+    cluster.wait_voters();
+    let victim = cluster.follower();
+    let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
+    let (held, daemon) = (node.open("lock"), node.pid());
+    held.lock().unwrap();
+    let _ = cluster.break_device(victim);
+    held.write_all_at(b"x", 0).and_then(|()| held.sync_all()).unwrap();
+    wait_for("a temporary node", PATIENCE, || {
+        (node.pid() != daemon).then_some(())
+    });
+    held.write_all_at(b"y", 0).and_then(|()| held.sync_all()).unwrap();
+    node.signal("STOP");
+    other.open("lock").lock().unwrap();
+    node.signal("CONT");
+    held.write_all_at(b"z", 0).unwrap_err();
+    assert_eq!(
+        wait_for("the new mount", PATIENCE, || fs::read(node.path("lock")).ok()),
+        b"y"
+    );
+}
+
+#[test]
+fn the_log_names_a_failed_call_once_and_counts_its_repeats() {
+    let cluster = Cluster::own("failed_calls", Options::one_node());
+    let node = cluster.node(0);
+    let _ = node.cli_ok(&["volume", "create", "small", "--size", "1M"]);
+    let file = node.open("volumes/small/file");
+    for _ in 0..100 {
+        file.write_at(&[1; 1 << 19], 0)
+            .and_then(|_| file.write_at(&[1; 1 << 19], 1 << 19))
+            .unwrap_err();
+    }
+    let lines = wait_for("the count", PATIENCE, || {
+        let log = read_or_empty(&node.log);
+        let lines = Vec::from_iter(
+            log.lines()
+                .filter(|line| line.contains("EDQUOT"))
+                .map(String::from),
+        );
+        let counts = lines
+            .iter()
+            .filter_map(|line| line.split_once("repeats=")?.1.parse::<u32>().ok());
+        (counts.sum::<u32>() == 99).then_some(lines)
+    });
+    eprintln!("{}", lines.join("\n"));
+    assert!(lines[0].contains(r#"call="write" file="/volumes/small/file" program="cluster-"#));
+    assert!(lines.len() < 8);
 }

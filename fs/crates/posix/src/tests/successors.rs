@@ -381,34 +381,47 @@ fn a_repeated_write_undoes_no_later_change_of_the_mode() {
     }
 }
 
-async fn write_through(vfs: &Vfs, ino: Ino, handle: u64) -> Result<Written, FsError> {
-    let request = WriteRequest {
-        handle,
-        ..at(ino, 0, b"bytes")
-    };
-    vfs.write(request).await
+#[test]
+fn the_mount_is_fenced_if_its_session_ends_while_a_daemon_starts() {
+    for flags in [READ, READ_WRITE] {
+        let cluster = cluster();
+        let mut node = Node::new(&cluster, &LocalLeader::new(cluster.store()));
+        let ino = node.run(async |vfs| {
+            let ino = file(vfs, "file").await;
+            let handle = vfs.open(ino, flags).await.unwrap().handle;
+            if !flags.write {
+                vfs.lock(
+                    LockRequest {
+                        handle,
+                        ..flock(ino, 5)
+                    },
+                    false,
+                )
+                .await
+                .unwrap();
+            }
+            commit_all(vfs).await;
+            ino
+        });
+        node.crash_and_expire_during_start();
+        node.run(async |vfs| refused(vfs.open(ino, READ_WRITE).await, libc::EIO));
+        assert!(EarlierLog::open(node.log.try_clone().unwrap()).is_err());
+    }
 }
 
 #[test]
-fn files_take_no_changes_if_their_session_ends_while_a_daemon_starts() {
+fn a_writer_that_an_older_daemon_has_refused_fences_the_mount() {
     let cluster = cluster();
-    let leader = LocalLeader::new(cluster.store());
-    let mut node = Node::new(&cluster, &leader);
-    let (writer, lock) = node.run(async |vfs| {
-        let ino = file(vfs, "file").await;
-        let lock = LockRequest {
-            handle: vfs.open(ino, READ).await.unwrap().handle,
-            ..flock(ino, 5)
-        };
-        vfs.lock(lock, false).await.unwrap();
-        commit_all(vfs).await;
-        (vfs.open(ino, READ_WRITE).await.unwrap().handle, lock)
-    });
+    let mut node = Node::new(&cluster, &LocalLeader::new(cluster.store()));
     node.crash_and_expire_during_start();
-    node.run(async |vfs| {
-        refused(write_through(vfs, lock.ino, writer).await, libc::EIO);
-        refused(vfs.lock(lock, false).await, libc::EIO);
-    });
+    let ino = node.run(async |vfs| file(vfs, "file").await);
+    let old = bramble_backend::mount_log::KeptHandle {
+        writes: true,
+        opened_after: Default::default(),
+    };
+    node.run(async |vfs| vfs.locks.log.opened(ino, 1, old));
+    node.crash();
+    node.run(async |vfs| refused(vfs.write(at(ino, 0, b"late")).await, libc::EIO));
 }
 
 #[test]
@@ -417,12 +430,12 @@ fn files_of_the_next_session_outlive_daemons() {
     let leader = LocalLeader::new(cluster.store());
     let mut node = Node::new(&cluster, &leader);
     node.crash_and_expire_during_start();
-    let (ino, writer) = node.run(async |vfs| {
+    let ino = node.run(async |vfs| {
         let ino = file(vfs, "file").await;
-        (ino, vfs.open(ino, READ_WRITE).await.unwrap().handle)
+        vfs.open(ino, READ_WRITE).await.unwrap().inode.ino
     });
     node.crash();
-    node.run(async |vfs| write_through(vfs, ino, writer).await.unwrap());
+    node.run(async |vfs| write(vfs, ino, 0, b"bytes").await);
 }
 
 /// Changes stay in memory until the device has failed, then a program syncs them. The next daemon must commit them.
