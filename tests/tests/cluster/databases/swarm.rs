@@ -279,7 +279,8 @@ impl<'a> Trial<'a> {
                 self.await_services();
                 // A server can run on damaged files. Only its recovery reads them.
                 for host in &self.hosts {
-                    host.shell("/".as_ref(), "docker kill $(docker ps -q)");
+                    // `docker kill` fails for a container that has just ended by itself.
+                    host.shell("/".as_ref(), "all=$(docker ps -q); docker kill $all || docker wait $all");
                 }
             });
             let played = faults.join();
