@@ -13,17 +13,13 @@ use bramble_tests::load::Worker;
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{Cluster, Options, assert_in_time, wait_for};
 
+use crate::partial_faults::with_links;
+
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_cut_off_leader_answers_nothing_and_the_others_go_on() {
-    let cluster = Cluster::own(
-        "cut_leader",
-        Options {
-            namespaces: true,
-            ..Options::default()
-        },
-    );
+    let cluster = with_links("cut_leader");
     let leader = cluster.leader();
     let [one, two] = [(leader + 1) % 3, (leader + 2) % 3];
     let mut workers = Worker::start_on_each(cluster.nodes(), "load");

@@ -19,7 +19,7 @@ use bramble_tests::{
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-fn with_links(test: &str) -> OwnCluster {
+pub(crate) fn with_links(test: &str) -> OwnCluster {
     let options = Options {
         namespaces: true,
         ..Options::default()
@@ -116,7 +116,10 @@ fn a_silent_reader_loses_only_its_leases() {
     for victim in [cluster.follower(), cluster.leader()] {
         let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
         // The victim has the exclusive lease of one file, and the shared lease of another.
-        sh(&node.mount, "rm -rf site; mkdir site; echo old >site/own; sync .");
+        sh(
+            &node.mount,
+            "rm -rf site; mkdir site; echo old >site/own; touch $(seq -f site/%g 40); sync .",
+        );
         sh(&other.mount, "echo old >site/read; sync .");
         let [own, read] = ["site/own", "site/read"].map(|name| fs::File::open(node.path(name)).unwrap());
         let mapping = MappedFile::read_only(&read, 3).unwrap();
@@ -128,7 +131,7 @@ fn a_silent_reader_loses_only_its_leases() {
         cut_until_suspended(&cluster, victim);
         sh(
             &other.mount,
-            "echo new | tee site/own site/read site/upload; sync .",
+            "echo new | tee site/own site/read site/upload; stat $(seq -f site/%g 40); sync .",
         );
         cluster.network().heal(victim);
         log.write_all_at(b"later", 9).unwrap();

@@ -97,21 +97,21 @@ mod tests {
         table.release(other, &[(10, None), (11, None)], 1);
         table.claim(other, &[10_000]);
         table.try_range(other, 2, range_of(20_000)).unwrap();
+        assert_eq!(table.take_orders(), []);
         for (ino, mode, is_taken) in [
             (10, Shared, false),
             (10, Exclusive, true),
             (11, Shared, true),
             (12, Exclusive, false),
             (range_of(10_001), Shared, true),
-            (range_of(20_000), Shared, false),
-            (20_001, Shared, false),
-            (20_001, Exclusive, true),
+            (20_001, Exclusive, false),
         ] {
             let found = table.taken_from(silent, &[lease(ino, mode)]).is_some();
             assert_eq!(found, is_taken, "{ino} {mode:?}");
         }
         table.hello(silent, [lease(12, Exclusive)]);
         assert_eq!(table.bypassed().next(), None);
+        table.try_range(other, 4, range_of(20_000)).unwrap();
         table.acquire(other, 3, &[lease(12, Shared)]).unwrap();
         table.bypass(silent);
         assert!(table.blocking().is_empty());

@@ -16,7 +16,8 @@ impl LeaseTable {
         if !is_range(range) {
             return Err(Overrun::Range);
         }
-        if !self.awaited.is_empty() || self.is_owned_elsewhere(session, range) {
+        // A bypassed session may be changing a file in the range, and would end for a file that nobody has used.
+        if !self.awaited.is_empty() || !self.bypassed.is_empty() || self.is_owned_elsewhere(session, range) {
             return Ok(());
         }
         let Some(granted) = self.sessions.get_mut(&session) else {
@@ -31,7 +32,6 @@ impl LeaseTable {
             Lease { ino: range, mode },
             count,
         );
-        self.note_taken(Lease { ino: range, mode });
         self.orders.push(LeaseOrder::Grant { session, id });
         self.recall_excess(session);
         Ok(())
