@@ -22,10 +22,11 @@ pub(super) async fn shut_down(
         node.mount().set_mounted(false);
         mounted.abort(&node).await;
     }
-    let is_planned = end.mount == MountEnd::Abort
-        || (matches!(end.process, ProcessEnd::Success)
-            && (end.mount != MountEnd::Abandon || mounted.is_none()));
-    let state = if is_planned {
+    let is_planned =
+        matches!(end.process, ProcessEnd::Success) && (end.mount != MountEnd::Abandon || mounted.is_none());
+    let state = if end.mount == MountEnd::Abort {
+        node.commands().events.state_without_session()
+    } else if is_planned {
         RunState::Stopped
     } else {
         RunState::Failed

@@ -163,6 +163,13 @@ impl ContactWatch {
         self.answered_s.is_some() && self.settles_s.is_none()
     }
 
+    /// The cause of an outage that still lasts, or has no event yet. The other nodes must have had a leader.
+    pub(super) fn unreported_cause(&self) -> Option<EventKind> {
+        let lasts = |gap: &ContactGap| gap.length_s() > 0 && Some(gap.from_s) == self.answered_s;
+        let gap = self.unexplained.or(Some(self.report.outage).filter(lasts))?;
+        Some(gap.own_cause.unwrap_or(EventKind::CutOff))
+    }
+
     /// The cause and the length of this daemon's last outage, once.
     pub(super) fn explain_outage(&mut self, others: &[ContactReport]) -> Option<(EventKind, u64)> {
         let gap = self.unexplained.take()?;

@@ -295,6 +295,13 @@ impl EventRecorder {
         self.outdated.notified().await;
     }
 
+    /// The state of a daemon that ends because a leader has ended its session.
+    #[must_use]
+    pub fn state_without_session(&self) -> RunState {
+        let cause = self.state.lock().contact.unreported_cause();
+        cause.map_or(RunState::Stopped, RunState::Away)
+    }
+
     /// Writes the events to the store. Tells the next daemon that this one is in the state `run`. Blocks.
     pub fn save(&self, run: RunState) {
         let mut saved = self.saved.lock();

@@ -16,6 +16,8 @@ pub enum RunState {
     Running,
     Failed,
     Stopped,
+    /// The daemon has lost its session during this absence, and has ended before it could report that absence.
+    Away(EventKind),
 }
 
 impl RunState {
@@ -91,6 +93,7 @@ impl DaemonStart {
             _ if last.is_none() && self.origin == StoreOrigin::Empty => {
                 Some((EventKind::Node, "started as a new node".into()))
             }
+            RunState::Away(kind) => Some(unplanned(kind)),
             RunState::Failed => Some((EventKind::Crash, "ended the daemon after an error".into())),
             RunState::Running if !self.is_drained && has_booted => Some(unplanned(EventKind::PowerLoss)),
             RunState::Running if !has_booted => Some(unplanned(EventKind::Crash)),

@@ -351,3 +351,14 @@ fn fuzz_the_events_of_another_node() {
         serde_json::from_value::<NodeEvents>(answer).is_ok()
     });
 }
+
+#[test]
+fn the_next_daemon_reports_the_absence_that_cost_the_session() {
+    let mut rack = Rack::new();
+    assert_eq!(rack.daemon(2).state_without_session(), RunState::Stopped);
+    rack.nodes[2].is_cut_off = true;
+    rack.pass(10);
+    rack.nodes[2].is_cut_off = false;
+    rack.restart(&[2], rack.daemon(2).state_without_session(), false);
+    assert_eq!(rack.texts(), ["pi-3 lost the network (away for 50 seconds)."]);
+}
