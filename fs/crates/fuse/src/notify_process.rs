@@ -6,12 +6,12 @@
 //! never end.
 
 use std::collections::HashMap;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use bramble_base::mount::probe::THIS_PROGRAM;
@@ -131,32 +131,69 @@ pub fn serve() -> io::Result<()> {
 /// # Errors
 /// As for [`serve`].
 pub fn serve_socket(socket: UnixStream, device: OwnedFd) -> io::Result<()> {
-    let device = Arc::new(device);
-    let answers = Arc::new(Mutex::new(socket.try_clone()?));
-    let waiting = Arc::new(AtomicUsize::new(0));
-    let mut requests = socket;
-    loop {
-        let mut head = [0; 12];
-        if requests.read_exact(&mut head).is_err() {
-            return Ok(());
-        }
+    let (ends, end) = mpsc::sync_channel(1);
+    let threads = NotifyThreads {
+        device,
+        answers: Mutex::new(socket.try_clone()?),
+        requests: Mutex::new((BufReader::new(socket), 1)),
+        waiting: AtomicUsize::new(0),
+        ends,
+    };
+    Arc::new(threads).add()?;
+    match end.recv() {
+        Ok(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// The threads take turns at reading a request. Each write of a mapped database waits for a notification, so none starts
+/// a thread or changes to another one.
+struct NotifyThreads {
+    device: OwnedFd,
+    /// With the number of threads.
+    requests: Mutex<(BufReader<UnixStream>, usize)>,
+    answers: Mutex<UnixStream>,
+    waiting: AtomicUsize,
+    ends: mpsc::SyncSender<io::Error>,
+}
+
+impl NotifyThreads {
+    fn add(self: Arc<Self>) -> io::Result<()> {
+        let serve = move || {
+            loop {
+                if let Err(error) = self.serve_next() {
+                    return self.ends.try_send(error);
+                }
+            }
+        };
+        thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn(serve)
+            .map(drop)
+    }
+
+    fn serve_next(self: &Arc<Self>) -> io::Result<()> {
+        let mut turn = self.requests.lock();
+        let (requests, threads) = &mut *turn;
+        let (mut head, mut message) = ([0; 12], [0; MESSAGE_BYTES_MAX]);
+        requests.read_exact(&mut head)?;
         let [number @ .., a, b, c, d] = head;
         let len = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-        if len > MESSAGE_BYTES_MAX {
-            return Err(io::ErrorKind::InvalidData.into());
+        let message = message.get_mut(..len).ok_or(io::ErrorKind::InvalidData)?;
+        requests.read_exact(message)?;
+        let waiting = self.waiting.fetch_add(1, Ordering::Relaxed) + 1;
+        if waiting == *threads && waiting <= WAITING_MAX && Arc::clone(self).add().is_ok() {
+            *threads += 1;
         }
-        let mut message = vec![0; len];
-        requests.read_exact(&mut message)?;
-        let (device, answers, waiting) = (Arc::clone(&device), Arc::clone(&answers), Arc::clone(&waiting));
-        let is_full = waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX;
-        let send = move || {
-            let done = !is_full && is_done(nix::unistd::write(&*device, &message));
-            waiting.fetch_sub(1, Ordering::Relaxed);
-            let [a, b, c, d, e, f, g, h] = number;
-            let answer = [a, b, c, d, e, f, g, h, u8::from(done)];
-            let _ = answers.lock().write_all(&answer);
-        };
-        thread::Builder::new().stack_size(STACK_BYTES).spawn(send)?;
+        // One thread must stay free for the next request.
+        let may_wait = waiting < *threads;
+        drop(turn);
+        let done = may_wait && is_done(nix::unistd::write(&self.device, message));
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        let [a, b, c, d, e, f, g, h] = number;
+        self.answers
+            .lock()
+            .write_all(&[a, b, c, d, e, f, g, h, u8::from(done)])
     }
 }
 
