@@ -60,8 +60,8 @@ impl Vfs {
                 return repeated_request().map(drop).ok_or(Refusal::NotFound.into());
             };
             if self.lock_pid_file(parent, ino, pid).await? {
-                self.unlink(parent, PID_FILE_NAME).await?;
-                return self.unlock(&lock_for(ino, pid)).await;
+                let removed = self.unlink(parent, PID_FILE_NAME).await;
+                return removed.and(self.unlock(&lock_for(ino, pid)).await);
             }
         }
         Err(FsError::PidFileInUse)
