@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, Options, OwnCluster};
 use crate::janitor::Janitor;
-use crate::node::{child_of, signal_process};
+use crate::node::signal_process;
 use crate::run::{describe, run, sh, try_run, try_sh};
 use crate::wait_for;
 use crate::{assert_success, images};
@@ -235,8 +235,9 @@ impl DockerHost {
     /// # Panics
     /// If it does not run.
     pub fn signal(&self, signal: &str) {
-        let dockerd = self.lock().as_ref().and_then(|host| child_of(host.id()));
-        signal_process(dockerd.expect("Docker runs"), signal);
+        let host = self.lock().as_ref().expect("Docker runs").id();
+        let dockerd = std::fs::read_to_string(format!("/proc/{host}/task/{host}/children")).unwrap();
+        signal_process(dockerd.trim().parse().unwrap(), signal);
     }
 
     /// Lets Docker stop its containers and end, as in a shutdown.

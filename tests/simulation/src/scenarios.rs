@@ -149,7 +149,7 @@ impl ScenarioRun<'_> {
 
     fn finish(self) {
         self.start_all();
-        if self.cluster.nodes.len() == 3 {
+        if (self.cluster.nodes.len(), self.cluster.data_nodes()) == (3, 2) {
             wait_until_without_chunks(&self.homes_and_witness()[2]);
         }
         let reader = self.order.last().unwrap();

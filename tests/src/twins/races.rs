@@ -1,7 +1,7 @@
 //! Threads read, map and stat a file while one thread overwrites it. As on ext4, none may get bytes from before a write
 //! that has returned.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -13,7 +13,9 @@ use rand::Rng as _;
 use crate::Seed;
 use crate::sys::MappedFile;
 
-const PAGES: usize = 512;
+/// Only the first pages of the file change, so the threads often meet.
+const PAGES: usize = 8;
+const FILE_BYTES: u64 = 2 << 20;
 const PAGE_BYTES: usize = 4096;
 /// A local reader leaves processor time to the writer.
 const LOCAL_PAUSE: Duration = Duration::from_micros(500);
@@ -103,7 +105,7 @@ impl WriteRace {
     pub fn play(self, dir: &Path, remote: Option<&Path>) -> OldReads {
         let name = format!("race-{}", self.write_bytes);
         let (path, remote) = (&dir.join(&name), remote.map(|dir| dir.join(&name)));
-        fs::write(path, vec![0; PAGES * PAGE_BYTES]).unwrap();
+        File::create(path).unwrap().set_len(FILE_BYTES).unwrap();
         let state = &RaceState {
             pages: (0..PAGES).map(|_| Default::default()).collect(),
             old_reads: Default::default(),

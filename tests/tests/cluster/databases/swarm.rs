@@ -280,7 +280,10 @@ impl<'a> Trial<'a> {
                 // A server can run on damaged files. Only its recovery reads them.
                 for host in &self.hosts {
                     // `docker kill` fails for a container that has just ended by itself.
-                    host.shell("/".as_ref(), "all=$(docker ps -q); docker kill $all || docker wait $all");
+                    host.shell(
+                        "/".as_ref(),
+                        "all=$(docker ps -q); docker kill $all || docker wait $all",
+                    );
                 }
             });
             let played = faults.join();
