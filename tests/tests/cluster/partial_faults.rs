@@ -269,6 +269,52 @@ fn after_a_lost_session_containers_restart_and_an_event_names_other_programs() {
     assert!(node.log_contains("cause=a program has the file open for writing"));
 }
 
+/// Docker restarts such a container at once, meets the dead mount, and does not try again.
+#[test]
+fn containers_that_end_with_their_mount_return() {
+    let cluster = docker_cluster("fenced_exits", 3);
+    cluster.wait_voters();
+    let victim = cluster.follower();
+    let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
+    let host = DockerHost::start(&cluster, victim);
+    host.wait_for_plugin();
+    host.docker(&["volume", "create", "-d", "bramble", "site"]);
+    let path = node.path("volumes/site").display().to_string();
+    let mounts = [
+        "--volume=site:/data".to_owned(),
+        format!("--volume={path}:/data"),
+        format!("--mount=type=bind,source={path},target=/data"),
+    ];
+    let script = "exec 3>>/data/$(hostname); echo start >&3; while sync /data; do sleep 0.1; done";
+    for mount in &mounts {
+        host.docker(&[
+            "run",
+            "-d",
+            "--network=none",
+            "--restart=always",
+            mount,
+            IMAGE,
+            "sh",
+            "-c",
+            script,
+        ]);
+    }
+    let await_starts = || {
+        wait_for("three starts", PATIENCE, || {
+            (sh(&other.mount, "find volumes/site -type f -size +0")
+                .lines()
+                .count()
+                == 3)
+                .then_some(())
+        })
+    };
+    await_starts();
+    cluster.network().cut(victim);
+    sh(&other.mount, "truncate -s 0 volumes/site/*");
+    cluster.network().heal(victim);
+    await_starts();
+}
+
 #[test]
 fn a_node_without_its_device_mounts_again_after_a_lost_session() {
     let options = Options {

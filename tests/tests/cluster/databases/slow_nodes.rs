@@ -93,10 +93,9 @@ fn the_first_attempt_gets_the_lock_of_a_node_that_has_hung() {
     slow.signal("CONT");
     locked.unwrap();
     wait_for("the holder to learn of it", PATIENCE, || {
-        slow.log_contains("the session expired").then_some(())
+        slow.log_contains("ending the mount").then_some(())
     });
-    // A keep-alive can bring that line before the node has applied the end of the session.
-    wait_for("the holder's fsync to fail", PATIENCE, || held.sync_all().err());
+    held.sync_all().unwrap_err();
     eprintln!("the lock took {waited:.1?}");
     assert_in_time!(
         had_session && waited < Duration::from_secs(3),

@@ -324,7 +324,7 @@ fn databases_survive_a_pulled_cable_and_a_stalled_docker() {
 }
 
 #[test]
-#[ignore = "takes most of an hour"]
+#[ignore = "takes half an hour"]
 fn databases_survive_forty_faults() {
     let (cluster, services, mut seed) = (
         Cluster::own("judged_long", options()),
