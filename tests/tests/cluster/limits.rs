@@ -319,7 +319,12 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     sh(device_dir, "rm filler-*");
     writer.join().unwrap();
     wait_for_ok("the node to go on", Duration::from_secs(120), || {
-        succeeds(&full.mount, "grep -qx other held && echo again >new && sync new")
+        // The mount ends with the session, so it cannot be the working directory of a new shell.
+        let mount = full.mount.display();
+        succeeds(
+            device_dir,
+            &format!("cd {mount} && grep -qx other held && echo again >new && sync new"),
+        )
     });
 }
 

@@ -20,7 +20,7 @@ fn compare(model: &'static GuestModel, kernel: &str, end_daemon: &str) {
         let (comparison, other) = (scope.spawn(|| guest.run(&command)), guest.cluster.node(0));
         // Another node takes the leases of the raced files, as soon as they exist.
         while !comparison.is_finished() {
-            let _ = try_sh(&other.mount, "sleep 1; head -c 8 race-*");
+            let _ = try_sh(&other.mount, "sleep 1; head -c 8 race-4096 race-104");
         }
         comparison.join().unwrap()
     });
