@@ -77,7 +77,8 @@ fn a_read_only_descriptor_uses_the_kernels_cache_and_sees_all_writers() {
         &cluster.dir(0),
         &format!("head -c {} /dev/zero >db; sync db", PAGES * 4096),
     );
-    let [one, other] = [0, 1].map(|node| cluster.node(node).open("warm_database/db"));
+    let writer = |node| cluster.node(node).open("warm_database/db");
+    let other = writer(1);
     let reader = File::open(cluster.dir(0).join("db")).unwrap();
     let sum = |file: &File| -> u64 {
         let mut page = [0; 4096];
@@ -95,11 +96,12 @@ fn a_read_only_descriptor_uses_the_kernels_cache_and_sees_all_writers() {
                 Err(format!("{requests} requests"))
             }
         });
-        for (file, page) in [(&one, 2 * round), (&other, 2 * round + 1)] {
+        // While this node has a writer, the kernel asks for the attributes before each read.
+        for (file, page) in [(&writer(0), 2 * round), (&other, 2 * round + 1)] {
             lock_range(file, RangeLock::Write, 0, 0, true).unwrap();
             file.write_all_at(&[1; 4096], page * 4096).unwrap();
             lock_range(file, RangeLock::Unlock, 0, 0, true).unwrap();
         }
     }
-    assert_eq!([&reader, &one, &other].map(sum), [6; 3]);
+    assert_eq!([&reader, &writer(0), &other].map(sum), [6; 3]);
 }
