@@ -11,5 +11,3 @@ mod import;
 #[cfg(test)]
 mod layers;
 mod vip;
-
-pub use bramble_daemon::embedded;

@@ -20,7 +20,7 @@ use crate::os;
 /// No command may take longer.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub type CommandResult<T> = Result<T, bramble::embedded::SetupError>;
+pub type CommandResult<T> = Result<T, bramble_daemon::embedded::SetupError>;
 
 fn run<T: Send + 'static, F: Future<Output = CommandResult<T>>>(
     node: &Node,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use bramble::embedded::StopRequest;
+use bramble_daemon::embedded::StopRequest;
 use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::ProgramHost;

@@ -200,7 +200,7 @@ fn prepare(seed: u64, options: &Options) {
         eprintln!("to see what happened: scripts/simulate {seed} {of_run} --trace");
         std::process::exit(1);
     }));
-    bramble::embedded::allow_panics_after_shutdown();
+    bramble_daemon::embedded::allow_panics_after_shutdown();
 }
 
 fn simulate(seed: u64, options: &Options) -> Report {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble::embedded::{
+use bramble_daemon::embedded::{
     DaemonExit, KeptDescriptors, StopRequest, StorePlace, is_continuable, new_mount_log,
 };
 use bramble_tests::status::Status;

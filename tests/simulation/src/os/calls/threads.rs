@@ -6,7 +6,7 @@ use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use bramble::embedded::{NOTIFY_COMMAND, serve_notifications};
+use bramble_daemon::embedded::{NOTIFY_COMMAND, serve_notifications};
 use libc::{clockid_t, pthread_t, timespec};
 use rand::RngCore as _;
 
