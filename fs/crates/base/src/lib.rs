@@ -6,4 +6,5 @@ pub mod device;
 pub mod human;
 pub mod mount;
 pub mod task;
+pub mod timing;
 pub mod tree;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bramble_backend::lease::{CACHE_DELAY_MAX, Lease};
 use bramble_backend::mount_log::EarlierLeases;
+use bramble_base::timing::{EARLY_KEEP_ALIVE_INTERVAL, LEASE_VALIDITY, START_STALL_MAX};
 use bramble_proto::KeepAliveRequest;
 use bramble_proto::meta_client::MetaClient;
 use raftstore::clock::Clock;
@@ -15,15 +16,10 @@ use tonic::transport::ClientTlsConfig;
 
 use super::client::leader_client::open_leases;
 use super::client::peers::{Lane, Peers};
-use super::leader::session_timer::VALIDITY;
 use super::lease_client::report_leases;
 use super::session::EarlierSession;
 
-/// Time between two keep-alives of a starting node. It is short, because other nodes may wait for its leases.
-pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A start that makes no progress for this long has stalled. Other nodes can then take its locks.
-const STALL_MAX: Duration = Duration::from_secs(15);
 /// Fewer bytes of I/O are no progress: a waiting process also writes log lines and reads its counters.
 const PROGRESS_BYTES_MIN: u64 = 256 << 10;
 
@@ -63,7 +59,7 @@ pub async fn keep_alive(
             if !progress.has_stalled(io_bytes()) {
                 send(listen).await;
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await;
         }
     };
     futures::future::join_all(others.iter().map(|listen| keep(listen))).await;
@@ -72,7 +68,7 @@ pub async fn keep_alive(
 /// Gives up the clean leases and returns the others, once the kernel has forgotten the answers of the last daemon.
 pub(super) fn leases_to_report(leases: &EarlierLeases, clock: &dyn Clock) -> Option<Vec<Lease>> {
     let now = clock.monotonic();
-    if now < leases.valid_until(now + VALIDITY) + CACHE_DELAY_MAX {
+    if now < leases.valid_until(now + LEASE_VALIDITY) + CACHE_DELAY_MAX {
         return None;
     }
     Some(leases.keep_only_dirty()?.iter().map(Lease::logged).collect())
@@ -91,7 +87,7 @@ impl StartProgress {
         if bytes >= self.bytes + PROGRESS_BYTES_MIN {
             (self.bytes, self.at) = (bytes, Instant::now());
         }
-        self.at.elapsed() >= STALL_MAX
+        self.at.elapsed() >= START_STALL_MAX
     }
 }
 
@@ -109,7 +105,7 @@ mod tests {
             tokio::time::advance(Duration::from_secs(10)).await;
             assert!(!progress.has_stalled(Some(mib << 20)));
         }
-        tokio::time::advance(STALL_MAX).await;
+        tokio::time::advance(START_STALL_MAX).await;
         assert!(progress.has_stalled(Some((100 << 20) + 5000)));
         assert!(!progress.has_stalled(Some(101 << 20)));
     }

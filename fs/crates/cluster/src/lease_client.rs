@@ -7,6 +7,7 @@ use std::time::Duration;
 use bramble_backend::lease::{
     GrantCount, HolderStatus, KeptLease, LINK_MESSAGES_MAX, Lease, LeaseHolder, LeaseLink, LinkReceiver,
 };
+use bramble_base::timing::LEASE_REPORT_TIMEOUT;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use raftstore::meta::{Ino, MetaStore, SessionId};
@@ -20,8 +21,6 @@ use super::session::{SessionKeeper, SessionState};
 
 /// Messages that may wait between the link and the connection.
 const OUTGOING_MAX: usize = 16;
-/// A report of leases must not delay the next keep-alive for longer.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Leases in one message of the hello.
 const HELLO_PART_LEASES: usize = 4096;
 
@@ -269,7 +268,7 @@ pub(super) async fn report_leases<F>(
         }
         orders.next().await
     };
-    let answer = tokio::time::timeout(REPORT_TIMEOUT, report).await;
+    let answer = tokio::time::timeout(LEASE_REPORT_TIMEOUT, report).await;
     tracing::debug!(
         ?answer,
         leases = held.len(),

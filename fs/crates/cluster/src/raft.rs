@@ -1,9 +1,11 @@
 //! Configures Raft.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_base::task;
+use bramble_base::timing::{
+    ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, HEARTBEAT_INTERVAL, HEARTBEAT_SKIPPED_WITHIN,
+};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
@@ -18,7 +20,6 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// Entries in one append request. With payloads of up to 64 KiB each, a request stays well below the message
 /// limit.
 pub const APPEND_ENTRIES_MAX: u64 = 64;
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timings for machines in one home. A failed leader is replaced within two to three seconds. A busy SD card
 /// or a brief outage of a cheap switch does not cause an election.
@@ -29,13 +30,10 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
     let config = Config {
         cluster_name: cluster_id.to_owned(),
         heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
-        // A follower that has just answered another message needs no heartbeat.
-        heartbeat_min_interval: Some(290),
-        // A follower waits for the leader's lease (`election_timeout_max`) to end, and then for its own
-        // timeout. The nodes are asked first (pre-vote). So an election needs a majority that has received no
-        // heartbeat for at least 1.9 s.
-        election_timeout_min: 800,
-        election_timeout_max: 1100,
+        heartbeat_min_interval: Some(HEARTBEAT_SKIPPED_WITHIN.as_millis() as u64),
+        election_timeout_min: ELECTION_TIMEOUT_MIN.as_millis() as u64,
+        election_timeout_max: ELECTION_TIMEOUT_MAX.as_millis() as u64,
+        // So an election needs a majority that has missed the leader's heartbeats.
         enable_pre_vote: Some(true),
         // A leader that restarts must ask first (pre-vote). A higher term would depose its successor.
         enable_leader_restore: Some(false),
@@ -135,8 +133,7 @@ pub async fn follow_roles(raft: &Raft, mut action: impl FnMut()) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::followers::{STRAY_AFTER, STRAY_PAUSE};
-    use crate::client::raft_network::HEARTBEAT_TIMEOUT;
+    use bramble_base::timing::{HEARTBEAT_TIMEOUT, STRAY_AFTER, STRAY_PAUSE};
 
     #[test]
     fn the_configuration_is_sound() {

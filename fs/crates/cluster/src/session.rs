@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use bramble_backend::mount_log::{EarlierLeases, MountLog};
 use bramble_base::task;
+use bramble_base::timing::{
+    AMPLE_VALIDITY, EARLY_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, LAGGING_RECALL_MAX,
+    LEASE_VALIDITY, OVERDUE_AFTER, SUSPENDED_PAUSE,
+};
 use bramble_proto::{KeepAliveRequest, NodeStats};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,31 +22,16 @@ use tokio::sync::{Notify, watch};
 use super::ClusterParts;
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
-use super::early_keep_alive::{self, leases_to_report};
+use super::early_keep_alive::leases_to_report;
 use super::leader::leadership::{Decided, system_proposal};
-use super::leader::session_timer::VALIDITY;
 use super::lease_client::{LeaseHolderSlot, report_leases};
 use super::pace::PaceMeter;
 use super::sequence::SequenceNumbers;
 use super::view::ClusterView;
 
-/// Time between two keep-alives.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A keep-alive without an answer is sent again after this time.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// While the leases stay valid for this long, the leader may delay its answer to a keep-alive.
-const AMPLE_VALIDITY: Duration = Duration::from_millis(2500);
-
-/// The session of a node that has been silent for this long ends soon if another node wants it.
-const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// A call checks for that end at this interval.
 const OVERDUE_STEP: Duration = Duration::from_millis(100);
 const OVERDUE_STEPS_MAX: u32 = 40;
-
-/// Each attempt of a suspended session costs a log entry, so it tries again only after this time.
-const SUSPENDED_PAUSE: Duration = Duration::from_secs(5);
-/// A node that lags may keep another one waiting for a lease this long.
-const LAGGING_RECALL_MAX: Duration = Duration::from_secs(1);
 
 /// A stopping node waits no longer than this for the end of its session.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -133,7 +122,7 @@ impl SessionKeeper {
         pace: Arc<PaceMeter>,
         earlier: Option<EarlierSession>,
     ) -> Self {
-        let latest = parts.clock.monotonic() + VALIDITY;
+        let latest = parts.clock.monotonic() + LEASE_VALIDITY;
         Self {
             node: parts.id,
             listen,
@@ -207,7 +196,7 @@ impl SessionKeeper {
             .validity
             .borrow()
             .map_or(self.inherited_validity, |(_, until)| until);
-        (self.clock.monotonic() + VALIDITY).saturating_sub(until)
+        (self.clock.monotonic() + LEASE_VALIDITY).saturating_sub(until)
     }
 
     /// Waits until `session` may have resumed or ended.
@@ -361,7 +350,7 @@ impl SessionKeeper {
                 {
                     report_leases(earlier.session, &held, |messages| self.leader.leases(messages)).await;
                 }
-                tokio::time::sleep(early_keep_alive::INTERVAL).await;
+                tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await;
             }
         };
         let decided = tokio::select! {
@@ -432,7 +421,7 @@ impl SessionKeeper {
                 Ok((_, Err(MetaError::SessionExpired(_)))) => return None,
                 // A starting daemon gets no answer that tells of the resumption.
                 Ok((_, Err(MetaError::SessionSuspended))) => {
-                    tokio::time::sleep(early_keep_alive::INTERVAL).await
+                    tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await
                 }
                 Ok(decided) => return Some(decided),
                 Err(WireError::Stopped(_) | WireError::Removed) => return None,
@@ -484,7 +473,7 @@ impl SessionKeeper {
                 self.pace.note_view(&view);
                 self.view.send_replace(Arc::new(view));
                 if response.alive && !is_starting {
-                    self.validity.send_replace(Some((session, sent + VALIDITY)));
+                    self.validity.send_replace(Some((session, sent + LEASE_VALIDITY)));
                 } else if !response.alive && session != SessionId::SYSTEM {
                     self.session_lost(session);
                 }

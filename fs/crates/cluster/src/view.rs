@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bramble_base::timing::SESSION_TIMEOUT;
 use bramble_chunk::store::DeviceRoom;
 use bramble_proto::{NodeReport, NodeStats};
 use raftstore::meta::NodeId;
 
-use super::leader::session_timer::SESSION_TIMEOUT;
 use super::pace::PaceVerdict;
 use super::space::DeviceReport;
 

@@ -10,6 +10,7 @@ use bramble_backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
     KernelNotifier, LossMark, PageWrite, ReadSet,
 };
+use bramble_base::timing::LOCK_POLL_INTERVAL;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
@@ -113,7 +114,7 @@ impl Default for PosixLimits {
             chunk_reads_max: 8,
             extents_max: 1024,
             lock_owners_max: 65_536,
-            lock_poll_ms: 5_000,
+            lock_poll_ms: LOCK_POLL_INTERVAL.as_millis() as u64,
             cached_inodes_max: 65_536,
             name_search_entries_max: 100_000,
         }

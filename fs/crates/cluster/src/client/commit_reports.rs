@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::timing::BLOCKED_TIME;
 use futures::{Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
@@ -21,8 +22,6 @@ use tokio::time::{Instant, Sleep};
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// A node counts as waiting for commits until this long after its last request to the leader.
 const WAITING_TIME: Duration = Duration::from_secs(1);
-/// The same after a refused lock. A node repeats the request of a waiting program every 5 s.
-const BLOCKED_TIME: Duration = Duration::from_secs(6);
 
 /// The nodes that may wait for commits.
 #[derive(Debug, Default)]

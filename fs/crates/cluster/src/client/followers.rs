@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use bramble_base::timing::{HEARTBEAT_INTERVAL, STRAY_AFTER, STRAY_PAUSE};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
@@ -12,12 +13,7 @@ use raftstore::TypeConfig;
 use raftstore::meta::NodeId;
 use tokio::time::Instant;
 
-use crate::raft::{HEARTBEAT_INTERVAL, Raft};
-
-/// A voter is stray if it has answered this much later than the last majority.
-pub(crate) const STRAY_AFTER: Duration = Duration::from_millis(1100);
-/// A stray voter gets no heartbeat for this long. That is enough for two attempts at an election.
-pub(crate) const STRAY_PAUSE: Duration = Duration::from_secs(4);
+use crate::raft::Raft;
 
 #[derive(Default)]
 pub(super) struct Followers {

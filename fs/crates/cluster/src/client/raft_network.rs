@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bramble_base::timing::{HEARTBEAT_TIMEOUT, VOTE_TIMEOUT};
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::raft_client::RaftClient;
 use bramble_proto::{Blob, MembersRequest, RaftRequest};
@@ -41,10 +42,6 @@ use super::wire::{WireError, decode, encode};
 use crate::frames::FrameProtocol;
 use crate::raft::Raft;
 
-/// Raft sends a node one heartbeat at a time. If they get no answer, the pauses between them suffice for an election.
-pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A vote has to wait for the voter's device.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// If an append stream does not open within this time, the peer counts as unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between attempts to reach a peer that does not answer.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bramble_base::timing::{CONFIRMATION_WAIT_MAX, HEARTBEAT_WAIT_MAX};
 use bramble_data_dir::config::SEGMENT_BYTES_MIN;
 use bramble_proto::{KeepAliveRequest, KeepAliveResponse, NodeReport};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -27,10 +28,6 @@ const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
 /// Up to this number of nodes, each keep-alive causes heartbeats to all of them, and gets its answer at once. Their number
 /// grows with the square of the nodes, so keep-alives in larger clusters share the periodic heartbeats.
 const PROMPT_NODES_MAX: usize = 3;
-/// After this time, a keep-alive gets heartbeats of its own.
-const HEARTBEAT_WAIT_MAX: Duration = raft::HEARTBEAT_INTERVAL.saturating_add(Duration::from_millis(50));
-/// A read index waits this long for a majority.
-const CONFIRMATION_WAIT_MAX: Duration = Duration::from_millis(1100);
 
 /// The index of a proposal's log entry, and the answer to the proposal.
 pub type Decided = (u64, Result<Reply, MetaError>);

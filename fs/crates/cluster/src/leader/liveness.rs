@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER};
 use bramble_proto::{KeepAliveRequest, NodePace, NodeReport, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
@@ -13,12 +14,8 @@ use raftstore::meta::{NodeId, SessionId};
 use super::placement::StorageNode;
 use super::session_timer::{JudgedSession, SessionTimer, SessionVerdict};
 
-/// A node that has sent no keep-alive for this long counts as unreachable.
-pub const SILENT_AFTER: Duration = Duration::from_secs(4);
 /// A node that is silent for this long may not come back, so its chunks are copied to other nodes.
 const LOST_AFTER: Duration = Duration::from_secs(3600);
-/// Within this time after an election, the nodes have repeated their lease requests.
-const REQUESTS_REPEATED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The last keep-alive of a node.
 #[derive(Debug, Clone)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
+use bramble_base::timing::FOLLOWS_WITHIN;
 use bramble_chunk::roles;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
@@ -31,9 +32,6 @@ use crate::raft::{self, Raft};
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lacks no more than this many log entries may vote.
 const CAUGHT_UP_ENTRIES: u64 = 256;
-/// A member that acknowledged a message of the leader within this time follows it. Heartbeats are less than
-/// a second apart.
-pub const FOLLOWS_WITHIN: Duration = Duration::from_secs(2);
 /// Placement groups that change in one round.
 const PLACEMENTS_PER_ROUND: usize = 16;
 /// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such

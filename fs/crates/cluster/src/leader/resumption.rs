@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bramble_base::timing::KEEP_ALIVE_SPREAD;
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest, WrittenFilesResponse};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
@@ -17,8 +18,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A node that does not answer within this time may have opened the files.
 const QUESTION_TIME_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The last keep-alives of two nodes that fail together are at most this far apart.
-const KEEP_ALIVE_SPREAD: Duration = Duration::from_secs(2);
 
 pub(super) struct ResumptionCheck(pub(super) ClusterParts);
 

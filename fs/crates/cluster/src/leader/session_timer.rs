@@ -2,33 +2,15 @@
 
 use std::time::Duration;
 
+use bramble_base::timing::{
+    BLOCKING_MAX, INVALID_AFTER, RECONNECT_TIME, SESSION_TIMEOUT, SILENT_RECALL_MAX, SUSPECT_AFTER,
+    SUSPENSION_MAX,
+};
 use raftstore::meta::SessionId;
-
-/// The leader suspends a session without a keep-alive for this long.
-pub const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
-/// when the keep-alive arrived, or from when it began to lead. Both are later.
-pub const VALIDITY: Duration = Duration::from_secs(4);
-/// This long after such a keep-alive, the node has certainly stopped using its leases. No session expires earlier: even
-/// a refused connection may come from a firewall.
-const INVALID_AFTER: Duration = Duration::from_secs(5);
-/// How long other nodes wait for a session without a lease connection. The rest of 6 s is for committing its end.
-const BLOCKING_MAX: Duration = Duration::from_millis(5500);
-/// If a session is silent for this long, the leader probes its node.
-const SUSPECT_AFTER: Duration = Duration::from_millis(1500);
-/// Extra time for a node whose link is back. It may have to find the leader first.
-const RECONNECT_TIME: Duration = Duration::from_secs(2);
-/// A silent node keeps a session that nobody wants for this long. Meanwhile the cluster frees no removed files.
-const SILENCE_MAX: Duration = Duration::from_secs(180);
-/// Time for a silent node to return a lease. It needs no device for a lease without uncommitted changes.
-const SILENT_RECALL_MAX: Duration = Duration::from_secs(1);
 
 const LOCK_WANTED: SessionVerdict =
     SessionVerdict::End("another node waits for one of its locks or open files");
 const TIME_OVER: SessionVerdict = SessionVerdict::End("it has been silent for 3 minutes");
-
-// This holds even if the node's clock runs a tenth too slow, and the leader's a tenth too fast.
-const _: () = assert!(VALIDITY.as_millis() * 5 / 4 <= INVALID_AFTER.as_millis());
 
 /// What this leader last learned about a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,7 +114,7 @@ impl SessionTimer {
     }
 
     pub(super) fn verdict(&self, now: Duration, session: &JudgedSession) -> Option<SessionVerdict> {
-        let verdict = if now >= self.heard_at + SILENCE_MAX {
+        let verdict = if now >= self.heard_at + SUSPENSION_MAX {
             return Some(TIME_OVER);
         } else if self.is_lock_wanted {
             LOCK_WANTED

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bramble_backend::lease::leased_project;
 use bramble_base::task;
+use bramble_base::timing::{MAJORITY_TIMEOUT, SILENT_AFTER};
 use bramble_proto::{LastContactRequest, MembersRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -16,7 +17,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
 use super::lease_manager::{BlockingSession, LeaseKnowledge};
-use super::liveness::SILENT_AFTER;
 use super::resumption::ResumptionCheck;
 use super::session_timer::{JudgedSession, SessionVerdict};
 use crate::ClusterParts;
@@ -27,8 +27,6 @@ use crate::client::wire::WireError;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The same, while a session is silent or keeps another node waiting.
 const ALERT_INTERVAL: Duration = Duration::from_millis(100);
-/// If no majority confirms this leader within this time, none follows it.
-const MAJORITY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A voter that does not report its last contact within this time is ignored.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that does not answer within this time counts as failed.

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bramble_base::timing::HAND_OVER_TIMEOUT;
 use bramble_chunk::roles;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -14,9 +14,6 @@ use super::ranking::{Advantage, HandOverBrake, LeaderRank};
 use super::reconcile::membership_view;
 use crate::pace::PaceVerdict;
 use crate::{ClusterParts, raft};
-
-/// A leader waits no longer than this for another node to take over.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What only this node knows about its fitness as the leader.
 #[derive(Debug, Clone, Copy)]

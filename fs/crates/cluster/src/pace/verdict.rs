@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bramble_base::timing::SILENT_AFTER;
 use bramble_proto::{LinkReport, NodePace, NodeReport};
 use raftstore::meta::NodeId;
 
 use super::link::is_fast;
 use super::{PROBE_DATA, PROBE_TIMEOUT};
-use crate::leader::liveness::SILENT_AFTER;
 
 /// A slow link takes this many times as long as the best one. So a cluster in which all links are slow has none.
 const SLOWER_FACTOR_MIN: u64 = 5;

@@ -6,6 +6,7 @@ mod join;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::timing::FOLLOWS_WITHIN;
 use bramble_data_dir::layout::FORMAT_VERSION;
 use bramble_data_dir::tls::Authority;
 use bramble_data_dir::token::hash_secret;
@@ -39,7 +40,7 @@ use crate::client::wire::WireError;
 use crate::journal_check::{AcknowledgedLog, KnownJournals};
 use crate::leader::fence::{self, LeaseFence};
 use crate::leader::leadership::{Leadership, not_leader};
-use crate::leader::reconcile::{FOLLOWS_WITHIN, membership_view};
+use crate::leader::reconcile::membership_view;
 use crate::raft::{self, Raft};
 
 /// A call that was forwarded to the leader fails after this time.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bramble_backend::lease::{KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader};
 use bramble_backend::{Backend, Propose};
+use bramble_base::timing::LEASE_VALIDITY;
 use bramble_cluster::client::lease_wire::REPORT_ONLY;
 use bramble_cluster::client::peers::Lane;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::leader::fence::LeaseFence;
 use bramble_cluster::leader::lease_manager::Hello;
-use bramble_cluster::leader::session_timer::VALIDITY;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{RejoinRequest, RemoveNodeRequest};
 use bytes::Bytes;
@@ -154,7 +154,7 @@ async fn a_node_alone_leases_to_itself_until_its_session_is_over() {
     until("validity", async || puppet.state().valid.is_some()).await;
     let (session, at) = puppet.state().valid.unwrap();
     assert_eq!(Some(session), puppet.state().session);
-    assert!(at <= SystemClock.monotonic() + VALIDITY);
+    assert!(at <= SystemClock.monotonic() + LEASE_VALIDITY);
     until("it is renewed", async || {
         puppet.state().valid.is_some_and(|(_, later)| later > at)
     })
@@ -362,7 +362,7 @@ async fn an_election_cancels_a_removal_that_has_waited_for_leases() {
     let refused = fence.commit(Op::RemoveNode { node }).await;
     assert!(matches!(refused, Err(WireError::NotNow(_))), "{refused:?}");
 
-    let later = SystemClock.monotonic() + VALIDITY;
+    let later = SystemClock.monotonic() + LEASE_VALIDITY;
     until("a keep-alive after the fence", async || {
         puppets[2].state().valid.unwrap().1 > later
     })

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bramble_base::device::DeviceSpeed;
 use bramble_base::task;
+use bramble_base::timing::FOLLOWS_WITHIN;
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::transfers::Transfers;
-use bramble_cluster::leader::reconcile::FOLLOWS_WITHIN;
 use bramble_cluster::raft::Raft;
 use bramble_data_dir::config::ResourceLimits;
 use bramble_data_dir::layout::Layout;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bramble_base::timing::SILENT_AFTER;
 use bramble_data_dir::token::{CARD_VALID_S, hash_secret};
 use bramble_proto::{JoinRequest, JoinResponse, Member, RejoinRequest, RejoinResponse};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -10,7 +11,6 @@ use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, MetaError, NodeId, NodeInfo, Op, R
 use super::ClusterService;
 use crate::client::wire::WireError;
 use crate::leader::fence::LeaseFence;
-use crate::leader::liveness::SILENT_AFTER;
 use crate::leader::reconcile::membership_view;
 use crate::server::rejoins::RejoinRecord;
 use crate::server::removal::may_remove;
