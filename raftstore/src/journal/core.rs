@@ -87,6 +87,7 @@ pub(super) struct SharedJournal {
     pub(super) prepare: Condvar,
     /// Appends wait here for `pending_bytes` to fall.
     pub(super) room: Notify,
+    pub(super) segment_begun: Notify,
     pub(super) health: watch::Sender<Option<JournalError>>,
     pub(super) files: SegmentFiles,
     pub(super) options: JournalOptions,
@@ -100,6 +101,7 @@ impl SharedJournal {
             work: Condvar::new(),
             prepare: Condvar::new(),
             room: Notify::new(),
+            segment_begun: Notify::new(),
             health: watch::Sender::new(None),
             files,
             options,

@@ -307,6 +307,11 @@ impl Journal {
         self.shared.lock().log.set_floor(index);
     }
 
+    /// Waits until the journal has taken another segment since the last call. Only one task may wait.
+    pub async fn grown(&self) {
+        self.shared.segment_begun.notified().await;
+    }
+
     /// Becomes `Some` once this node's log is unreliable. Either a write or sync has failed
     /// ([`JournalError::Poisoned`]), and the journal accepts no more changes. Or an entry that Raft requested
     /// is [`JournalError::Damaged`].

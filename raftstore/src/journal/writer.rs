@@ -294,9 +294,10 @@ impl Writer {
         let segment = &self.tail.segment;
         let mut core = self.shared.lock();
         core.frames = self.tail.sequence - 1;
-        core.live
-            .entry(segment.generation)
-            .or_insert_with(|| Arc::clone(segment));
+        core.live.entry(segment.generation).or_insert_with(|| {
+            self.shared.segment_begun.notify_one();
+            Arc::clone(segment)
+        });
         for entry in written {
             core.log.set_location(
                 entry.index,

@@ -17,8 +17,6 @@ use crate::{admin, os, trace};
 
 const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
-/// A purge takes two rounds of housekeeping, and a flush of the engine.
-const PURGE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The cluster refuses a command that leaves fewer nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
 const SCRUB_TIME_MAX: Duration = Duration::from_secs(600);
@@ -72,21 +70,12 @@ pub fn must_work_within<T: Send>(
 }
 
 pub fn check_journal(node: &Node, status: &Status) {
-    let is_short = |status: &Status| status.number("/journal/total_bytes") <= 4 * JOURNAL_BYTES_MAX;
-    if is_short(status) {
-        return;
-    }
-    let failure = format!(
+    assert!(
+        status.number("/journal/total_bytes") <= 4 * JOURNAL_BYTES_MAX,
         "invariant 10: {} has the journal {}",
         node.name(),
         status.0["journal"]
     );
-    assert!(status.leader() != Some(node.name()), "{failure}");
-    // A follower that catches up gets the leader's log at once, and may store raw what the leader has compressed.
-    trace::line(None, format_args!("waiting for a purge; {failure}"));
-    wait_for(PURGE_TIME_MAX, &failure, || {
-        admin::status(node).is_ok_and(|status| is_short(&status))
-    });
 }
 
 fn voters_of(nodes: usize, data_nodes: usize) -> usize {

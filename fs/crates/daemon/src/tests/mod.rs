@@ -31,6 +31,7 @@ mod late_answers;
 mod leases;
 mod ownership;
 mod power_cuts;
+mod purges;
 mod recording_disk;
 mod recovery;
 mod rejoins;

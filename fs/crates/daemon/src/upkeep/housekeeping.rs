@@ -18,8 +18,9 @@ use bramble_cluster::client::transfers::Transfers;
 use bramble_cluster::raft::Raft;
 use bramble_data_dir::config::ResourceLimits;
 use bramble_data_dir::layout::Layout;
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, RaftMetrics};
+use raftstore::TypeConfig;
 use raftstore::journal::{Journal, JournalStats};
 use raftstore::kv::KvError;
 use raftstore::meta::MetaStore;
@@ -52,7 +53,11 @@ impl Housekeeping {
         self.meta.observe(changes.clone());
         let (mut absences, mut floor) = (Absences::default(), 0);
         loop {
-            task::next_round(self.interval).await;
+            tokio::select! {
+                () = task::next_round(self.interval) => {}
+                // A node that catches up can write several times its limit within one interval.
+                () = self.journal.grown() => {}
+            }
             if let Err(error) = self.check(&mut floor).await {
                 tracing::warn!(%error, "journal housekeeping failed; it will be retried");
             }
@@ -91,7 +96,7 @@ impl Housekeeping {
         let state_bytes = tokio::task::spawn_blocking(move || bytes_of(&**layout.disk(), &layout.meta()));
         if let Ok(state_bytes) = state_bytes.await
             && missed.is_snapshot_faster(state_bytes, self.device.as_ref())
-            && self.purge(missed.index).await
+            && self.purge(missed.index).await == missed.index
         {
             tracing::info!(
                 node = missed.node,
@@ -118,34 +123,34 @@ impl Housekeeping {
             .borrow_watched()
             .purged
             .map_or(0, |id| id.index);
-        if target >= purged + PURGE_ENTRIES_MIN && self.purge(target).await {
+        if target >= purged + PURGE_ENTRIES_MIN {
+            let reached = self.purge(target).await;
             self.checksums.log_is_cut();
             if is_far_over(&stats, &self.limits) {
-                self.transfers.set_overdue(target);
+                self.transfers.set_overdue(reached);
             }
         }
         Ok(())
     }
 
-    /// Purges the log up to `target`. Returns false if the engine has to be flushed first.
-    async fn purge(&self, target: u64) -> bool {
-        let snapshot = self
-            .raft
-            .metrics()
-            .borrow_watched()
-            .snapshot
-            .map_or(0, |id| id.index);
-        let trigger = self.raft.trigger();
-        let done = if snapshot < target {
-            // This flushes the engine. A later check purges the log.
-            trigger.snapshot().await
-        } else {
-            trigger.purge_log(target).await
-        };
-        if let Err(error) = done {
+    /// Purges the log up to `target`, or as far as the engine has its changes on the device. Returns the last such entry.
+    async fn purge(&self, target: u64) -> u64 {
+        let flushed = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.map_or(0, |id| id.index);
+        let flushed_now = || flushed(&self.raft.metrics().borrow_watched());
+        let (trigger, target) = (self.raft.trigger(), target.min(self.meta.applied_index()));
+        if flushed_now() < target && trigger.snapshot().await.is_ok() {
+            // On a full device, the flush waits for the segments that the next check frees.
+            let wait = self.raft.wait(Some(self.interval));
+            let _ = wait
+                .metrics(|metrics| flushed(metrics) >= target, "a flush")
+                .await;
+        }
+        // Under steady writes, the target can stay ahead of each slow flush.
+        let reached = flushed_now().min(target);
+        if let Err(error) = trigger.purge_log(reached).await {
             tracing::debug!(%error, "Raft has stopped");
         }
-        snapshot >= target
+        reached
     }
 }
 
