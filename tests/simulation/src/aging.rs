@@ -17,6 +17,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, pick, poll};
 use crate::node::Node;
 use crate::report::Report;
+use crate::store_files::StoreFile;
 use crate::{admin, os, trace};
 
 const PAGE_BYTES: usize = 16 << 10;
@@ -129,6 +130,7 @@ impl AgingDatabase<'_> {
                 node,
                 other: node,
                 further: 0,
+                file: StoreFile::ALL[pick(0..2)],
                 lasts: Duration::from_millis(pick(0..15_000)),
             };
             trace::line(None, format_args!("begins while node{host} cleans: {fault:?}"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
 use bramble_tests::consistency::mount::OpenFile as _;
-use rustix::fs::{AtFlags, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, OFlags};
 
 use crate::cluster::{JOIN_TIME_MAX, must_work, wait_for};
 use crate::injector::pick;
@@ -103,7 +103,8 @@ impl Belonging {
     fn reserve(&self, node: &Node, path: &str) {
         let bytes = progress::free_bytes(node, "") / 100 * 55;
         must_work("fallocate", || {
-            node.open(path, OFlags::CREATE | OFlags::WRONLY)?.allocate(bytes)
+            node.open(path, OFlags::CREATE | OFlags::WRONLY)?
+                .allocate(FallocateFlags::empty(), 0, bytes)
         });
         let (volume, name) = (self.volume.clone(), "s".to_owned());
         match pick(0..4) {

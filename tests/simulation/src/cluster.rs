@@ -4,18 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bramble_daemon::embedded::{NoTuning, Tuning};
+use bramble_tests::consistency::mount::OpenFile as _;
 use bramble_tests::status::Status;
 use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
+use rustix::fs::OFlags;
 use serde_json::json;
 
 use crate::device::{CAPACITIES_BYTES, Device, SPEEDS};
+use crate::limits::SmallLimits;
 use crate::node::{MOUNT_PATH, Node};
 use crate::{admin, os, trace};
 
-const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
+pub const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
 /// The cluster refuses a command that leaves fewer nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
@@ -84,7 +88,12 @@ fn voters_of(nodes: usize, data_nodes: usize) -> usize {
 
 impl Cluster {
     /// Sets a cluster up as an administrator does, and waits until it is healthy.
-    pub fn found(rng: &mut StdRng, nodes: Option<u8>, without_data: Option<u8>) -> Self {
+    pub fn found(
+        rng: &mut StdRng,
+        nodes: Option<u8>,
+        without_data: Option<u8>,
+        limits: Option<SmallLimits>,
+    ) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
             // An administrator may also skip a release.
@@ -92,6 +101,10 @@ impl Cluster {
             *[previous, previous, older].choose(rng).unwrap()
         } else {
             FEATURE_LEVEL
+        };
+        let (tuning, journal_entries_max): (Arc<dyn Tuning>, _) = match limits {
+            Some(limits) => (Arc::new(limits), [100, 400]),
+            None => (Arc::new(NoTuning), [1_000, 200_000]),
         };
         let node = |host| {
             Node::new(
@@ -102,17 +115,20 @@ impl Cluster {
                     *CAPACITIES_BYTES.choose(rng).unwrap(),
                 ),
                 feature_level,
+                tuning.clone(),
             )
         };
         let cluster = Self {
             nodes: (0..count).map(node).collect(),
-            journal_entries_max: *[1_000, 200_000].choose(rng).unwrap(),
+            journal_entries_max: *journal_entries_max.choose(rng).unwrap(),
             founding_level: feature_level,
             synced_copies_min: AtomicUsize::default(),
         };
         trace::line(
             None,
-            format_args!("founding a cluster of {count} nodes at feature level {feature_level}"),
+            format_args!(
+                "founding a cluster of {count} nodes at feature level {feature_level}, with {limits:?}"
+            ),
         );
         let (first, others) = cluster.nodes.split_first().unwrap();
         admin::init(first, cluster.config(first)).unwrap();
@@ -205,7 +221,7 @@ impl Cluster {
         self.synced_copies_min.load(Ordering::Relaxed)
     }
 
-    /// For the moment at which the fsync of an auditor's record returns.
+    /// For the moment at which the fsync of a record returns.
     pub fn check_synced_copies(&self, record: u64) {
         let copies = self
             .nodes
@@ -255,6 +271,22 @@ impl Cluster {
         });
     }
 
+    /// A healthy node may not know yet that its session has ended. It then ends its mount.
+    pub fn wait_until_sessions_work(&self) {
+        for node in &self.nodes {
+            must_work(&format!("invariant 13: fsync on {}", node.name()), || {
+                while node
+                    .open("", OFlags::DIRECTORY)
+                    .and_then(|root| root.sync())
+                    .is_err()
+                {
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                Ok(())
+            });
+        }
+    }
+
     fn check(&self, node: &Node) -> Result<(), String> {
         let status = admin::status(node).map_err(|error| error.to_string())?;
         check_journal(node, &status);
@@ -289,13 +321,24 @@ impl Cluster {
         }
     }
 
+    pub fn wait_until_purged(&self) {
+        for node in &self.nodes {
+            wait_until(JOIN_TIME_MAX, || {
+                let status = admin::status(node).map_err(|error| error.to_string())?;
+                let entries = status
+                    .number("/raft/applied_index")
+                    .saturating_sub(status.number("/raft/first_index"));
+                let is_short = entries <= 2 * self.journal_entries_max;
+                is_short
+                    .then_some(())
+                    .ok_or_else(|| format!("invariant 10: {} keeps {entries} log entries", node.name()))
+            });
+        }
+    }
+
     /// Scrubs the damaged devices. With two copies, unnoticed damage is the one failure that a cluster tolerates.
     pub fn repair_damage(&self) {
-        for node in self
-            .nodes
-            .iter()
-            .filter(|node| std::mem::take(&mut node.state().has_damage))
-        {
+        for node in self.nodes.iter().filter(|node| node.state().has_damage) {
             admin::scrub(node).unwrap();
             std::thread::sleep(Duration::from_secs(2));
             wait_until(SCRUB_TIME_MAX, || {
@@ -305,6 +348,7 @@ impl Cluster {
                     .then_some(())
                     .ok_or_else(|| format!("{} still scrubs", node.name()))
             });
+            node.state().has_damage = false;
         }
     }
 

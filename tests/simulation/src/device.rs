@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use raftstore::disk::{Disk, DiskFile, Open, SimDisk, Space};
 use rand::Rng as _;
 
-use crate::auditor;
 use crate::os::{self, HostId};
+use crate::records;
+use crate::store_files::StoreFile;
 
 pub const CAPACITIES_BYTES: [u64; 4] = [1 << 30, 2 << 30, 2 << 30, 4 << 30];
 /// The write rate of a cheap stick whose cache is full.
@@ -59,9 +60,9 @@ struct DeviceState {
     is_unplugged: bool,
     /// Calls that have met a stall.
     stalled_calls: u64,
-    /// The trap, and the calls of its kind that still pass.
-    trap: Option<(Trap, u32)>,
-    /// The auditor's records that a power cut cannot take.
+    /// The trap, its files, and the calls of its kind that still pass.
+    trap: Option<(Trap, StoreFile, u32)>,
+    /// The records that a power cut cannot take.
     durable_records: BTreeSet<u64>,
 }
 
@@ -169,7 +170,7 @@ impl Device {
     }
 
     /// Returns whether the last trap was still waiting.
-    pub fn set_trap(&self, trap: Option<(Trap, u32)>) -> bool {
+    pub fn set_trap(&self, trap: Option<(Trap, StoreFile, u32)>) -> bool {
         std::mem::replace(&mut self.state.lock().trap, trap).is_some()
     }
 
@@ -182,13 +183,13 @@ impl Device {
     }
 
     /// Counts a call that can spring a trap of this kind. Returns whether it does.
-    fn springs(&self, kind: Trap) -> bool {
+    fn springs(&self, kind: Trap, file: StoreFile) -> bool {
         let trap = &mut self.state.lock().trap;
-        let Some((_, calls)) = trap.as_mut().filter(|(trap, _)| *trap == kind) else {
+        let Some((.., calls)) = trap.filter(|trap| (trap.0, trap.1) == (kind, file)) else {
             return false;
         };
         let left = calls.checked_sub(1);
-        *trap = left.map(|left| (kind, left));
+        *trap = left.map(|left| (kind, file, left));
         left.is_none()
     }
 
@@ -222,20 +223,25 @@ impl Device {
         Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64)
     }
 
-    fn sync(&self, unwritten_bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    fn sync(
+        &self,
+        file: StoreFile,
+        unwritten_bytes: u64,
+        sync: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
         let disk = self.work(self.speed.sync_time + self.write_time(unwritten_bytes), 0);
         self.plugged()?;
-        self.cut_power_at(Trap::PowerCutBeforeSync);
-        if self.springs(Trap::FailedSync) {
+        self.cut_power_at(Trap::PowerCutBeforeSync, file);
+        if self.springs(Trap::FailedSync, file) {
             disk.fail_sync_at(1);
         }
         let result = sync();
-        self.cut_power_at(Trap::PowerCutAfterSync);
+        self.cut_power_at(Trap::PowerCutAfterSync, file);
         result
     }
 
-    fn cut_power_at(&self, trap: Trap) {
-        if self.springs(trap) {
+    fn cut_power_at(&self, trap: Trap, file: StoreFile) {
+        if self.springs(trap, file) {
             os::power_off(self.host);
             os::exit();
         }
@@ -252,6 +258,7 @@ impl Disk for Device {
         Ok(Arc::new(DeviceFile {
             file: disk.open(path, how)?,
             name: path.file_name().unwrap_or_default().to_string_lossy().into(),
+            kind: StoreFile::of(path),
             device: self.clone(),
             state: Mutex::default(),
         }))
@@ -272,7 +279,7 @@ impl Disk for Device {
         self.plugged()?.change().rename(from, to)
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.sync(0, || self.plugged()?.contents().sync_dir(dir))
+        self.sync(StoreFile::of(dir), 0, || self.plugged()?.contents().sync_dir(dir))
     }
     fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
         self.plugged()?.contents().set_mode(path, mode)
@@ -295,6 +302,7 @@ struct FileState {
 struct DeviceFile {
     file: Arc<dyn DiskFile>,
     name: String,
+    kind: StoreFile,
     device: Device,
     state: Mutex<FileState>,
 }
@@ -314,13 +322,13 @@ impl DiskFile for DeviceFile {
             "invariant 6: the daemon overwrites synced chunks in {}",
             self.name
         );
-        if self.device.springs(Trap::FailedWrite) {
+        if self.device.springs(Trap::FailedWrite, self.kind) {
             disk.fail_write_at(1);
         }
         self.file.write_all_at(buf, offset)?;
         let mut state = self.state.lock();
         state.unwritten_bytes += buf.len() as u64;
-        state.unsynced_records.extend(auditor::records_in(buf));
+        state.unsynced_records.extend(records::records_in(buf));
         Ok(())
     }
 
@@ -337,7 +345,7 @@ impl DiskFile for DeviceFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let bytes = std::mem::take(&mut self.state.lock().unwritten_bytes);
-        self.device.sync(bytes, || {
+        self.device.sync(self.kind, bytes, || {
             let mut state = self.state.lock();
             assert!(
                 !state.has_failed_sync,

@@ -1,5 +1,6 @@
 //! The faults of a round, and what each one may do to programs.
 
+use std::fmt;
 use std::time::Duration;
 
 use rand::Rng as _;
@@ -7,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 use crate::device::Trap;
+use crate::store_files::StoreFile;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultKind {
@@ -42,7 +44,7 @@ pub enum FaultKind {
     FullDevice,
     /// Other programs fill several devices at the same moment.
     FullDevices,
-    /// Bits of chunks flip on the device.
+    /// Bits flip on the device.
     Damage,
     /// The node returns with an older copy of its store.
     OldStore,
@@ -131,11 +133,39 @@ pub struct Fault {
     pub other: usize,
     /// For faults of several nodes: one bit for each node that is hit besides these two.
     pub further: u8,
+    /// For traps and damage.
+    pub file: StoreFile,
     pub lasts: Duration,
 }
 
+/// A kind of fault, with the kind of file if the daemon's answer depends on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FaultCase(FaultKind, Option<StoreFile>);
+
+impl FaultCase {
+    fn new(kind: FaultKind, file: StoreFile) -> Self {
+        Self(kind, matches!(kind, Refusal(_) | Damage).then_some(file))
+    }
+
+    pub fn all() -> Vec<Self> {
+        let cases = KINDS
+            .into_iter()
+            .flat_map(|kind| StoreFile::ALL.map(|file| Self::new(kind, file)));
+        let mut cases = Vec::from_iter(cases);
+        cases.dedup();
+        cases
+    }
+}
+
+impl fmt::Display for FaultCase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.0)?;
+        self.1.map_or(Ok(()), |file| write!(f, " in {file:?}"))
+    }
+}
+
 impl Fault {
-    fn random(rng: &mut StdRng, nodes: usize, leader: usize, kinds: &[FaultKind]) -> Self {
+    pub fn random(rng: &mut StdRng, nodes: usize, leader: usize, kinds: &[FaultKind]) -> Self {
         let node = if rng.random_bool(0.3) {
             leader
         } else {
@@ -149,6 +179,7 @@ impl Fault {
             node,
             other: (node + rng.random_range(1..nodes)) % nodes,
             further: rng.random::<u8>() & rng.random::<u8>(),
+            file: *StoreFile::ALL.choose(rng).unwrap(),
             lasts: Duration::from_millis(rng.random_range(lasts_ms.clone())),
         }
     }
@@ -163,22 +194,46 @@ impl Fault {
         [first].into_iter().chain(overlaps.then_some(second)).collect()
     }
 
+    pub fn case(self) -> FaultCase {
+        FaultCase::new(self.kind, self.file)
+    }
+
+    pub fn with_case(self, FaultCase(kind, file): FaultCase) -> Self {
+        Self {
+            kind,
+            file: file.unwrap_or(self.file),
+            ..self
+        }
+    }
+
     /// The kinds whose names begin with `prefix`.
     pub fn kinds(prefix: &str) -> Vec<FaultKind> {
-        let is_wanted = |kind: &FaultKind| format!("{kind:?}").starts_with(prefix);
+        let is_wanted = |kind: &FaultKind| {
+            StoreFile::ALL
+                .iter()
+                .any(|file| FaultCase::new(*kind, *file).to_string().starts_with(prefix))
+        };
         KINDS.into_iter().filter(is_wanted).collect()
     }
 
-    fn can_overlap(self, other: Self) -> bool {
+    pub fn can_overlap(self, other: Self) -> bool {
         let has_one_target = match (self.is_about_links(), other.is_about_links()) {
             _ if [self.kind, other.kind].contains(&DataChange) => self.kind == other.kind,
             (true, true) => true,
             (false, false) => self.node == other.node || self.has_many_hosts() || other.has_many_hosts(),
             _ => false,
         };
-        let uses_all_margin =
-            |fault: Self| fault.loses_copies() || matches!(fault.kind, DeathsAfterSync | Unplugged);
-        !has_one_target && !uses_all_margin(self) && !uses_all_margin(other)
+        !has_one_target && !self.uses_all_margin() && !other.uses_all_margin()
+    }
+
+    /// Whether the cluster must be healthy before this fault, and tolerates no other one.
+    pub fn uses_all_margin(self) -> bool {
+        self.loses_copies() || matches!(self.kind, DeathsAfterSync | Unplugged)
+    }
+
+    /// The node can repair its chunks while it works.
+    fn damages_state(self) -> bool {
+        self.kind == Damage && self.file != StoreFile::Pack
     }
 
     fn has_many_hosts(self) -> bool {
@@ -222,29 +277,17 @@ impl Fault {
         )
     }
 
-    /// Whether the node is silent, and loses nothing by itself.
-    pub fn only_silences(self) -> bool {
-        matches!(
-            self.kind,
-            Pause | StalledDevice | StalledStart | LateSuccessor | CutOff | Firewall
-        )
-    }
-
-    /// Whether the node, or a pair of nodes, still works in part.
-    pub fn limps(self) -> bool {
-        matches!(self.kind, SlowLink | SlowDevice | BadLink | CutPair | OneWay)
-    }
-
     /// Whether a daemon of `node` may end with an error.
     pub fn may_end_daemon(self, node: usize) -> bool {
         self.fills(node)
-            || (node == self.node && matches!(self.kind, Refusal(_) | Unplugged | OldStore | Removal))
+            || (node == self.node
+                && (matches!(self.kind, Refusal(_) | Unplugged | OldStore | Removal) || self.damages_state()))
     }
 
     /// Whether calls on `node` may wait for as long as this fault lasts.
     pub fn hits(self, node: usize) -> bool {
         match self.kind {
-            Damage | DataChange | ClockJump => false,
+            Damage | DataChange | ClockJump if !self.damages_state() => false,
             Blackout | DeathsAfterSync | FullDevices | AllLinks | Resets | BadLink => true,
             CutPair | OneWay => [self.node, self.other].contains(&node),
             _ => self.node == node,
@@ -257,6 +300,6 @@ impl Fault {
             self.kind,
             Pause | StalledDevice | CutOff | Firewall | CutPair | OneWay | SlowLink | SlowDevice | Removal
         );
-        (is_silent && self.hits(node)) || self.fills(node) || self.kind == BadLink
+        ((is_silent || self.damages_state()) && self.hits(node)) || self.fills(node) || self.kind == BadLink
     }
 }

@@ -6,7 +6,7 @@ use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::ProgramHost;
 use rustix::fs::{AtFlags, OFlags};
 
-use crate::auditor;
+use crate::records;
 
 /// One operation changes at most 4,096 extents.
 const EXTENTS: usize = 4200;
@@ -22,11 +22,11 @@ pub fn overwrite(host: &dyn ProgramHost, node: usize, before_sync: impl FnOnce()
     for extent in 0..EXTENTS as u64 {
         file.write_at(&[1], 2 * extent)?;
     }
-    auditor::sync(host, node, &*file, opened_us)?;
+    records::sync(host, node, &*file, opened_us)?;
     let bytes = vec![2; 2 * EXTENTS];
     file.write_all(&bytes)?;
     before_sync();
-    auditor::sync(host, node, &*file, opened_us)?;
+    records::sync(host, node, &*file, opened_us)?;
     assert!(
         file.read_all()? == bytes,
         "invariant 2: fsync has returned, and {name} lacks a part of the last write"

@@ -1,6 +1,5 @@
 //! Carries faults out.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::ProgramHost;
 use parking_lot::Mutex;
-use raftstore::disk::{Disk as _, SimDisk};
+use raftstore::disk::SimDisk;
 use raftstore::meta::FEATURE_LEVEL;
 use rand::Rng as _;
 use rand::distr::uniform::{SampleRange, SampleUniform};
@@ -18,8 +17,9 @@ use rand::distr::uniform::{SampleRange, SampleUniform};
 use crate::cluster::{Cluster, DATA_NODES_MIN, JOIN_TIME_MAX, wait_until};
 use crate::device::Trap;
 use crate::faults::{Fault, FaultKind};
-use crate::node::{Node, STORE_PATH};
+use crate::node::Node;
 use crate::os::{self, Link};
+use crate::store_files::StoreFile;
 use crate::{admin, fragments, trace};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,6 +29,7 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(35);
 const TRAP_TIME_MAX: Duration = Duration::from_secs(10);
 /// With this much free space, a node refuses chunks, but its journal can grow.
 const JOURNAL_ROOM_BYTES: u64 = 12 << 20;
+const BOOT_SPREAD_MAX: Duration = Duration::from_secs(20);
 const YEAR_S: i64 = 365 * 24 * 3600;
 
 pub fn pick<T: SampleUniform>(range: impl SampleRange<T>) -> T {
@@ -62,7 +63,7 @@ impl<'a> Injector<'a> {
         }
     }
 
-    fn last(&self, time: Duration) {
+    pub fn last(&self, time: Duration) {
         sleep(time);
         (self.meanwhile)();
     }
@@ -73,7 +74,7 @@ impl<'a> Injector<'a> {
         let ended_before = node.state().ended_daemons;
         let has_ended = || node.state().ended_daemons > ended_before;
         match fault.kind {
-            FaultKind::PowerCut(trap) => return self.cut_power(node, trap, fault.lasts),
+            FaultKind::PowerCut(trap) => return self.cut_power(node, trap, fault),
             FaultKind::Blackout => self.blackout(fault.lasts),
             FaultKind::DeathsAfterSync => return self.kill_after_sync(fault),
             FaultKind::Stop => {
@@ -153,10 +154,11 @@ impl<'a> Injector<'a> {
             }
             FaultKind::Refusal(trap) => {
                 // After a second refusal, the node may discard its store and its session. The model expects neither.
-                if std::mem::replace(&mut node.state().has_refused, true) {
+                if node.state().has_refused {
                     return false;
                 }
-                let has_sprung = Self::spring(node, trap);
+                let has_sprung = Self::spring(node, trap, fault.file);
+                node.state().has_refused = has_sprung;
                 poll(Duration::from_secs(2), has_ended);
                 return has_sprung;
             }
@@ -179,7 +181,7 @@ impl<'a> Injector<'a> {
                 return true;
             }
             FaultKind::Unplugged => return self.unplug(node, fault.lasts),
-            FaultKind::Damage => return Self::damage_chunks(node),
+            FaultKind::Damage => return self.damage(node, fault),
             FaultKind::OldStore => {
                 let copy = node.device.contents().crash(pick(0..u64::MAX));
                 self.last(fault.lasts);
@@ -223,18 +225,25 @@ impl<'a> Injector<'a> {
     }
 
     /// Returns whether a call of the daemon has sprung the trap.
-    fn spring(node: &Node, trap: Trap) -> bool {
-        node.device.set_trap(Some((trap, pick(0..20))));
-        poll(TRAP_TIME_MAX, || !node.device.has_trap());
+    fn spring(node: &Node, trap: Trap, file: StoreFile) -> bool {
+        let passing_calls = pick(0..if file == StoreFile::Journal { 8 } else { 2 });
+        node.device.set_trap(Some((trap, file, passing_calls)));
+        let has_sprung = || !node.device.has_trap();
+        if matches!(file, StoreFile::Metadata | StoreFile::Note) && !poll(Duration::from_secs(1), has_sprung)
+        {
+            // A daemon writes these files seldom, but always at its end and at its start.
+            node.signal(StopRequest::Restart);
+        }
+        poll(TRAP_TIME_MAX, has_sprung);
         !node.device.set_trap(None)
     }
 
-    fn cut_power(&self, node: &Arc<Node>, trap: Option<Trap>, lasts: Duration) -> bool {
+    fn cut_power(&self, node: &Arc<Node>, trap: Option<Trap>, fault: Fault) -> bool {
         let begun_us = now_us();
-        let has_sprung = trap.is_none_or(|trap| Self::spring(node, trap));
+        let has_sprung = trap.is_none_or(|trap| Self::spring(node, trap, fault.file));
         self.consequences.lock().killed(node.host, begun_us);
         node.power_off();
-        self.last(lasts);
+        self.last(fault.lasts);
         self.power_on(node);
         has_sprung
     }
@@ -278,7 +287,7 @@ impl<'a> Injector<'a> {
             .take(self.cluster.nodes.len())
         {
             self.power_on(node);
-            sleep(Duration::from_millis(pick(0..20_000) >> pick(0..8)));
+            sleep(lasts.mul_f64(pick(0.0..2.0)).min(BOOT_SPREAD_MAX) / (1 << pick(0..8)));
         }
     }
 
@@ -353,30 +362,6 @@ impl<'a> Injector<'a> {
         self.cluster.set_keeps_data(node, !node.keeps_data());
         self.last(lasts);
         true
-    }
-
-    fn damage_chunks(node: &Node) -> bool {
-        let (disk, dir) = (node.device.contents(), Path::new(STORE_PATH).join("chunks"));
-        let names = disk.list(&dir).unwrap();
-        let Some(pack) = names
-            .iter()
-            .rfind(|name| name.starts_with("pack-"))
-            .map(|name| dir.join(name))
-        else {
-            return false;
-        };
-        let len = disk
-            .open(&pack, raftstore::disk::Open::Read)
-            .unwrap()
-            .len()
-            .unwrap();
-        // The newest chunks are those that programs read.
-        let flips = (0..20).filter(|_| {
-            disk.flip_bits(&pack, pick(len.saturating_sub(4 << 20)..=len), 1)
-                .is_ok()
-        });
-        node.state().has_damage = true;
-        flips.count() > 0
     }
 
     fn break_links(&self, fault: Fault) -> bool {

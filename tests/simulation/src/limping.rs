@@ -1,6 +1,6 @@
 //! Invariant 15: one limping node costs the others no more than a dead one, and `status` names it.
 //!
-//! A database writes more than a slow link carries. A program beside it replaces a file that the limping node reads. The
+//! A busy database writes more than a slow link carries. A program beside it replaces a file that the limping node reads. The
 //! same programs then run while that node is cut off.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +20,14 @@ use crate::report::Report;
 use crate::round::join_within;
 use crate::{admin, os, progress, trace};
 
+/// The node, or a pair of nodes, still works in part.
+pub const KINDS: [FaultKind; 5] = [
+    FaultKind::SlowLink,
+    FaultKind::CutPair,
+    FaultKind::SlowDevice,
+    FaultKind::OneWay,
+    FaultKind::BadLink,
+];
 /// The cluster has this time to notice the fault, and to move leadership.
 const REACTION_TIME: Duration = Duration::from_secs(35);
 const MEASURED_TIME: Duration = Duration::from_secs(15);
@@ -59,8 +67,8 @@ fn wait_until_calm(cluster: &Cluster) {
     });
 }
 
-/// Plays `fault` again, for longer, in the directory `top`.
-pub fn play(cluster: &Cluster, fault: Fault, top: &str, report: &mut Report) {
+/// Plays `fault` for nearly a minute, in the directory `top`. A database that is not busy makes a tenth of the commits.
+pub fn play(cluster: &Cluster, fault: Fault, top: &str, is_busy: bool, report: &mut Report) {
     wait_until_calm(cluster);
     let has_moved_leader = report.situations.contains_key(LEADER_CHANGES);
     sleep(if has_moved_leader {
@@ -85,7 +93,8 @@ pub fn play(cluster: &Cluster, fault: Fault, top: &str, report: &mut Report) {
         .iter()
         .find(|good| ![node, other].contains(&good.host))
         .unwrap();
-    let limping = serve(cluster, fault, good, top);
+    let commit_interval = COMMIT_INTERVAL * if is_busy { 1 } else { 10 };
+    let limping = serve(cluster, fault, good, top, commit_interval);
     let dead = serve(
         cluster,
         Fault {
@@ -94,6 +103,7 @@ pub fn play(cluster: &Cluster, fault: Fault, top: &str, report: &mut Report) {
         },
         good,
         top,
+        commit_interval,
     );
     let context = format!(
         "invariant 15: during {fault:?}, {} saw {limping:?}, and beside a dead node {dead:?}",
@@ -125,7 +135,7 @@ pub fn play(cluster: &Cluster, fault: Fault, top: &str, report: &mut Report) {
     }
 }
 
-fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str) -> Service {
+fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str, commit_interval: Duration) -> Service {
     let (table_path, page_path) = (format!("{top}/limping-table"), format!("{top}/limping-page"));
     progress::forget_losses(good);
     let [table, page] = [&table_path, &page_path]
@@ -170,7 +180,7 @@ fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str) -> Service {
                         .and_then(|_| table.sync())
                         .unwrap()
                 };
-                let counts = timed(COMMIT_INTERVAL, &commit);
+                let counts = timed(commit_interval, &commit);
                 service.lock().commits += u64::from(counts);
             }
         });

@@ -10,11 +10,11 @@
 mod admin;
 mod administrator;
 mod aging;
-mod archivist;
-mod auditor;
+mod audit;
 mod belongings;
 mod cluster;
 mod contents;
+mod damage;
 mod deaths;
 mod device;
 mod faults;
@@ -24,35 +24,36 @@ mod injector;
 mod kernel;
 mod late_leader;
 mod leftovers;
+mod limits;
 mod limping;
 mod lockers;
 mod node;
 mod os;
 mod outage;
 mod progress;
-mod publisher;
-mod readers;
+mod promises;
+mod rare_branches;
+mod records;
 mod report;
 mod round;
+mod run;
 mod scenarios;
 mod search;
 mod silent_node;
+mod store_files;
+mod storm;
 mod synced_file;
 mod tenant;
 mod trace;
+mod tree;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::{Parser, ValueEnum as _};
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::cluster::Cluster;
 use crate::faults::Fault;
-use crate::report::Report;
-use crate::round::Round;
+use crate::run::RunStyle;
 use crate::scenarios::Scenario;
 
 /// Simulates clusters of three to seven nodes, with faults. The same seed and options give the same run.
@@ -76,29 +77,38 @@ struct Options {
     /// Minutes of real time after which no further seed begins
     #[arg(long, default_value_t = 2.0, value_parser = minutes, conflicts_with = "seed")]
     minutes: f64,
+    /// Runs so many seeds, however long they take
+    #[arg(long, conflicts_with_all = ["seed", "minutes"])]
+    seeds: Option<u64>,
+    /// Fails if a kind of fault has not occurred
+    #[arg(long, conflicts_with = "seed")]
+    all_faults: bool,
     /// The first seed. The others follow it
     #[arg(long, conflicts_with = "seed")]
     first_seed: Option<u64>,
     /// Failed seeds after which no further one begins
     #[arg(long, default_value_t = 1, conflicts_with = "seed")]
     failures: usize,
-    /// Rounds of faults for each seed
-    #[arg(long, default_value_t = 10)]
-    rounds: u32,
+    /// What each seed plays. Without it, the seeds take turns
+    #[arg(long, conflicts_with_all = ["aging", "outages"])]
+    style: Option<RunStyle>,
+    /// Rounds of faults for each seed. Without it, the style decides
+    #[arg(long)]
+    rounds: Option<u32>,
     /// Begins each round with a fault whose name starts with this text, such as Crash. Crash+CutOff also chooses the
-    /// fault that overlaps it
+    /// faults that follow it. The default style is then storm
     #[arg(long, default_value = "", value_parser = fault_prefix, hide_default_value = true)]
     fault: String,
-    /// Shortens the pauses between rounds to a few seconds. This plays more faults a minute
+    /// Shortens the idle times of the style heavy to a few seconds
     #[arg(long)]
     busy: bool,
-    /// Plays no fault again under a busy database. That takes minutes without optimisation
+    /// As --style storm
     #[arg(long)]
     brief: bool,
-    /// Lets a database age on nearly full devices after each round, instead of after one round in twenty
+    /// As --style aging
     #[arg(long)]
     aging: bool,
-    /// Plays an outage in place of each round, instead of after one round in four
+    /// As --style outage
     #[arg(long, conflicts_with = "aging")]
     outages: bool,
     /// Nodes of each cluster. Without it, the seed chooses
@@ -113,9 +123,16 @@ struct Options {
 }
 
 impl Options {
+    /// For the first fault of a round, and for the others.
+    fn fault_prefixes(&self) -> (&str, &str) {
+        self.fault.split_once('+').unwrap_or((&self.fault, ""))
+    }
+
     /// The options that choose a run together with its seed.
     fn of_run(&self) -> Vec<String> {
-        let mut options = vec![format!("--rounds={}", self.rounds)];
+        let mut options = Vec::from_iter(self.rounds.map(|rounds| format!("--rounds={rounds}")));
+        let style = self.style.and_then(|style| style.to_possible_value());
+        options.extend(style.map(|value| format!("--style={}", value.get_name())));
         options.extend((!self.fault.is_empty()).then(|| format!("--fault={}", self.fault)));
         options.extend(self.aging.then(|| "--aging".to_owned()));
         options.extend(self.outages.then(|| "--outages".to_owned()));
@@ -148,7 +165,7 @@ fn main() -> ExitCode {
     };
     prepare(seed, &options);
     os::enter(seed, options.real_threads);
-    let report = simulate(seed, &options);
+    let report = run::simulate(seed, &options);
     os::leave();
     if options.json {
         println!("{}", serde_json::to_string(&report).unwrap());
@@ -183,9 +200,9 @@ fn prepare(seed: u64, options: &Options) {
             tracing::Level::INFO
         },
     );
-    // The name of a fault may contain parentheses.
+    // The name of a fault may contain parentheses and spaces.
     let quote = |option: String| {
-        if option.contains('(') {
+        if option.contains(['(', ' ']) {
             format!("'{option}'")
         } else {
             option
@@ -201,55 +218,4 @@ fn prepare(seed: u64, options: &Options) {
         std::process::exit(1);
     }));
     bramble_daemon::embedded::allow_panics_after_shutdown();
-}
-
-fn simulate(seed: u64, options: &Options) -> Report {
-    let (mut rng, mut report) = (StdRng::seed_from_u64(seed), Report::default());
-    let (nodes, without_data) = options.scenario.map(Scenario::nodes).unzip();
-    let cluster = Cluster::found(
-        &mut rng,
-        nodes.or(options.nodes),
-        without_data.or(options.without_data),
-    );
-    if let Some(scenario) = options.scenario {
-        scenario.play(&cluster, &mut report);
-    }
-    for _ in 0..options.rounds {
-        if options.outages {
-            outage::play(&cluster, &mut rng, &options.fault, &mut report);
-            continue;
-        }
-        let archive = Round::new(&cluster, &mut rng, &options.fault).play(options.brief, &mut report);
-        if rng.random_ratio(1, 20) || options.aging {
-            aging::play(&cluster, &mut report);
-        }
-        // Idle nodes move payloads out of the journal, free chunks and return leases. Some of their timers run for an hour.
-        let idle_s = if options.busy {
-            rng.random_range(0..30) >> rng.random_range(0..4)
-        } else if rng.random_ratio(1, 10) {
-            rng.random_range(600..4500)
-        } else {
-            rng.random_range(0..300) >> rng.random_range(0..4)
-        };
-        std::thread::sleep(Duration::from_secs(idle_s));
-        report.snapshots += archive.map_or(0, |archive| archive.verify());
-        if rng.random_ratio(1, 4) {
-            outage::play(&cluster, &mut rng, &options.fault, &mut report);
-        }
-        if let Some(scenario) = Scenario::choose(&cluster) {
-            scenario.play(&cluster, &mut report);
-        }
-    }
-    leftovers::remove_all_and_check(&cluster.nodes);
-    report.count("emptied at the end");
-    report.situations.insert(
-        "invalidated answers".into(),
-        kernel::INVALIDATIONS.load(std::sync::atomic::Ordering::Relaxed),
-    );
-    Report {
-        simulated_s: os::now().as_secs(),
-        compared_checksums: trace::compared_checksums(),
-        traffic: os::traffic(),
-        ..report
-    }
 }

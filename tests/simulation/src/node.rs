@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_daemon::embedded::{
-    DaemonExit, KeptDescriptors, StopRequest, StorePlace, is_continuable, new_mount_log,
+    DaemonExit, KeptDescriptors, StopRequest, StorePlace, Tuning, is_continuable, new_mount_log,
 };
+use bramble_tests::consistency::history::now_us;
 use bramble_tests::status::Status;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::{Disk as _, SimDisk};
@@ -22,7 +23,7 @@ use tokio::sync::mpsc;
 use crate::device::Device;
 use crate::kernel::{self, Kernel, KernelFile};
 use crate::os::{self, HostId, HostSettings, ProcessId};
-use crate::trace;
+use crate::{promises, trace};
 
 pub const STORE_PATH: &str = "/simulated/store";
 pub const MOUNT_PATH: &str = "/simulated/mount";
@@ -42,7 +43,7 @@ pub struct NodeState {
     pub feature_level: u32,
     /// The administrator has set `--data none`.
     pub is_without_data: bool,
-    /// Bits of chunks have flipped since the last scrub.
+    /// Bits in the store have flipped since the last scrub.
     pub has_damage: bool,
     /// Each of the next daemons dies after this many system calls.
     pub fatal_calls: VecDeque<u32>,
@@ -52,6 +53,8 @@ pub struct NodeState {
     pub start_delay: Duration,
     /// Daemons that have ended.
     pub ended_daemons: u32,
+    /// When the node got new mounts.
+    pub mounted_at_us: Vec<u64>,
     /// The device has refused a write or a sync before.
     pub has_refused: bool,
     /// The errors with which daemons have ended.
@@ -72,16 +75,22 @@ pub struct NodeState {
 pub struct Node {
     pub host: HostId,
     pub device: Device,
+    tuning: Arc<dyn Tuning>,
     state: Mutex<NodeState>,
 }
 
 impl Node {
-    pub fn new(host: HostId, device: Device, feature_level: u32) -> Arc<Self> {
+    pub fn new(host: HostId, device: Device, feature_level: u32, tuning: Arc<dyn Tuning>) -> Arc<Self> {
         let state = Mutex::new(NodeState {
             feature_level,
             ..NodeState::default()
         });
-        let node = Arc::new(Self { host, device, state });
+        let node = Arc::new(Self {
+            host,
+            device,
+            tuning,
+            state,
+        });
         node.power_on();
         node
     }
@@ -206,6 +215,7 @@ impl Node {
     /// Ends the last mount, if there is one. A daemon cannot mount here, so it gets a new mount to continue.
     fn mount_again(&self, listener: OwnedFd) -> Arc<KeptDescriptors> {
         let kernel = Kernel::new(self.host);
+        self.state().mounted_at_us.push(now_us());
         let last = self.state().kernel.replace(kernel.clone());
         last.inspect(|last| last.abort());
         Arc::new(KeptDescriptors {
@@ -249,11 +259,12 @@ impl Node {
 
     /// Returns `None` if the daemon was killed.
     fn run_daemon(&self, kept: &Arc<KeptDescriptors>) -> Option<DaemonExit> {
+        promises::note_start(self.host);
         let (sender, requests) = mpsc::channel(1);
         let exit = Arc::new(Mutex::new(None));
         let (store, kept, reported) = (self.store(), Arc::downgrade(kept), exit.clone());
         let mut state = self.state();
-        let feature_level = state.feature_level;
+        let (feature_level, tuning) = (state.feature_level, self.tuning.clone());
         let process = os::spawn_process(self.host, move || {
             // These copies belong to the new process, and end with it.
             let copy = |descriptor: &OwnedFd| descriptor.try_clone().unwrap();
@@ -262,7 +273,7 @@ impl Node {
                 log: copy(&kept.log),
                 listener: copy(&kept.listener),
             });
-            let exit = store.run(kept.unwrap(), requests, feature_level);
+            let exit = store.run(kept.unwrap(), requests, feature_level, tuning);
             *reported.lock() = Some(exit);
         });
         if let Some(calls) = state.fatal_calls.pop_front() {

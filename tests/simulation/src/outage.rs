@@ -36,7 +36,8 @@ struct Outage<'a> {
     begun: Duration,
 }
 
-pub fn play(cluster: &Cluster, rng: &mut StdRng, only: &str, report: &mut Report) {
+/// `turn` chooses the task. Returns whether the task has removed all files.
+pub fn play(cluster: &Cluster, rng: &mut StdRng, only: &str, turn: usize, report: &mut Report) -> bool {
     let fault = Fault::plan(rng, cluster.nodes.len(), cluster.leader().unwrap_or(0), only)[0];
     let (outage, victim) = (
         Outage {
@@ -46,7 +47,8 @@ pub fn play(cluster: &Cluster, rng: &mut StdRng, only: &str, report: &mut Report
         },
         &cluster.nodes[fault.node],
     );
-    let task = Mutex::new(outage.prepare(rng));
+    let task = Mutex::new(outage.prepare(rng, turn));
+    let removes_all = matches!(*task.lock(), Some(Task::RemoveAll));
     let voters = progress::voters(cluster, victim);
     must_work("an append", || {
         progress::append_to_log(victim)?;
@@ -63,7 +65,7 @@ pub fn play(cluster: &Cluster, rng: &mut StdRng, only: &str, report: &mut Report
     })
     .play(fault)
     {
-        *report.faults.entry(format!("{:?}", fault.kind)).or_default() += 1;
+        *report.faults.entry(fault.case().to_string()).or_default() += 1;
     }
     trace::line(None, format_args!("the outage ends"));
     cluster.nodes.iter().for_each(|node| node.device.free());
@@ -79,10 +81,12 @@ pub fn play(cluster: &Cluster, rng: &mut StdRng, only: &str, report: &mut Report
         progress::forget_losses(node);
         node.state().errors.clear();
     }
+    let is_done = task.lock().is_none();
     if let Some(Task::Keep(belonging)) = task.into_inner() {
         belonging.check(victim);
     }
     progress::check_writes(victim);
+    removes_all && is_done
 }
 
 impl Outage<'_> {
@@ -90,7 +94,7 @@ impl Outage<'_> {
         self.fault.loses_copies() || self.fault.kind == FaultKind::DataChange
     }
 
-    fn prepare(&self, rng: &mut StdRng) -> Option<Task> {
+    fn prepare(&self, rng: &mut StdRng, turn: usize) -> Option<Task> {
         let (cluster, fault) = (self.cluster, self.fault);
         cluster.expect_copies(self.changes_members());
         cluster.repair_damage();
@@ -106,8 +110,8 @@ impl Outage<'_> {
         // These faults really take space away.
         let shrinks =
             fault.fills(fault.node) || matches!(fault.kind, FaultKind::DataChange | FaultKind::Removal);
-        let claim = match rng.random_range(0..6) {
-            0 => Claim::FullQuota,
+        let claim = match turn % 6 {
+            5 => Claim::FullQuota,
             1 if !shrinks => Claim::Reservation,
             2 if !shrinks => Claim::Schedule,
             3 => return Some(Task::RemoveAll),

@@ -1,6 +1,6 @@
 //! What runs have covered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ pub struct Report {
     pub simulated_s: u64,
     /// Calls that the model explains.
     pub calls: u64,
+    pub tree_changes: u64,
     /// Objects with too many possible histories.
     pub undecided_objects: u64,
     pub compared_checksums: u64,
@@ -32,6 +33,8 @@ pub struct Report {
     pub situations: BTreeMap<String, u64>,
     /// The longest call on a healthy node during a single fault, by its kind.
     pub longest_waits_ms: BTreeMap<String, u64>,
+    /// The log statements that have run.
+    pub reached: BTreeSet<String>,
     pub traffic: Traffic,
 }
 
@@ -39,6 +42,8 @@ impl Report {
     pub fn add(&mut self, run: Self) {
         self.simulated_s += run.simulated_s;
         self.calls += run.calls;
+        self.tree_changes += run.tree_changes;
+        self.reached.extend(run.reached);
         self.undecided_objects += run.undecided_objects;
         self.compared_checksums += run.compared_checksums;
         self.snapshots += run.snapshots;
@@ -87,10 +92,12 @@ impl fmt::Display for Report {
         }
         write!(
             f,
-            "{:.2} simulated hours, {} messages, {} calls explained, {} objects undecided, {} checksums compared, \
-             {} snapshots read, {} volume commands, {} rounds with a witness, {} with a worker, {} votes moved",
+            "{:.2} simulated hours, {} messages, {} changes of the tree, {} calls explained, {} objects undecided, \
+             {} checksums compared, {} snapshots read, {} volume commands, \
+             {} rounds with a witness, {} with a worker, {} votes moved",
             self.hours(),
             self.traffic.messages,
+            self.tree_changes,
             self.calls,
             self.undecided_objects,
             self.compared_checksums,

@@ -10,7 +10,7 @@ use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::explain::explain;
 use bramble_tests::consistency::history::{Call, now_us};
 use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
-use bramble_tests::consistency::programs::{Job, Part};
+use bramble_tests::consistency::programs::{Job, PROGRAMS, Part};
 use parking_lot::Mutex;
 use raftstore::meta::FEATURE_LEVEL;
 use rand::Rng as _;
@@ -18,21 +18,16 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rustix::fs::OFlags;
 
-use crate::archivist::Archive;
-use crate::auditor::Testimony;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, RECOVERY_TIME_MAX, wait_until};
 use crate::faults::{Fault, FaultKind};
-use crate::injector::Injector;
+use crate::injector::{Injector, poll};
 use crate::node::Node;
 use crate::report::Report;
-use crate::{administrator, limping, lockers, os, publisher, readers, silent_node, trace};
+use crate::tree::{Tree, TreeWork};
+use crate::{administrator, lockers, os, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
-/// Programs pause this many times as long as in the consistency test. Around the start of a fault they do not.
-const SLOWNESS: [u32; 4] = [4, 30, 100, 100];
-/// Programs are fast for this long before a fault and after its start.
-const BURST_TIME: Duration = Duration::from_millis(400);
 /// The lock of a dead program takes longest.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(60);
 /// With a single fault, a call on a healthy node waits no longer. docs/SEMANTICS.md promises 8 s. A call here can make
@@ -42,6 +37,45 @@ const WAIT_MAX: Duration = Duration::from_secs(16);
 const STALL_WAIT_MAX: Duration = Duration::from_secs(35);
 /// A node keeps its session if the next daemon serves the mount within this time.
 const TAKEOVER_MAX: Duration = Duration::from_millis(4500);
+
+/// How much work each fault meets.
+pub struct RoundLoad {
+    /// Programs pause this many times as long as in the consistency test.
+    slowness: u32,
+    /// Programs are fast for this long before a fault and after its start.
+    burst_time: Duration,
+    /// Between the starts of two faults.
+    gap_ms_max: u64,
+    /// As in [`Job`].
+    programs: u8,
+    has_administrator: bool,
+    has_lockers: bool,
+}
+
+impl RoundLoad {
+    pub fn light(rng: &mut StdRng) -> Self {
+        Self {
+            slowness: 100,
+            burst_time: Duration::from_millis(rng.random_range(20..100)),
+            gap_ms_max: 2000,
+            programs: (0..rng.random_range(0..=2))
+                .fold(0, |bits, _| bits | 1 << rng.random_range(0..PROGRAMS)),
+            has_administrator: rng.random_ratio(1, 6),
+            has_lockers: rng.random_ratio(1, 6),
+        }
+    }
+
+    pub fn heavy(rng: &mut StdRng) -> Self {
+        Self {
+            slowness: *[4, 30, 100, 100].choose(rng).unwrap(),
+            burst_time: Duration::from_millis(400),
+            gap_ms_max: 6000,
+            programs: u8::MAX,
+            has_administrator: rng.random(),
+            has_lockers: rng.random(),
+        }
+    }
+}
 
 /// What the programs of all nodes share.
 #[derive(Default)]
@@ -126,17 +160,19 @@ pub struct Round<'a> {
     cluster: &'a Cluster,
     rng: &'a mut StdRng,
     faults: Vec<Fault>,
+    load: RoundLoad,
     workload: Arc<Workload>,
     hosts: Vec<Arc<dyn ProgramHost>>,
     seed: u64,
 }
 
 impl<'a> Round<'a> {
-    /// `only` is as for [`Fault::plan`].
-    pub fn new(cluster: &'a Cluster, rng: &'a mut StdRng, only: &str) -> Self {
+    /// Each fault begins as soon as the earlier ones allow it, without a wait for a healthy cluster.
+    pub fn new(cluster: &'a Cluster, rng: &'a mut StdRng, faults: Vec<Fault>, load: RoundLoad) -> Self {
         let workload = Arc::<Workload>::default();
         Self {
-            faults: Fault::plan(rng, cluster.nodes.len(), cluster.leader().unwrap_or(0), only),
+            faults,
+            load,
             hosts: hosts_with(cluster, &workload),
             seed: rng.random::<u32>().into(),
             cluster,
@@ -151,6 +187,7 @@ impl<'a> Round<'a> {
             nodes: self.hosts.len(),
             seed: self.seed,
             calls_max: CALLS_MAX,
+            programs: self.load.programs,
             part,
         }
     }
@@ -189,8 +226,7 @@ impl<'a> Round<'a> {
             .any(|fault| fault.kind == FaultKind::DataChange)
     }
 
-    /// Returns the snapshots, if the round has taken some.
-    pub fn play(mut self, is_brief: bool, report: &mut Report) -> Option<Archive> {
+    pub fn play(mut self, tree: &Tree, report: &mut Report) {
         trace::line(None, format_args!("a round begins"));
         if self.faults[0].kind == FaultKind::FailedUpgrade {
             self.upgrade_others(self.faults[0]);
@@ -202,45 +238,48 @@ impl<'a> Round<'a> {
         report.worker_rounds += u64::from(nodes > voters.max(data_nodes));
         self.cluster.expect_copies(loses_copies || self.changes_data());
         self.cluster.vary_free_space(self.rng);
-        if self.changes_data() || (loses_copies && data_nodes < nodes) {
-            self.cluster.repair_damage();
-        }
         if loses_copies {
             self.cluster.wait_until_replicated();
         }
         self.run_part(Part::Prepare, 1);
         let (cluster, hosts, dir) = (self.cluster, self.hosts.clone(), self.job(0, Part::Work).dir());
         let (stop, end) = (AtomicBool::new(false), parking_lot::RwLock::new(()));
-        let (consequences, testimonies, archive) = scope(|scope| {
-            let (stop, end, dir, working) = (&stop, &end, &dir, end.write());
-            let (mut programs, mut auditors) = (Vec::new(), Vec::new());
-            for (node, host) in hosts.iter().enumerate() {
+        let first = self.faults[0];
+        let tree_work = TreeWork {
+            tree,
+            cluster,
+            hosts: &hosts,
+            stop: &stop,
+            has_full_devices: self.faults.iter().any(|fault| fault.fills(fault.node)),
+            failed_calls: Mutex::default(),
+        };
+        let consequences = scope(|scope| {
+            let (stop, end, dir, hosts, working) = (&stop, &end, &dir, &hosts, end.write());
+            let programs = Vec::from_iter(hosts.iter().enumerate().map(|(node, host)| {
                 let job = self.job(node, Part::Work);
-                programs.push(scope.spawn(move || job.run(host.clone(), || drop(end.read()))));
-                auditors.push(scope.spawn(move || Testimony::collect(cluster, &**host, dir, node, stop)));
-            }
-            let archivist = self.rng.random_ratio(1, 3).then(|| {
-                let archive = Archive::new(format!("v{}", self.seed), hosts.clone());
-                let node = cluster.nodes.choose(self.rng).unwrap();
-                scope.spawn(move || archive.fill(node, stop))
-            });
-            let hosts = &hosts;
-            let administers = self.rng.random_bool(0.5);
-            let administrator =
-                administers.then(|| scope.spawn(move || administrator::work(cluster, hosts, dir, stop)));
-            let fills = self.faults.iter().any(|fault| fault.fills(fault.node));
-            let publisher = (fills || self.rng.random_bool(0.1))
-                .then(|| scope.spawn(move || publisher::work(hosts, dir, stop)));
-            let lockers = (fills || self.rng.random_bool(0.5))
+                scope.spawn(move || job.run(host.clone(), || drop(end.read())))
+            }));
+            let tree_programs = scope.spawn(|| tree_work.run());
+            let administrator = self
+                .load
+                .has_administrator
+                .then(|| scope.spawn(move || administrator::work(cluster, hosts, dir, stop)));
+            let lockers = self
+                .load
+                .has_lockers
                 .then(|| scope.spawn(move || lockers::work(cluster, dir, stop)));
-            let readers = scope.spawn(move || readers::work(cluster, dir, stop));
-            let consequences = self.inject(report);
+            let read_damage = || {
+                if first.kind == FaultKind::Damage {
+                    let reader = scope.spawn(|| tree_work.read_all_files(&cluster.nodes[first.node]));
+                    poll(Duration::from_secs(1), || reader.is_finished());
+                }
+            };
+            let consequences = self.inject(&read_damage, report);
             stop.store(true, Ordering::Relaxed);
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
-            join_within(LOOK_TIME_MAX, "the readers' calls", vec![readers]);
-            join_within(LOOK_TIME_MAX, "the publisher's calls", Vec::from_iter(publisher));
+            join_within(LOOK_TIME_MAX, "the calls in the tree", vec![tree_programs]);
             for turns in join_within(LOOK_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
                 lockers::check(&turns, report);
             }
@@ -250,74 +289,54 @@ impl<'a> Round<'a> {
                 Vec::from_iter(administrator),
             );
             report.volume_commands += commands.iter().sum::<u64>();
-            (
-                consequences,
-                join_within(RECOVERY_TIME_MAX, "the auditor's calls", auditors),
-                join_within(
-                    LOOK_TIME_MAX,
-                    "the commands for snapshots",
-                    Vec::from_iter(archivist),
-                )
-                .pop(),
-            )
+            consequences
         });
         self.run_part(Part::Look, hosts.len());
-        scope(|scope| {
-            let verify = |(node, testimony): (usize, &'_ Testimony)| {
-                let mut losses = consequences.losses.iter();
-                let has_kept_session = !losses.any(|loss| loss.daemon.node == node && loss.is_reported);
-                testimony.verify(&*hosts[(node + 1) % hosts.len()], &dir, node, has_kept_session);
-            };
-            let testimonies = &testimonies;
-            let thread = scope.spawn(move || testimonies.iter().enumerate().for_each(verify));
-            join_within(LOOK_TIME_MAX, "the auditor's listings", vec![thread]);
-        });
+        tree_work.finish(&consequences, report);
         self.check_calls(&consequences, report);
-        let (fault, injector) = (self.faults[0], Injector::new(cluster, &hosts));
-        if cluster
-            .nodes
-            .iter()
-            .all(|node| node.state().feature_level == FEATURE_LEVEL)
-        {
-            if fault.only_silences() {
-                silent_node::play(&injector, fault, &dir, report);
-            } else if fault.limps() && !is_brief {
-                limping::play(cluster, fault, &dir, report);
-            }
-        }
-        archive
     }
 
     /// Plays the faults, and waits until the cluster has recovered.
-    fn inject(&mut self, report: &mut Report) -> Consequences {
-        let injector = Injector::new(self.cluster, &self.hosts);
-        let slowness = *SLOWNESS.choose(self.rng).unwrap();
-        self.workload.set_slowness(slowness);
+    fn inject(&mut self, meanwhile: &(dyn Fn() + Sync), report: &mut Report) -> Consequences {
+        let injector = Injector {
+            meanwhile,
+            ..Injector::new(self.cluster, &self.hosts)
+        };
+        self.workload.set_slowness(self.load.slowness);
         for node in &self.cluster.nodes {
             node.state().longest_takeover = Duration::ZERO;
         }
         let mut begun_us = Vec::new();
         scope(|scope| {
-            let mut threads = Vec::new();
+            let mut threads: Vec<(Fault, ScopedJoinHandle<'_, bool>)> = Vec::new();
             for fault in self.faults.clone() {
+                while threads
+                    .iter()
+                    .any(|(earlier, thread)| !earlier.can_overlap(fault) && !thread.is_finished())
+                {
+                    sleep(Duration::from_millis(100));
+                }
                 sleep(Duration::from_millis(
-                    self.rng.random_range(0..6000) >> self.rng.random_range(0..3),
+                    self.rng.random_range(0..self.load.gap_ms_max) >> self.rng.random_range(0..3),
                 ));
                 self.workload.set_slowness(1);
-                sleep(BURST_TIME);
+                sleep(self.load.burst_time);
                 begun_us.push(now_us());
                 let injector = &injector;
-                threads.push(scope.spawn(move || {
+                let thread = scope.spawn(move || {
                     trace::line(None, format_args!("begins: {fault:?}"));
                     let has_happened = injector.play(fault);
                     trace::line(None, format_args!("ends: {:?}", fault.kind));
-                    has_happened.then_some(fault.kind)
-                }));
-                sleep(BURST_TIME);
-                self.workload.set_slowness(slowness);
+                    has_happened
+                });
+                threads.push((fault, thread));
+                sleep(self.load.burst_time);
+                self.workload.set_slowness(self.load.slowness);
             }
-            for kind in threads.into_iter().filter_map(|thread| thread.join().unwrap()) {
-                *report.faults.entry(format!("{kind:?}")).or_default() += 1;
+            for (fault, thread) in threads {
+                if thread.join().unwrap() {
+                    *report.faults.entry(fault.case().to_string()).or_default() += 1;
+                }
             }
         });
         let has_new_node = self.faults.iter().any(|fault| fault.loses_copies());
@@ -329,12 +348,13 @@ impl<'a> Round<'a> {
             });
         trace::line(None, format_args!("all nodes are healthy"));
         // Nodes report their free space once a second, and keep the cluster's figure for another one.
-        sleep(Duration::from_secs(3));
+        if has_new_node || self.changes_data() || self.faults.iter().any(|fault| fault.fills(fault.node)) {
+            sleep(Duration::from_secs(3));
+        }
+        self.cluster.wait_until_sessions_work();
         let mut consequences = injector.consequences.into_inner();
         for node in &self.cluster.nodes {
-            if let Some(first) = self.faults.iter().position(|fault| self.endangers(*fault, node)) {
-                consequences.may_have_expired(node.host, begun_us[first], now_us());
-            }
+            self.note_possible_losses(node, &begun_us, &mut consequences);
             let errors = std::mem::take(&mut node.state().errors);
             let is_expected = |fault: &Fault| fault.may_end_daemon(node.host);
             assert!(
@@ -344,6 +364,31 @@ impl<'a> Round<'a> {
             );
         }
         consequences
+    }
+
+    /// A node can lose changes once with each mount, and once for each fault that fills devices. Each further possible loss
+    /// would double the work of the checker.
+    fn note_possible_losses(&self, node: &Node, begun_us: &[u64], consequences: &mut Consequences) {
+        let mut dangers = self
+            .faults
+            .iter()
+            .zip(begun_us)
+            .filter(|(fault, _)| self.endangers(**fault, node));
+        let Some((_, &first_us)) = dangers.next() else {
+            return;
+        };
+        let mut borders_us = vec![first_us, now_us()];
+        borders_us.extend(dangers.filter_map(|(fault, at_us)| fault.fills(fault.node).then_some(at_us)));
+        borders_us.extend(
+            node.state()
+                .mounted_at_us
+                .iter()
+                .filter(|at_us| **at_us > first_us),
+        );
+        borders_us.sort_unstable();
+        for time_us in borders_us.windows(2) {
+            consequences.may_have_expired(node.host, time_us[0], time_us[1]);
+        }
     }
 
     /// Whether `fault` may end the session of `node`, or make its calls fail.
@@ -395,7 +440,7 @@ impl<'a> Round<'a> {
                 "during {fault:?}, a healthy node has waited too long:\n{}",
                 call.describe(0)
             );
-            report.note_wait(format!("{:?}", fault.kind), wait);
+            report.note_wait(fault.case().to_string(), wait);
         }
     }
 }

@@ -49,18 +49,8 @@ impl Scenario {
         }
     }
 
-    /// Chooses what follows a round. Scenarios that wait for minutes are rare.
-    pub fn choose(cluster: &Cluster) -> Option<Self> {
-        let has_witness = (cluster.nodes.len(), cluster.data_nodes()) == (3, 2);
-        match pick(0..30) {
-            0 if cluster.knows_data_roles() && cluster.nodes.len() > cluster.voters() => {
-                Some(Self::SilentVoter)
-            }
-            1..=2 if has_witness => Some(Self::LoneWitness),
-            3..=4 if has_witness => Some(Self::ReplacedHome),
-            _ => None,
-        }
-    }
+    /// Those that seeds play in turn. The others take minutes.
+    pub const SHORT: [Self; 3] = [Self::LoneWitness, Self::ReplacedHome, Self::SilentVoter];
 
     pub fn play(self, cluster: &Cluster, report: &mut Report) {
         trace::line(None, format_args!("begins: {self:?}"));

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use crate::Options;
+use crate::faults::FaultCase;
 use crate::report::Report;
+use crate::{Options, rare_branches};
 
 /// Seconds of real time after which a run counts as hanging.
 const RUN_TIME_MAX_S: &str = "600";
@@ -52,6 +53,15 @@ fn run(seed: u64, options: &Options) -> Result<Report, String> {
     })
 }
 
+/// Of all runs that have ended.
+fn processor_minutes() -> f64 {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
+    // cutime and cstime.
+    let fields = stat.rsplit_once(") ").unwrap().1.split(' ').skip(13).take(2);
+    let ticks: f64 = fields.map(|ticks| ticks.parse::<f64>().unwrap()).sum();
+    ticks / rustix::param::clock_ticks_per_second() as f64 / 60.0
+}
+
 /// Returns whether all seeds have passed.
 pub fn search(options: &Options) -> bool {
     let first = options.first_seed.unwrap_or_else(|| rand::random::<u32>().into());
@@ -64,7 +74,10 @@ pub fn search(options: &Options) -> bool {
     });
     let next_seed = || {
         let mut search = search.lock();
-        (begun.elapsed() < limit && search.failed.len() < options.failures).then(|| search.seeds.next())?
+        let has_more = options.seeds.map_or(begun.elapsed() < limit, |count| {
+            search.seeds.start - first < count
+        });
+        (has_more && search.failed.len() < options.failures).then(|| search.seeds.next())?
     };
     std::thread::scope(|scope| {
         for processor in processors() {
@@ -84,13 +97,20 @@ pub fn search(options: &Options) -> bool {
         }
     });
     let Search { seeds, total, failed } = search.into_inner();
-    let rate = total.hours() * 3600.0 / begun.elapsed().as_secs_f64();
+    rare_branches::print_unreached(&total.reached);
+    let (faults, minutes) = (total.faults.values().sum::<u64>(), processor_minutes());
     println!(
-        "{total}\n{} seeds, {rate:.0} simulated hours an hour",
-        seeds.start - first
+        "{total}\n{} seeds, {faults} faults in {minutes:.1} minutes of processor time: {:.0} a minute",
+        seeds.start - first,
+        faults as f64 / minutes
     );
+    let mut missed = Vec::from_iter(FaultCase::all().iter().map(FaultCase::to_string));
+    missed.retain(|case| options.all_faults && !total.faults.contains_key(case));
+    if !missed.is_empty() {
+        println!("these faults have not occurred: {}", missed.join(", "));
+    }
     if !failed.is_empty() {
         println!("failed seeds: {failed:?}");
     }
-    failed.is_empty()
+    failed.is_empty() && missed.is_empty()
 }

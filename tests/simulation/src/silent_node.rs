@@ -19,6 +19,15 @@ use crate::round::join_within;
 use crate::tenant::{create, enter};
 use crate::{os, trace};
 
+/// The node is silent, and loses nothing by itself.
+pub const KINDS: [FaultKind; 6] = [
+    FaultKind::StalledStart,
+    FaultKind::Pause,
+    FaultKind::StalledDevice,
+    FaultKind::LateSuccessor,
+    FaultKind::CutOff,
+    FaultKind::Firewall,
+];
 /// By then, the node has been silent for long enough to be suspended.
 const RIVAL_DELAY: Duration = Duration::from_secs(28);
 /// A second for the recall, and a commit.
@@ -40,17 +49,15 @@ enum Rival {
     WantsLock,
 }
 
-/// Plays `fault` again, for longer, in the directory `top`.
-pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, report: &mut Report) {
+/// Plays `fault` for at least half a minute, in the directory `top`. `turn` chooses the rival.
+pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, report: &mut Report) {
     let fault = Fault {
-        lasts: Duration::from_secs(pick(31..150)),
+        lasts: Duration::from_secs(31 + (pick(0..120) >> pick(0..8))),
         ..fault
     };
     let cluster = injector.cluster;
-    // The feature level may still have to rise, and the commands of the round have to end.
-    sleep(Duration::from_secs(10));
     let leads = cluster.leader() == Some(fault.node);
-    let rival = match (pick(0..7), fault.kind) {
+    let rival = match (turn % 7, fault.kind) {
         // A leader goes on without its own journal, so its programs keep their locks.
         (_, FaultKind::StalledDevice) if leads => Rival::Absent,
         (0, _) => Rival::Neighbour,

@@ -5,10 +5,10 @@ use std::io;
 use bramble_tests::consistency::mount::OpenFile;
 use rustix::fs::{AtFlags, OFlags};
 
-use crate::auditor;
 use crate::cluster::Cluster;
 use crate::injector::pick;
 use crate::node::Node;
+use crate::records;
 
 #[derive(Debug, Clone, Copy)]
 pub struct SyncedFile {
@@ -25,7 +25,7 @@ impl SyncedFile {
         let record = pick(0..u64::MAX);
         let synced = Self { record, is_large };
         let file = open_root(writer)?.open(&synced.name(), OFlags::CREATE | OFlags::WRONLY, 0o644)?;
-        file.write_all(&auditor::record_bytes(record, is_large))?;
+        file.write_all(&records::record_bytes(record, is_large))?;
         file.sync()?;
         cluster.check_synced_copies(record);
         Ok(synced)
@@ -33,7 +33,7 @@ impl SyncedFile {
 
     pub fn verify(self, reader: &Node) -> io::Result<()> {
         let file = open_root(reader)?.open(&self.name(), OFlags::RDONLY, 0)?;
-        if file.read_all()? != auditor::record_bytes(self.record, self.is_large) {
+        if file.read_all()? != records::record_bytes(self.record, self.is_large) {
             return Err(io::Error::other("it has wrong bytes"));
         }
         Ok(())

@@ -10,7 +10,7 @@ use raftstore::meta::ADOPTION_ROWS_MAX;
 use rand::Rng as _;
 use rustix::fs::{AtFlags, OFlags, RenameFlags};
 
-use crate::{auditor, os};
+use crate::{os, records};
 
 /// Changes around one command.
 const BURST_CHANGES: usize = 6;
@@ -102,7 +102,7 @@ impl Tenant {
     pub fn verify(&self, host: &dyn ProgramHost) {
         // The model decides whether a fault explains a failed fsync.
         if has_kept_session(&*self.beside)
-            && auditor::sync(host, self.node, &*self.beside, self.opened_us).is_ok()
+            && records::sync(host, self.node, &*self.beside, self.opened_us).is_ok()
         {
             for path in &self.moved {
                 let error = self.top.open(path, OFlags::RDONLY, 0).err();

@@ -1,14 +1,16 @@
 //! One log for all nodes, in the order of the simulated time. It also checks what the nodes report.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write as _};
 
 use parking_lot::Mutex;
 use tracing::field::Field;
+use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::injector::pick;
 use crate::os::{self, HostId, ProcessId};
+use crate::promises;
 
 /// Lines that a failed run shows without `--trace`.
 const RECENT_LINES: usize = 40;
@@ -51,6 +53,9 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     cleaning_host: None,
     crashes_at_swap: None,
 });
+
+/// The log statements that have run, as `FILE:LINE`.
+pub static REACHED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// With `level` above INFO, the nodes may do additional work. So the run can differ from one without it.
 pub fn start(is_printed: bool, level: Level) {
@@ -122,21 +127,41 @@ fn compare_checksum(text: &str) {
     );
 }
 
+fn is_own(metadata: &Metadata<'_>) -> bool {
+    metadata.is_event()
+        && ["bramble", "raftstore"]
+            .iter()
+            .any(|name| metadata.target().starts_with(name))
+}
+
+fn is_promise(metadata: &Metadata<'_>) -> bool {
+    metadata.fields().field(promises::FIELD).is_some()
+}
+
 struct DaemonLog(Level);
 
 impl Subscriber for DaemonLog {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        let is_own = ["bramble", "raftstore"]
-            .iter()
-            .any(|name| metadata.target().starts_with(name));
-        metadata.is_event() && is_own && (*metadata.level() <= self.0 || metadata.target() == CLEANER_TARGET)
+    /// A statement registers when it first runs.
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if let Some((file, line)) = metadata.file().zip(metadata.line()).filter(|_| is_own(metadata)) {
+            REACHED.lock().insert(format!("{file}:{line}"));
+        }
+        if self.enabled(metadata) {
+            Interest::always()
+        } else {
+            Interest::never()
+        }
     }
 
-    fn max_level_hint(&self) -> Option<tracing::level_filters::LevelFilter> {
-        Some(Level::DEBUG.into())
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        is_own(metadata)
+            && (*metadata.level() <= self.0 || metadata.target() == CLEANER_TARGET || is_promise(metadata))
     }
 
     fn event(&self, event: &Event<'_>) {
+        if is_promise(event.metadata()) {
+            return promises::note(os::current_host().unwrap(), event);
+        }
         let (mut text, mut checksum) = (String::new(), None);
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             let _ = match field.name() {

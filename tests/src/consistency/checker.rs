@@ -4,7 +4,7 @@
 //! a state of the object, and which of the unfinished calls have taken effect in it. When a call returns, it
 //! must have taken effect. If no configuration is left, no order explains what the call returned.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 
 /// Most calls that may be unfinished at the same time.
@@ -42,6 +42,49 @@ struct Configuration<S> {
     state: S,
 }
 
+/// A set of configurations. Of two that differ only in optional events, it keeps the one that has used fewer of them,
+/// because that one allows all that the other allows.
+struct Frontier<S> {
+    optional: u64,
+    /// The optional events that are done, by the rest of the configuration.
+    used: HashMap<Configuration<S>, Vec<u64>>,
+    inserted: usize,
+}
+
+impl<S: Clone + Eq + Hash> Frontier<S> {
+    fn new(optional: u64) -> Self {
+        Self {
+            optional,
+            used: HashMap::new(),
+            inserted: 0,
+        }
+    }
+
+    /// Returns false if the configuration allows nothing new.
+    fn insert(&mut self, mut configuration: Configuration<S>) -> bool {
+        let used = configuration.done & self.optional;
+        configuration.done ^= used;
+        let known = self.used.entry(configuration).or_default();
+        if known.iter().any(|known| known & !used == 0) {
+            return false;
+        }
+        known.retain(|known| used & !known != 0);
+        known.push(used);
+        self.inserted += 1;
+        true
+    }
+
+    fn into_vec(self) -> Vec<Configuration<S>> {
+        let join = |(rest, used): (Configuration<S>, Vec<u64>)| {
+            used.into_iter().map(move |used| Configuration {
+                done: rest.done | used,
+                state: rest.state.clone(),
+            })
+        };
+        self.used.into_iter().flat_map(join).collect()
+    }
+}
+
 /// Looks for an order of `events` that starts in the state `initial`. `step` returns the states that an event
 /// can lead to.
 ///
@@ -66,7 +109,7 @@ where
     }
     times.sort_unstable();
     let mut open: [Option<usize>; OPEN_MAX] = [None; OPEN_MAX];
-    let mut all = HashSet::from([Configuration {
+    let mut all = Vec::from([Configuration {
         done: 0,
         state: initial,
     }]);
@@ -97,12 +140,12 @@ where
 
 /// Returns the configurations in which the event at `place` has ended, or `None` if there are too many.
 fn close<S, E>(
-    all: &HashSet<Configuration<S>>,
+    all: &[Configuration<S>],
     open: &[Option<usize>; OPEN_MAX],
     place: usize,
     events: &[Event<E>],
     (step, is_passive): (&impl Fn(&S, &E) -> Vec<S>, &impl Fn(&E) -> bool),
-) -> Option<HashSet<Configuration<S>>>
+) -> Option<Vec<Configuration<S>>>
 where
     S: Clone + Eq + Hash,
 {
@@ -124,25 +167,28 @@ where
     let is_certain = open
         .iter()
         .any(|(other, event)| *other == bit && event.is_certain);
-    let mut next = HashSet::new();
-    let mut seen = HashSet::new();
-    let mut stack = Vec::new();
+    let optional = open
+        .iter()
+        .filter(|(_, event)| !event.is_certain)
+        .fold(0, |bits, (other, _)| bits | other);
+    let (mut next, mut seen) = (Frontier::new(optional & !bit), Frontier::new(optional & !bit));
+    let mut queue = VecDeque::new();
     for configuration in all {
         if !is_certain {
             let mut configuration = configuration.clone();
             configuration.done &= !bit;
             next.insert(configuration);
         }
-        stack.push(configuration.clone());
+        queue.push_back(configuration.clone());
     }
-    while let Some(configuration) = stack.pop() {
+    while let Some(configuration) = queue.pop_front() {
         let mut configuration = settle(configuration);
         if configuration.done & bit != 0 {
             configuration.done &= !bit;
             next.insert(configuration);
             continue;
         }
-        if next.len() + seen.len() > CONFIGURATIONS_MAX {
+        if next.inserted + seen.inserted > CONFIGURATIONS_MAX {
             return None;
         }
         for (other, event) in &open {
@@ -159,10 +205,10 @@ where
                     state,
                 };
                 if seen.insert(following.clone()) {
-                    stack.push(following);
+                    queue.push_back(following);
                 }
             }
         }
     }
-    Some(next)
+    Some(next.into_vec())
 }

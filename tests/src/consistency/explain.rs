@@ -156,8 +156,9 @@ fn event(call: &Call, faults: &Consequences) -> Option<Event<EventKind>> {
         return None;
     }
     let is_certain = !has_failed || call.act == Act::Sync;
-    // What a daemon sent before it was killed may take effect later.
+    // What a daemon sent before it was killed may take effect later. A refusal for lack of space is final.
     let is_late = !is_certain
+        && call.outcome != Outcome::Failed(libc::ENOSPC)
         && faults
             .losses
             .iter()

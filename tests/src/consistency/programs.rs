@@ -20,8 +20,12 @@ pub const VARIABLE: &str = "BRAMBLE_TEST_PROGRAMS";
 /// Most fsyncs that collect reports of losses. Each open file reports a loss once.
 const REPORTS_MAX: usize = 5;
 
+pub const PROGRAMS: usize = 6;
+/// The bit of [`Program::use_replaced`].
+const REPLACER: u8 = 1 << 2;
+
 /// For each kind of object: a function that makes the next calls, and one that reads every object once.
-const KINDS: [(ProgramStep, ProgramStep); 6] = [
+const KINDS: [(ProgramStep, ProgramStep); PROGRAMS] = [
     (Program::use_register, Program::read_registers),
     (Program::use_log, Program::read_logs),
     (Program::use_replaced, Program::read_all_replaced),
@@ -41,6 +45,8 @@ pub struct Job {
     pub seed: u64,
     /// Most calls that each program makes.
     pub calls_max: u32,
+    /// One bit for each of the [`PROGRAMS`] that runs.
+    pub programs: u8,
     /// The part of the round to run.
     pub part: Part,
 }
@@ -94,12 +100,16 @@ impl Job {
     pub fn run(&self, host: Arc<dyn ProgramHost>, until_end: impl FnOnce()) {
         let root = || host.open("", OFlags::RDONLY | OFlags::DIRECTORY);
         if self.part == Part::Prepare {
-            let prepared = root().and_then(|root| prepare(&*root, &self.dir()));
+            let prepared = root().and_then(|root| prepare(&*root, &self.dir(), self.programs));
             return prepared.unwrap_or_else(|error| panic!("{}: {error}", self.dir()));
         }
         let stop = AtomicBool::new(self.part == Part::Look);
         std::thread::scope(|scope| {
-            for (index, (work, look)) in KINDS.into_iter().enumerate() {
+            for (index, (work, look)) in KINDS
+                .into_iter()
+                .enumerate()
+                .filter(|(index, _)| self.programs & (1 << index) != 0)
+            {
                 let (mut program, stop) = (Program::new(self, host.clone(), index as u64), &stop);
                 scope.spawn(move || match program.job.part {
                     // The program has recorded the error.
@@ -119,7 +129,7 @@ impl Job {
     }
 }
 
-fn prepare(root: &(dyn OpenFile + 'static), name: &str) -> io::Result<()> {
+fn prepare(root: &(dyn OpenFile + 'static), name: &str, programs: u8) -> io::Result<()> {
     for earlier in root.list()?.iter().filter(|name| name.starts_with("round-")) {
         root.remove_tree(earlier)?;
     }
@@ -127,8 +137,7 @@ fn prepare(root: &(dyn OpenFile + 'static), name: &str) -> io::Result<()> {
     let dir = root.open_dir(name)?;
     let create = |dir: &dyn OpenFile, name: String, bytes: &[u8]| {
         let file = dir.open(&name, OFlags::CREATE | OFlags::EXCL | OFlags::RDWR, 0o666)?;
-        file.write_all(bytes)?;
-        file.sync()
+        file.write_all(bytes)
     };
     for (index, bytes) in REGISTERS.iter().enumerate() {
         create(&*dir, format!("register-{index}"), &vec![0; *bytes])?;
@@ -136,8 +145,11 @@ fn prepare(root: &(dyn OpenFile + 'static), name: &str) -> io::Result<()> {
     (0..LOGS).try_for_each(|index| create(&*dir, format!("log-{index}"), &[]))?;
     dir.make_dir("replaced")?;
     let replaced = dir.open_dir("replaced")?;
-    (0..REPLACED).try_for_each(|index| create(&*replaced, index.to_string(), &contents(0)))?;
+    if programs & REPLACER != 0 {
+        (0..REPLACED).try_for_each(|index| create(&*replaced, index.to_string(), &contents(0)))?;
+    }
     (0..NAMES).try_for_each(|index| dir.make_dir(&format!("names-{index}")))?;
     create(&*dir, "lock".into(), &[0; 8])?;
-    dir.sync()
+    // The root covers the bytes of all files.
+    root.sync()
 }

@@ -93,6 +93,7 @@ impl Programs<'_> {
                 node,
                 nodes: 3,
                 seed: self.plan.seed,
+                programs: u8::MAX,
                 calls_max: CALLS_MAX,
                 part,
             },

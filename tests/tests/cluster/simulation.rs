@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use bramble_tests::{Seed, bramble, brief_or_full};
+use bramble_tests::{Seed, brief_or_full};
 
 /// The trace and the report, which has a digest of the time and the bytes of each message.
 fn simulate(seed: u64, options: &[&str]) -> (String, String) {
@@ -10,7 +10,12 @@ fn simulate(seed: u64, options: &[&str]) -> (String, String) {
 }
 
 fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String) {
-    let mut command = Command::new(bramble().with_file_name("bramble-simulate"));
+    // `BRAMBLE` can name a program of another build.
+    let mut command = Command::new(
+        std::env::current_exe()
+            .unwrap()
+            .with_file_name("../bramble-simulate"),
+    );
     let output = command
         .arg(seed.to_string())
         .arg(format!("--rounds={rounds}"))
@@ -26,8 +31,7 @@ fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String)
 #[test]
 fn one_seed_gives_one_run_to_the_last_message() {
     let seed = Seed::new().value;
-    // Without --busy, long idle times take most of a run.
-    let pace = brief_or_full(&["--busy"][..], &[]);
+    let pace = brief_or_full(&["--style=storm"], &["--style=heavy"]).as_slice();
     let simulate = |seed, options: &[&str]| simulate(seed, &[pace, options].concat());
     let (trace, report) = simulate(seed, &["--trace"]);
     assert!(

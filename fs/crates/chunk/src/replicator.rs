@@ -210,6 +210,7 @@ impl ChunkReplicator {
     /// copy.
     pub(super) fn drop_surplus(&self, id: ChunkId) -> bool {
         self.promises.drop_unless_made(id, || {
+            tracing::trace!(promise = "chunk surplus", id.session, id.seq);
             self.store.remove(id);
         })
     }

@@ -134,6 +134,7 @@ pub async fn follow_roles(raft: &Raft, mut action: impl FnMut()) {
 mod tests {
     use super::*;
     use bramble_base::timing::{HEARTBEAT_TIMEOUT, STRAY_AFTER, STRAY_PAUSE};
+    use std::time::Duration;
 
     #[test]
     fn the_configuration_is_sound() {

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::end::{DaemonEnd, EndCause, MountEnd, MountStage, ProcessEnd};
 use super::lifecycle::ProcessParts;
+pub use super::node::environment::{NoTuning, Tuning};
 use super::offline::create;
 use super::process::fd_store::{CONNECTION, LISTENER, LOG};
 pub use super::process::panics::allow_panics_after_shutdown;
@@ -81,6 +82,7 @@ impl StorePlace {
         kept: KeptDescriptors,
         requests: mpsc::Receiver<StopRequest>,
         feature_level: u32,
+        tuning: Arc<dyn Tuning>,
     ) -> DaemonExit {
         let kept = [
             (CONNECTION, kept.connection),
@@ -92,6 +94,7 @@ impl StorePlace {
             plugin: PluginSocket::Off,
             signals: Some(Signals(requests)),
             feature_level,
+            tuning,
         };
         let layout = Layout::new(Arc::clone(&self.disk), &self.path);
         let device = OwnDevice::new(MemoryDir::simulated(layout, self.memory), &kept);

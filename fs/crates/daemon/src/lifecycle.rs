@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::end::{DaemonEnd, EndCause, MountStage};
 use super::mounted::MountedFilesystem;
 use super::node::RunningNode;
-use super::node::environment::{EarlierMount, Environment};
+use super::node::environment::{EarlierMount, Environment, Tuning};
 use super::node::failure::DaemonFailure;
 use super::node::start_error::StartError;
 use super::predecessor::{self, Predecessor};
@@ -48,6 +48,7 @@ pub(super) struct ProcessParts {
     /// Without it, the signals of this process end the node.
     pub(super) signals: Option<Signals>,
     pub(super) feature_level: u32,
+    pub(super) tuning: Arc<dyn Tuning>,
 }
 
 /// Returns once the node has shut down. An error means that it has not started.
@@ -76,6 +77,7 @@ pub(super) async fn run(
         chunk_runtime: chunk_runtime.clone(),
         housekeeping_interval: housekeeping::INTERVAL,
         feature_level: process.feature_level,
+        tuning: process.tuning,
         docker: plugin.docker().map(Arc::new),
         mount_log: Arc::clone(&log),
         program: Arc::clone(&program),

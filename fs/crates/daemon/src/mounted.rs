@@ -17,7 +17,7 @@ use bramble_posix::{PosixLimits, Vfs};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
-use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
+use bramble_write_behind::{self as write_behind, LeasedBackend};
 use raftstore::clock::{Clock, SystemClock};
 use raftstore::meta::{Ino, Observer};
 use tokio::task::{JoinHandle, JoinSet};
@@ -91,15 +91,11 @@ impl MountedFilesystem {
             OnQuorumLoss::Wait => None,
             OnQuorumLoss::Error => Some(QUORUM_PATIENCE),
         });
-        let options = node
-            .device()
-            .as_ref()
-            .map_or_else(WriteBehindOptions::default, WriteBehindOptions::for_device);
         let backend = LeasedBackend::new(
             Arc::clone(node.backend()) as Arc<dyn Backend>,
             node.meta().applied(),
             Arc::clone(&clock),
-            options,
+            node.write_behind,
             patience,
             Arc::clone(&log),
         );

@@ -5,6 +5,7 @@ use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::mount::mount_point;
@@ -21,6 +22,7 @@ use raftstore::meta::FEATURE_LEVEL;
 use super::end::{DaemonEnd, DeviceEnd, EndCause, MountEnd, MountStage, ProcessEnd};
 use super::lifecycle;
 use super::lifecycle::ProcessParts;
+use super::node::environment::NoTuning;
 use super::predecessor::{self, Predecessor};
 use super::process::pid_file::PidFile;
 use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, memory_lock, panics};
@@ -110,6 +112,7 @@ fn run_node(
         plugin,
         signals: None,
         feature_level: FEATURE_LEVEL,
+        tuning: Arc::new(NoTuning),
     };
     run_store(store, &config, device, process, kept)
 }

@@ -439,7 +439,8 @@ impl Check<'_> {
             .flatten()
         {
             let session = SessionId(part(&key, 1));
-            self.rule(sessions.contains(&session), || {
+            let floor = tables::session(self.kv, session)?.map(|session| session.ack_floor);
+            self.rule(floor.is_some_and(|floor| part(&key, 9) >= floor), || {
                 format!("an answer is kept for {session:?}")
             });
         }

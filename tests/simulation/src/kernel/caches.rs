@@ -27,6 +27,9 @@ pub struct CachedInode {
     pub listing: Option<Vec<String>>,
     /// Reads into the page cache that wait for the daemon.
     pub page_reads: u32,
+    pub open_files: u32,
+    /// A call on this host has removed its last name.
+    pub is_unlinked: bool,
     lock_holders: u32,
     is_locked_exclusively: bool,
 }
@@ -78,6 +81,10 @@ fn valid_until(now: Duration, ttl: Duration) -> Duration {
 impl Caches {
     pub fn inode(&mut self, ino: u64) -> &mut CachedInode {
         self.inodes.entry(ino).or_default()
+    }
+
+    pub fn drop_all_pages(&mut self) {
+        self.inodes.values_mut().for_each(CachedInode::drop_pages);
     }
 
     /// Takes the attributes from the reply to a request that was sent at `version`.

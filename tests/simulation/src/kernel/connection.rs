@@ -123,7 +123,7 @@ impl Connection {
                     tracing::debug!(unique, request = %open.request, "the kernel asks");
                     let bytes = open.request.encode(unique, open.caller.unwrap_or(0) as u32);
                     buffer[..bytes.len()].copy_from_slice(&bytes);
-                    if open.request.opcode == Opcode::Interrupt {
+                    if matches!(open.request.opcode, Opcode::Interrupt | Opcode::Forget) {
                         queue.open.remove(&unique);
                     }
                     return Ok(bytes.len());

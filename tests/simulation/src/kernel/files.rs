@@ -28,16 +28,16 @@ pub enum LockWait {
 }
 
 pub struct KernelFile {
-    kernel: Arc<Kernel>,
-    ino: u64,
-    handle: u64,
+    pub(super) kernel: Arc<Kernel>,
+    pub(super) ino: u64,
+    pub(super) handle: u64,
     flags: OFlags,
     /// From the daemon's reply.
     open_flags: u32,
     is_dir: bool,
 }
 
-fn os_result<T>(result: Result<T, Errno>) -> io::Result<T> {
+pub(super) fn os_result<T>(result: Result<T, Errno>) -> io::Result<T> {
     result.map_err(io::Error::from_raw_os_error)
 }
 
@@ -45,12 +45,11 @@ impl KernelFile {
     pub(super) fn new(kernel: &Arc<Kernel>, ino: u64, flags: OFlags, is_dir: bool, reply: &[u8]) -> Self {
         let mut fields = Fields(reply);
         let (handle, open_flags) = (fields.u64(), fields.u32());
-        let mut caches = kernel.caches.lock();
+        kernel.caches.lock().inode(ino).open_files += 1;
         if flags.contains(OFlags::TRUNC) {
-            caches.outdate_attributes(ino);
-        }
-        if open_flags & KEEP_CACHE == 0 || flags.contains(OFlags::TRUNC) {
-            caches.inode(ino).drop_pages();
+            kernel.drop_contents(ino);
+        } else if open_flags & KEEP_CACHE == 0 {
+            kernel.caches.lock().inode(ino).drop_pages();
         }
         Self {
             kernel: kernel.clone(),
@@ -74,13 +73,12 @@ impl KernelFile {
         Ok(available_blocks * u64::from(fields.u32()))
     }
 
-    pub fn allocate(&self, bytes: u64) -> io::Result<()> {
-        let reply = self
-            .kernel
-            .connection
-            .call(self.request(Opcode::Allocate).u64(0).u64(bytes).u64(0));
-        self.kernel.caches.lock().outdate_attributes(self.ino);
-        os_result(reply).map(drop)
+    pub fn open_file(&self, path: &str, flags: OFlags) -> io::Result<Self> {
+        os_result(self.kernel.open_at(self.ino, path, flags, 0o644))
+    }
+
+    pub fn symlink(&self, name: &str, target: &str) -> io::Result<()> {
+        os_result(self.kernel.symlink(self.ino, name, target))
     }
 
     /// Locks the whole file with flock or fcntl. The open file is the owner.
@@ -112,7 +110,7 @@ impl KernelFile {
         .map(drop)
     }
 
-    fn request(&self, opcode: Opcode) -> Request {
+    pub(super) fn request(&self, opcode: Opcode) -> Request {
         Request::new(opcode, self.ino).u64(self.handle)
     }
 
@@ -131,8 +129,12 @@ impl KernelFile {
                 .call(self.transfer(Opcode::Read, offset, len, HAS_LOCK_OWNER));
         }
         let size = kernel.attributes(self.ino)?.size as usize;
-        let part = |pages: &[u8]| pages.iter().skip(offset as usize).take(len).copied().collect();
-        if let Some(pages) = &kernel.caches.lock().inode(self.ino).pages {
+        let part = |pages: &[u8]| {
+            pages[pages.len().min(offset as usize)..pages.len().min(offset as usize + len)].to_vec()
+        };
+        if let Some(pages) = &kernel.caches.lock().inode(self.ino).pages
+            && pages.len() == size
+        {
             return Ok(part(pages));
         }
         if offset as usize >= size {
@@ -273,7 +275,7 @@ impl OpenFile for KernelFile {
     }
 
     fn mode_of(&self, name: &str) -> io::Result<u32> {
-        Ok(os_result(self.kernel.stat(self.ino, name))?.mode)
+        Ok(self.stat(name)?.mode)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -296,5 +298,6 @@ impl Drop for KernelFile {
             Opcode::Release
         });
         connection.send(release.u32(self.flags.bits()).u32(0).u64(0));
+        self.kernel.put_inode(self.ino, |inode| inode.open_files -= 1);
     }
 }

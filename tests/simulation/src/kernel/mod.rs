@@ -1,10 +1,12 @@
 //! A model of Linux's FUSE client. It speaks the real protocol, and caches names, attributes and pages as Linux does.
 
+mod attributes;
 mod caches;
 mod connection;
 mod files;
 mod paths;
 mod protocol;
+mod ranges;
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +17,11 @@ use bramble_tests::consistency::mount::OpenFile;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
-use self::caches::Caches;
+use self::caches::{CachedInode, Caches};
 use self::connection::Connection;
 pub use self::files::{KernelFile, LockWait};
-pub use self::protocol::{CAPABILITIES, VERSION};
-use self::protocol::{Fields, Notification};
+pub use self::protocol::{Attributes, CAPABILITIES, VERSION};
+use self::protocol::{Fields, Notification, Opcode, Request};
 use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};
 
 /// Cached names and attributes that daemons have taken back. Without any, the runs would not test the caches.
@@ -71,6 +73,28 @@ impl Kernel {
         self.connection.kill_before_write_replies(counts);
     }
 
+    /// As under memory pressure.
+    pub fn drop_all_pages(&self) {
+        self.caches.lock().drop_all_pages();
+    }
+
+    /// Waits for the pages that are being read.
+    fn drop_contents(&self, ino: u64) {
+        self.caches.lock().outdate_attributes(ino);
+        self.wait_for(|caches| caches.inode(ino).try_drop_pages());
+    }
+
+    /// Forgets the inode if `change` has taken its last name or its last open file.
+    fn put_inode(&self, ino: u64, change: impl FnOnce(&mut CachedInode)) {
+        let mut caches = self.caches.lock();
+        let inode = caches.inode(ino);
+        change(inode);
+        if inode.open_files == 0 && std::mem::take(&mut inode.is_unlinked) {
+            inode.drop_pages();
+            self.connection.send(Request::new(Opcode::Forget, ino).u64(1));
+        }
+    }
+
     fn now(&self) -> Duration {
         os::host_time(self.host)
     }
@@ -101,14 +125,11 @@ impl Kernel {
     fn notify(&self, notification: Notification) {
         tracing::debug!(?notification, "the daemon notifies the kernel");
         match notification {
-            // The model never forgets an inode.
+            // The daemon cannot evict names here, so it keeps only those removed files that are open.
             Notification::Store => {}
             Notification::Resend => self.connection.resend(),
             Notification::Attributes(ino) => self.caches.lock().outdate_attributes(ino),
-            Notification::Pages(ino) => {
-                self.caches.lock().outdate_attributes(ino);
-                self.wait_for(|caches| caches.inode(ino).try_drop_pages());
-            }
+            Notification::Pages(ino) => self.drop_contents(ino),
             Notification::Name(dir, name) => self.wait_for(|caches| {
                 let is_free = !caches.inode(dir).is_locked();
                 if is_free {

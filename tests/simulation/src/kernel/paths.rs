@@ -1,7 +1,6 @@
 //! System calls with a name.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rand::Rng as _;
 use rustix::fs::{OFlags, RenameFlags};
@@ -43,7 +42,7 @@ impl Walk {
 
 impl Kernel {
     /// After ESTALE, Linux repeats a call once, and trusts no cached name.
-    fn retrying<T>(&self, call: impl Fn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(super) fn retrying<T>(&self, call: impl Fn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
         self.connection.check_open()?;
         match call(false) {
             Err(libc::ESTALE) => call(true),
@@ -121,7 +120,7 @@ impl Kernel {
 
     /// Sends a request that creates a name. Returns the inode and the rest of the reply.
     fn create(&self, dir: u64, name: &str, request: Request) -> Result<(u64, Vec<u8>), Errno> {
-        let reply = self.connection.call(request.name(name));
+        let reply = self.connection.call(request);
         let mut caches = self.caches.lock();
         caches.remove_name(dir, name);
         let reply = reply?;
@@ -157,7 +156,7 @@ impl Kernel {
                         None => {
                             let request = Request::new(Opcode::Create, dir).u32(flags.bits());
                             let (ino, opened) =
-                                self.create(dir, name, request.u32(libc::S_IFREG | mode).u64(0))?;
+                                self.create(dir, name, request.u32(libc::S_IFREG | mode).u64(0).name(name))?;
                             Ok((ino, Some(opened)))
                         }
                     }
@@ -179,28 +178,39 @@ impl Kernel {
         })
     }
 
-    pub(super) fn stat(&self, dir: u64, name: &str) -> Result<Attributes, Errno> {
-        self.retrying(|revalidates| self.attributes(self.existing(dir, name, Walk::unlocked(revalidates))?))
+    pub(super) fn resolve(&self, start: u64, path: &str, revalidates: bool) -> Result<u64, Errno> {
+        let (dir, name) = self.parent_of(start, path, revalidates)?;
+        self.existing(dir, name, Walk::unlocked(revalidates))
     }
 
     pub(super) fn make_dir(&self, dir: u64, name: &str) -> Result<(), Errno> {
         let make = || match self.lookup(dir, name, Walk::locked(true))? {
             Some(_) => Err(libc::EEXIST),
             None => self
-                .create(dir, name, Request::new(Opcode::MakeDir, dir).u32(0o777).u32(0))
+                .create(
+                    dir,
+                    name,
+                    Request::new(Opcode::MakeDir, dir).u32(0o777).u32(0).name(name),
+                )
                 .map(drop),
         };
         self.retrying(|_| self.locked(dir, true, make))
     }
 
-    pub(super) fn link(&self, dir: u64, existing: &str, name: &str) -> Result<(), Errno> {
+    pub(super) fn link(&self, start: u64, existing: &str, path: &str) -> Result<(), Errno> {
         self.retrying(|revalidates| {
-            let ino = self.existing(dir, existing, Walk::unlocked(revalidates))?;
-            self.locked(dir, true, || {
-                self.create(dir, name, Request::new(Opcode::Link, dir).u64(ino))
-            })
-            .map(drop)
+            let ino = self.resolve(start, existing, revalidates)?;
+            let (dir, name) = self.parent_of(start, path, revalidates)?;
+            let request = Request::new(Opcode::Link, dir).u64(ino).name(name);
+            self.locked(dir, true, || self.create(dir, name, request))
+                .map(drop)
         })
+    }
+
+    pub(super) fn symlink(&self, dir: u64, name: &str, target: &str) -> Result<(), Errno> {
+        let request = Request::new(Opcode::Symlink, dir).name(name).name(target);
+        self.locked(dir, true, || self.create(dir, name, request))
+            .map(drop)
     }
 
     pub(super) fn remove(&self, dir: u64, name: &str, opcode: Opcode) -> Result<(), Errno> {
@@ -217,6 +227,8 @@ impl Kernel {
             reply?;
             caches.outdate_attributes(ino);
             caches.directory_changed(dir);
+            drop(caches);
+            self.put_inode(ino, |inode| inode.is_unlinked = inode.attributes.links == 1);
             Ok(())
         };
         self.retrying(|revalidates| self.locked(dir, true, || remove(revalidates)))
@@ -224,7 +236,7 @@ impl Kernel {
 
     /// The directory of a path, and its last name.
     fn parent_of<'a>(&self, start: u64, path: &'a str, revalidates: bool) -> Result<(u64, &'a str), Errno> {
-        let mut names = path.split('/');
+        let mut names = path.split('/').filter(|name| !name.is_empty());
         let last = names.next_back().unwrap();
         let dir = names.try_fold(start, |dir, name| {
             self.existing(dir, name, Walk::unlocked(revalidates))
@@ -284,10 +296,14 @@ impl Kernel {
                     .map(|other| ((dir, from.to_owned()), other)),
             );
             for ino in target.into_iter().chain([source]) {
-                caches.inode(ino).valid_until = Duration::ZERO;
+                caches.outdate_attributes(ino);
             }
             caches.directory_changed(dir);
             caches.directory_changed(new_dir);
+            drop(caches);
+            if let Some(replaced) = target.filter(|_| !exchanges) {
+                self.put_inode(replaced, |inode| inode.is_unlinked = inode.attributes.links == 1);
+            }
         }
         reply.map(drop)
     }

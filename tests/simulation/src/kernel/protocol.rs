@@ -16,7 +16,11 @@ pub const NO_FLUSH: u32 = 1 << 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opcode {
     Lookup = 1,
+    Forget = 2,
     GetAttributes = 3,
+    SetAttributes = 4,
+    ReadLink = 5,
+    Symlink = 6,
     MakeDir = 9,
     Unlink = 10,
     RemoveDir = 11,
@@ -27,6 +31,9 @@ pub enum Opcode {
     StatFs = 17,
     Release = 18,
     Sync = 20,
+    SetXattr = 21,
+    GetXattr = 22,
+    RemoveXattr = 24,
     Flush = 25,
     OpenDir = 27,
     ReadDir = 28,
@@ -39,6 +46,7 @@ pub enum Opcode {
     Allocate = 43,
     ReadDirPlus = 44,
     Rename = 45,
+    CopyRange = 47,
 }
 
 /// A request without its header.
@@ -98,6 +106,7 @@ pub struct Attributes {
     pub size: u64,
     pub mtime: (u64, u32),
     pub mode: u32,
+    pub links: u32,
 }
 
 impl Attributes {
@@ -141,9 +150,14 @@ impl<'a> Fields<'a> {
 
     fn attributes(&mut self) -> Attributes {
         let [_ino, size, _blocks, _atime, mtime_s, _ctime] = std::array::from_fn(|_| self.u64());
-        let [_, mtime_ns, _, mode, ..]: [u32; 10] = std::array::from_fn(|_| self.u32());
+        let [_, mtime_ns, _, mode, links, ..]: [u32; 10] = std::array::from_fn(|_| self.u32());
         let mtime = (mtime_s, mtime_ns);
-        Attributes { size, mtime, mode }
+        Attributes {
+            size,
+            mtime,
+            mode,
+            links,
+        }
     }
 
     pub fn attributes_reply(&mut self) -> (Duration, Attributes) {

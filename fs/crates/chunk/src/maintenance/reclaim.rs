@@ -228,6 +228,7 @@ impl Maintainer {
         for (id, fate) in fates {
             match fate {
                 Fate::Dead => {
+                    tracing::trace!(promise = "chunk dead", id.session, id.seq);
                     self.replicator.store.remove(id);
                 }
                 Fate::Undecided => {

@@ -255,15 +255,20 @@ impl ChunkStore {
         id: ChunkId,
         data: Bytes,
     ) -> Result<(), ChunkStoreError> {
-        if self.is_good(id) {
-            return Ok(());
+        let len = data.len();
+        if !self.is_good(id) {
+            self.write(id, data, Purpose::Store(origin)).await?;
         }
-        self.write(id, data, Purpose::Store(origin)).await
+        tracing::trace!(promise = "chunk stored", id.session, id.seq, len);
+        Ok(())
     }
 
     /// As [`ChunkStore::put`], for a chunk that other nodes have already.
     pub async fn put_repaired(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
-        self.write(id, data, Purpose::Repair).await
+        let len = data.len();
+        self.write(id, data, Purpose::Repair).await?;
+        tracing::trace!(promise = "chunk stored", id.session, id.seq, len);
+        Ok(())
     }
 
     async fn write(&self, id: ChunkId, data: Bytes, purpose: Purpose) -> Result<(), ChunkStoreError> {

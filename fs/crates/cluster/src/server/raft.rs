@@ -83,6 +83,13 @@ impl RaftService {
             // Answers come in the order of the requests.
             permits.release();
             let answer = result.map_err(|error| WireError::Stopped(error.to_string()))?;
+            if let Ok(Some(last)) = &answer {
+                tracing::trace!(
+                    promise = "entries",
+                    term = last.leader_id.term,
+                    index = last.index
+                );
+            }
             Ok(answer.map_err(Into::into))
         });
         answers.boxed()
@@ -146,7 +153,11 @@ impl RaftRpc for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
-        encode_answer(self.raft.vote(self.decode_vote(request)?).await)
+        let answer = self.raft.vote(self.decode_vote(request)?).await;
+        if let Some(answer) = answer.as_ref().ok().filter(|answer| answer.vote_granted) {
+            tracing::trace!(promise = "vote", term = answer.vote.leader_id.term);
+        }
+        encode_answer(answer)
     }
 
     async fn pre_vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {

@@ -4,13 +4,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::mount_log::MountLog;
+use bramble_chunk::MaintenanceOptions;
+use bramble_chunk::store::StoreOptions;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::EarlierSession;
 use bramble_swarm::DockerSocket;
+use bramble_write_behind::WriteBehindOptions;
 use raftstore::clock::Clock;
 use tokio::runtime::Handle;
 
 use crate::process::program::ThisProgram;
+
+/// Changes the limits that a node has chosen. With small ones, the simulation soon reaches rare branches.
+pub trait Tuning: Send + Sync {
+    fn chunk_store(&self, _: &mut StoreOptions) {}
+    fn maintenance(&self, _: &mut MaintenanceOptions) {}
+    fn write_behind(&self, _: &mut WriteBehindOptions) {}
+}
+
+pub struct NoTuning;
+
+impl Tuning for NoTuning {}
 
 pub struct Environment {
     pub clock: Arc<dyn Clock>,
@@ -20,6 +34,7 @@ pub struct Environment {
     pub housekeeping_interval: Duration,
     /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
     pub feature_level: u32,
+    pub tuning: Arc<dyn Tuning>,
     /// Docker on this machine. Other nodes ask this node about Swarm.
     pub docker: Option<Arc<DockerSocket>>,
     /// The log of this daemon's mount.

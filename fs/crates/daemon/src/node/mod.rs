@@ -21,7 +21,6 @@ mod writers;
 
 use std::sync::Arc;
 
-use bramble_base::device::DeviceSpeed;
 use bramble_base::task::SpawnBoxed as _;
 use bramble_cluster::backend::NodeBackend;
 use bramble_cluster::client::wire::WireError;
@@ -37,6 +36,7 @@ use bramble_data_dir::layout::Store;
 use bramble_data_dir::tls::Credentials;
 use bramble_posix::watches::{RemoteChanges, RemoteWriters};
 use bramble_status::Inspector;
+use bramble_write_behind::WriteBehindOptions;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::meta::{MetaStore, NodeId};
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ pub struct RunningNode {
     leadership: Arc<Leadership>,
     transfer: LeadershipTransfer,
     mount: MountSlots,
-    device: Option<DeviceSpeed>,
+    pub(super) write_behind: WriteBehindOptions,
     volume_host: Arc<VolumeHost>,
     pub(super) changes: Arc<RemoteChanges>,
     pub(super) writers: Arc<dyn RemoteWriters>,
@@ -87,7 +87,8 @@ impl RunningNode {
         environment: Environment,
     ) -> Result<Self, StartError> {
         let device = parts::measured_device(&store, &environment).await;
-        let storage = Storage::open(&mut store, &environment.clock).await?;
+        let chunk_options = parts::chunk_options(&store, &*environment.tuning);
+        let storage = Storage::open(&mut store, &environment.clock, chunk_options).await?;
         let level = storage
             .meta
             .reader()
@@ -111,7 +112,7 @@ impl RunningNode {
         let (raft, directory, peers, handles) =
             parts::start_raft(&store, &storage, &credentials, &environment).await?;
         let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
-        let maintenance = parts::start_maintenance(&storage, &shared);
+        let maintenance = parts::start_maintenance(&storage, &shared, &*environment.tuning);
         let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
         let mount = MountSlots::new(shared.session.mounted_flag());
         if let Some(earlier) = &environment.earlier {
@@ -218,7 +219,7 @@ impl RunningNode {
             leadership: shared.cluster.leadership,
             transfer,
             mount,
-            device,
+            write_behind: parts::write_behind_options(device, &*environment.tuning),
             volume_host,
             changes,
             writers,
@@ -254,12 +255,6 @@ impl RunningNode {
     #[must_use]
     pub(super) fn mount(&self) -> &MountSlots {
         &self.mount
-    }
-
-    /// The measured speed of the store's device; `None` if it could not be measured.
-    #[must_use]
-    pub fn device(&self) -> Option<DeviceSpeed> {
-        self.device
     }
 
     #[must_use]

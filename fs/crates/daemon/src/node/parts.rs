@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use bramble_backend::mount_log::MountLog;
 use bramble_base::device::DeviceSpeed;
+use bramble_chunk::store::StoreOptions;
 use bramble_chunk::{
     ChunkMaintenance, ChunkReplicator, ChunkWatcher, MaintenanceOptions, MetaView, ReplicatorOptions,
     ReplicatorParts,
@@ -31,12 +32,13 @@ use bramble_data_dir::device::device_of;
 use bramble_data_dir::layout::{self, Store};
 use bramble_data_dir::tls::Credentials;
 use bramble_status::process::WriteRate;
+use bramble_write_behind::WriteBehindOptions;
 use raftstore::StateMachine;
 use raftstore::journal::{Journal, LogStore};
 use raftstore::meta::Observer;
 use raftstore::state_machine::Checkpoints;
 
-use super::environment::Environment;
+use super::environment::{Environment, Tuning};
 use super::journal_payloads::JournalPayloads;
 use super::keep_alive_stats::ProcessStats;
 use super::start_error::StartError;
@@ -246,16 +248,21 @@ pub(crate) async fn start_raft(
     Ok((raft, directory, peers, handles))
 }
 
-pub(crate) fn start_maintenance(storage: &Storage, shared: &NodeParts) -> Arc<ChunkMaintenance> {
+pub(crate) fn start_maintenance(
+    storage: &Storage,
+    shared: &NodeParts,
+    tuning: &dyn Tuning,
+) -> Arc<ChunkMaintenance> {
     let watcher = ChunkWatcher::new();
     storage.meta.observe(Arc::clone(&watcher) as Arc<dyn Observer>);
     if let Some(device) = &shared.device {
         storage.chunks.set_device(device);
     }
-    let options = shared
+    let mut options = shared
         .device
         .as_ref()
         .map_or_else(MaintenanceOptions::default, MaintenanceOptions::for_device);
+    tuning.maintenance(&mut options);
     let maintenance = Arc::new(ChunkMaintenance::start(
         Arc::clone(&shared.chunks),
         watcher,
@@ -291,4 +298,21 @@ pub(crate) fn backend(
         chunks: Arc::clone(&shared.chunks),
         journal_poison: storage.journal.poisoned(),
     }))
+}
+
+pub(crate) fn chunk_options(store: &Store, tuning: &dyn Tuning) -> StoreOptions {
+    let mut options = StoreOptions {
+        reserve_percent: store.config.limits.reserve_percent,
+        ..StoreOptions::default()
+    };
+    tuning.chunk_store(&mut options);
+    options
+}
+
+pub(crate) fn write_behind_options(device: Option<DeviceSpeed>, tuning: &dyn Tuning) -> WriteBehindOptions {
+    let mut options = device
+        .as_ref()
+        .map_or_else(WriteBehindOptions::default, WriteBehindOptions::for_device);
+    tuning.write_behind(&mut options);
+    options
 }

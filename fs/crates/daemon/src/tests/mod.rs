@@ -159,6 +159,7 @@ fn environment() -> Environment {
         chunk_runtime: tokio::runtime::Handle::current(),
         housekeeping_interval: housekeeping::INTERVAL,
         feature_level: FEATURE_LEVEL,
+        tuning: Arc::new(crate::node::environment::NoTuning),
         docker: None,
         mount_log: Arc::default(),
         program: ThisProgram::new(Arc::default()),

@@ -84,7 +84,11 @@ pub struct Storage {
 
 impl Storage {
     /// Opens all parts of `store`. If one is damaged, the repair may take a while.
-    pub async fn open(store: &mut Store, clock: &Arc<dyn Clock>) -> Result<Self, StorageError> {
+    pub async fn open(
+        store: &mut Store,
+        clock: &Arc<dyn Clock>,
+        chunk_options: StoreOptions,
+    ) -> Result<Self, StorageError> {
         let mut warnings = Vec::new();
         SpaceReserve::new(&store.layout).release_if_full();
         if let Some(why) = journal_check::outdated(&store.layout) {
@@ -136,11 +140,7 @@ impl Storage {
             Arc::clone(store.layout.disk()),
             &store.layout.chunks(),
             ChunkStoreIdentity::of_cluster(&store.identity.cluster_id),
-            StoreOptions {
-                pending_bytes_max: 8 << 20,
-                reserve_percent: store.config.limits.reserve_percent,
-                ..StoreOptions::default()
-            },
+            chunk_options,
         );
         let chunks = chunks.map_err(|error| StorageError::Chunks(error.to_string()))?;
         Ok(Self {

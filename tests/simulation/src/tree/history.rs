@@ -1,0 +1,180 @@
+//! The versions of a branch in one round, and what a loss may leave of them. The rules are those of docs/SEMANTICS.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use rustix::fs::RenameFlags;
+
+use super::changes::{ByteEdit, Change};
+use super::state::{BranchState, FileId, ListedFile, Listing, TOP, differences};
+
+/// The numbers are indexes of `versions`.
+#[derive(Default)]
+pub struct BranchHistory {
+    /// The call that makes the last one may not have returned.
+    pub versions: Vec<BranchState>,
+    /// The last version whose call has returned.
+    pub returned: usize,
+    /// No loss can take this version.
+    pub synced: usize,
+    /// The same for its names and attributes.
+    synced_names: usize,
+    /// If the names of a version survive, so do the bytes of this file: it was synced, renamed or linked there.
+    carried_bytes: Vec<(usize, FileId)>,
+    /// The last append or copy of each file whose result depends on unsynced bytes. A loss can give it other contents.
+    derived: BTreeMap<FileId, usize>,
+    /// The last version that a loss has left.
+    pub after_loss: usize,
+    /// Observations that only a loss can explain. The writer must then get an error.
+    pub needs_loss: Vec<String>,
+}
+
+/// Whether each byte of `found`, and its length, is that of `range` in one of the `versions` of a file.
+pub fn is_mixture(found: &[u8], range: Range<usize>, versions: &[BranchState], id: FileId) -> bool {
+    let mut contents = Vec::from_iter(versions.iter().filter_map(|state| Some(&state.0.get(&id)?.bytes)));
+    contents.dedup_by(|one, other| Arc::ptr_eq(one, other));
+    let parts = contents
+        .iter()
+        .map(|bytes| &bytes[range.start.min(bytes.len())..range.end.min(bytes.len())]);
+    let parts = Vec::from_iter(parts);
+    let is_known = |(at, byte): (usize, &u8)| parts.iter().any(|part| part.get(at).unwrap_or(&0) == byte);
+    parts.contains(&found)
+        || (parts.iter().any(|part| part.len() <= found.len())
+            && parts.iter().any(|part| part.len() >= found.len())
+            && found.iter().enumerate().all(is_known))
+}
+
+impl BranchHistory {
+    pub fn new(mut state: BranchState) -> Self {
+        let named = BTreeSet::from_iter(state.paths().into_values().chain([TOP]));
+        state.0.retain(|id, _| named.contains(id));
+        Self {
+            versions: vec![state],
+            ..Self::default()
+        }
+    }
+
+    pub fn newest(&self) -> &BranchState {
+        self.versions.last().unwrap()
+    }
+
+    /// Adds the version that a call is about to make. Returns false if the change is impossible.
+    pub fn begin(&mut self, path: &str, change: &Change) -> bool {
+        let Some(state) = change.apply(self.newest(), path) else {
+            return false;
+        };
+        let (version, id) = (self.versions.len(), |path| state.resolve(path).unwrap());
+        match change {
+            Change::RenameTo(to, RenameFlags::EXCHANGE) => {
+                self.carried_bytes
+                    .extend([(version, id(path)), (version, id(to))]);
+            }
+            Change::RenameTo(to, _) | Change::LinkTo(to) => self.carried_bytes.push((version, id(to))),
+            Change::Edit(ByteEdit::Append(_)) if self.is_dirty(id(path)) => {
+                _ = self.derived.insert(id(path), version)
+            }
+            Change::Edit(ByteEdit::Copy { source, .. }) if self.is_dirty(id(source)) => {
+                self.derived.insert(id(path), version);
+            }
+            _ => {}
+        }
+        self.versions.push(state);
+        true
+    }
+
+    pub fn note_return(&mut self) {
+        self.returned = self.versions.len() - 1;
+    }
+
+    /// An fsync has covered the names, and the bytes of `file`.
+    pub fn note_sync(&mut self, file: Option<FileId>) {
+        self.synced_names = self.returned;
+        self.carried_bytes.extend(file.map(|id| (self.returned, id)));
+    }
+
+    /// An fsync has covered everything, and has reported no loss.
+    pub fn note_full_sync(&mut self) {
+        if let Some(observation) = self.needs_loss.first() {
+            panic!("invariants 2 and 4: fsync reports no loss, but {observation}");
+        }
+        (self.synced, self.synced_names) = (self.returned, self.returned);
+    }
+
+    pub fn is_dirty(&self, id: FileId) -> bool {
+        let mut contents = self.versions[self.synced..]
+            .iter()
+            .filter_map(|state| Some(&state.0.get(&id)?.bytes));
+        contents
+            .next()
+            .is_some_and(|first| contents.any(|later| !Arc::ptr_eq(first, later)))
+    }
+
+    pub fn is_derived_after(&self, version: usize, id: FileId) -> bool {
+        self.derived.get(&id).is_some_and(|at| *at > version)
+    }
+
+    /// Whether no loss can give `path` to another file.
+    pub fn has_synced_name(&self, path: &str) -> bool {
+        let id = self.newest().resolve(path);
+        self.versions[self.synced..]
+            .iter()
+            .all(|state| state.resolve(path) == id)
+    }
+
+    /// The state that a loss or a snapshot has left: the names of one version, with the bytes that they promise.
+    pub fn explain(&self, what: &str, found: &Listing) -> BranchState {
+        let mut failure = "no version since the last fsync has its names and attributes".to_owned();
+        let without_bytes =
+            |(path, file): (&String, &ListedFile)| (path.clone(), file.mode, file.links, file.xattr.clone());
+        for version in (self.synced_names..self.versions.len()).rev() {
+            let mut state = self.versions[version].clone();
+            if !state
+                .listing()
+                .iter()
+                .map(without_bytes)
+                .eq(found.iter().map(without_bytes))
+            {
+                continue;
+            }
+            let paths = state.paths();
+            if let Some((path, _)) = paths
+                .iter()
+                .find(|(path, id)| !self.may_have(version, **id, &found[*path].bytes))
+            {
+                failure = format!("{path} lacks the bytes of its last fsync, rename or link");
+                continue;
+            }
+            // Nobody can tell what is left of a removed file.
+            state
+                .0
+                .retain(|id, _| paths.values().any(|named| named == id) || !self.is_dirty(*id));
+            for (path, id) in paths {
+                state.edit(id).bytes = found[&path].bytes.clone();
+            }
+            return state;
+        }
+        panic!(
+            "invariants 2 and 3: {what}: {failure}{}",
+            differences(found, &self.newest().listing())
+        );
+    }
+
+    fn may_have(&self, names_version: usize, id: FileId, bytes: &[u8]) -> bool {
+        let carried = self
+            .carried_bytes
+            .iter()
+            .filter(|(at, file)| *file == id && *at <= names_version);
+        let oldest = carried.map(|(at, _)| *at).fold(self.synced, usize::max);
+        self.is_derived_after(oldest, id) || is_mixture(bytes, 0..usize::MAX, &self.versions[oldest..], id)
+    }
+
+    /// Continues with the state that the writer has found after an error.
+    pub fn settle(&mut self, state: BranchState) {
+        self.versions.push(state);
+        self.needs_loss.clear();
+        self.note_return();
+        self.note_full_sync();
+        self.after_loss = self.returned;
+    }
+}

@@ -1,0 +1,231 @@
+//! The files that last for a whole run, and their model.
+//!
+//! The tree has three *branches*: a plain directory, a volume, and a volume with a small quota. Each branch has one writer
+//! at a time, so its versions have one order. Programs on all nodes read it meanwhile.
+
+mod changes;
+mod history;
+mod reader;
+mod snapshots;
+mod state;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use bramble_proto::VolumeCreate;
+use bramble_proto::volume_request::Action;
+use bramble_tests::consistency::consequences::Consequences;
+use bramble_tests::consistency::history::now_us;
+use bramble_tests::consistency::mount::{OpenFile as _, ProgramHost};
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+
+use self::changes::Change;
+use self::history::BranchHistory;
+use self::reader::BranchReader;
+use self::snapshots::BranchCopy;
+use self::state::{BranchState, FileId, differences, read_listing};
+use self::writer::BranchWriter;
+use crate::admin;
+use crate::cluster::{Cluster, must_work};
+use crate::injector::pick;
+use crate::kernel::KernelFile;
+use crate::node::Node;
+use crate::report::Report;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(300);
+const LIMITED_VOLUME: &str = "limited";
+
+fn open_root(node: &Node) -> io::Result<KernelFile> {
+    node.open("", OFlags::DIRECTORY)
+}
+
+struct Branch {
+    /// Its directory below the mount.
+    top: String,
+    history: Mutex<BranchHistory>,
+    copies: Mutex<Vec<BranchCopy>>,
+    /// Counts the beginnings and the ends of restores in this round.
+    restores: AtomicU32,
+    /// Files of which full devices may have lost bytes.
+    incomplete_files: Mutex<BTreeSet<FileId>>,
+}
+
+impl Branch {
+    fn create(node: &Node, top: String) -> Self {
+        let branch = Self {
+            top,
+            history: Mutex::new(BranchHistory::new(BranchState::empty())),
+            copies: Mutex::default(),
+            restores: AtomicU32::default(),
+            incomplete_files: Mutex::default(),
+        };
+        if let Some(name) = branch.volume() {
+            let size = (name == LIMITED_VOLUME).then(|| ("size".to_owned(), "1M".to_owned()));
+            let create = VolumeCreate {
+                name: name.to_owned(),
+                options: size.into_iter().collect(),
+                ..VolumeCreate::default()
+            };
+            admin::volume(node, Action::Create(create)).unwrap();
+        } else {
+            must_work("mkdir", || {
+                let root = open_root(node)?;
+                root.make_dir(&branch.top)?;
+                root.sync()
+            });
+        }
+        branch
+    }
+
+    fn volume(&self) -> Option<&str> {
+        self.top.strip_prefix("volumes/")
+    }
+
+    fn restores(&self) -> u32 {
+        self.restores.load(Ordering::Relaxed)
+    }
+
+    fn note_incomplete_files(&self) {
+        let history = self.history.lock();
+        let dirty = history.newest().0.keys().filter(|id| history.is_dirty(**id));
+        self.incomplete_files.lock().extend(dirty);
+    }
+
+    /// Whether a change may fail with `error` although no fault lasts.
+    fn may_refuse(&self, path: &str, change: &Change, error: &io::Error) -> bool {
+        let history = self.history.lock();
+        let is_incomplete = |path| {
+            history
+                .newest()
+                .resolve(path)
+                .is_some_and(|id| self.incomplete_files.lock().contains(&id))
+        };
+        match (error.raw_os_error(), change) {
+            (_, Change::Remove | Change::SetMode(_)) => false,
+            (Some(libc::EDQUOT), _) => self.volume() == Some(LIMITED_VOLUME),
+            (Some(libc::EIO), Change::RenameTo(to, _) | Change::LinkTo(to)) => {
+                is_incomplete(to) || is_incomplete(path)
+            }
+            _ => false,
+        }
+    }
+}
+
+pub struct Tree([Branch; 3]);
+
+impl Tree {
+    pub fn create(node: &Node) -> Self {
+        let tops = [
+            "plain".into(),
+            "volumes/unlimited".into(),
+            format!("volumes/{LIMITED_VOLUME}"),
+        ];
+        Self(tops.map(|top| Branch::create(node, top)))
+    }
+
+    /// Compares all branches, snapshots and clones with the model. No fault may last.
+    pub fn verify(&self, node: &Node, report: &mut Report) {
+        let compare = |top: &str, state: &BranchState| {
+            let what = format!("invariant 2: a walk of {top} on {}", node.name());
+            let wrong = differences(
+                &must_work(&what, || read_listing(&open_root(node)?, top)),
+                &state.listing(),
+            );
+            assert!(wrong.is_empty(), "{what} differs from the synced files:{wrong}");
+        };
+        for branch in &self.0 {
+            compare(&branch.top, branch.history.lock().newest());
+            for copy in &*branch.copies.lock() {
+                compare(&copy.top(), &copy.state);
+                report.snapshots += 1;
+            }
+        }
+    }
+}
+
+pub struct FailedCall {
+    node: usize,
+    end_us: u64,
+    what: String,
+}
+
+/// The programs of the tree in one round.
+pub struct TreeWork<'a> {
+    pub tree: &'a Tree,
+    pub cluster: &'a Cluster,
+    pub hosts: &'a [Arc<dyn ProgramHost>],
+    pub stop: &'a AtomicBool,
+    pub has_full_devices: bool,
+    pub failed_calls: Mutex<Vec<FailedCall>>,
+}
+
+impl<'a> TreeWork<'a> {
+    fn is_over(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    fn random_node(&self) -> &'a Node {
+        &self.cluster.nodes[pick(0..self.cluster.nodes.len())]
+    }
+
+    fn note_error(&self, node: &Node, what: String, error: &io::Error) {
+        self.failed_calls.lock().push(FailedCall {
+            node: node.host,
+            end_us: now_us(),
+            what: format!("{what}: {error}"),
+        });
+    }
+
+    fn repeat(&self, program: impl Fn()) {
+        while !self.is_over() {
+            program();
+            sleep(RETRY_PAUSE);
+        }
+    }
+
+    /// Works until `stop` is set.
+    pub fn run(&self) {
+        scope(|scope| {
+            for branch in &self.tree.0 {
+                scope.spawn(|| self.repeat(|| BranchWriter::run(self, branch)));
+                // A reader makes the writer commit early. Without readers, a fault can take more.
+                let has_readers = pick(0..3) > 0;
+                for node in self.cluster.nodes.iter().filter(|_| has_readers) {
+                    scope.spawn(|| {
+                        self.repeat(|| BranchReader::run(self, branch, node, BranchReader::watch_one_path))
+                    });
+                }
+            }
+        });
+    }
+
+    pub fn read_all_files(&self, node: &Node) {
+        for branch in &self.tree.0 {
+            BranchReader::run(self, branch, node, BranchReader::read_all_files);
+        }
+    }
+
+    pub fn finish(self, consequences: &Consequences, report: &mut Report) {
+        for FailedCall { node, end_us, what } in self.failed_calls.into_inner() {
+            assert!(
+                consequences.explain_error(node, end_us),
+                "an error without a fault on node{node} at {:.4?}: {what}",
+                Duration::from_micros(end_us)
+            );
+        }
+        for branch in &self.tree.0 {
+            let mut history = branch.history.lock();
+            // A reader may have ended after the writer.
+            history.note_full_sync();
+            report.tree_changes += history.returned as u64;
+            *history = BranchHistory::new(history.newest().clone());
+            branch.restores.store(0, Ordering::Relaxed);
+        }
+    }
+}

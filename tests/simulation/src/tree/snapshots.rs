@@ -1,0 +1,152 @@
+//! Snapshots, clones and restores of a branch that is a volume. A command that fails may still take effect.
+
+use std::sync::atomic::Ordering;
+use std::thread::sleep;
+
+use bramble_proto::volume_request::Action;
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
+
+use super::state::{BranchState, differences, read_listing};
+use super::writer::{BranchWriter, StateUnknown};
+use super::{RETRY_PAUSE, open_root};
+use crate::injector::pick;
+use crate::node::Node;
+use crate::{admin, os, trace};
+
+const COPIES_MAX: usize = 4;
+
+/// A snapshot or a clone. Nobody changes it.
+#[derive(Clone)]
+pub struct BranchCopy {
+    volume: String,
+    /// Empty for a clone.
+    snapshot: String,
+    pub state: BranchState,
+}
+
+impl BranchCopy {
+    pub fn top(&self) -> String {
+        match self.snapshot.as_str() {
+            "" => format!("volumes/{}", self.volume),
+            snapshot => format!(".snapshots/{}/{snapshot}", self.volume),
+        }
+    }
+}
+
+fn succeeds(node: &Node, command: Action) -> bool {
+    trace::detail(node.host, format_args!("command {command:?}"));
+    let outcome = admin::volume(node, command);
+    trace::detail(node.host, format_args!("command ends: {outcome:?}"));
+    outcome.is_ok()
+}
+
+fn new_name() -> String {
+    format!("copy{}", os::now().as_nanos())
+}
+
+impl BranchWriter<'_> {
+    pub(super) fn run_volume_command(&mut self) -> Result<(), StateUnknown> {
+        let (node, at) = (self.work.random_node(), pick(0..COPIES_MAX));
+        let chosen = self.branch.copies.lock().get(at).cloned();
+        let Some(BranchCopy {
+            volume,
+            snapshot,
+            state,
+        }) = chosen
+        else {
+            self.take_snapshot(node);
+            return Ok(());
+        };
+        match pick(0..6) {
+            0 if !snapshot.is_empty() => {
+                return self.restore(
+                    node,
+                    VolumeRestore {
+                        volume,
+                        snapshot,
+                        force: true,
+                    },
+                    state,
+                );
+            }
+            1 if !snapshot.is_empty() => {
+                let name = new_name();
+                let clone = VolumeCreate {
+                    name: name.clone(),
+                    source_volume: volume,
+                    source_snapshot: snapshot,
+                    ..VolumeCreate::default()
+                };
+                if succeeds(node, Action::Create(clone)) {
+                    self.branch.copies.lock().push(BranchCopy {
+                        volume: name,
+                        snapshot: String::new(),
+                        state,
+                    });
+                }
+            }
+            _ => {
+                self.branch.copies.lock().remove(at);
+                succeeds(
+                    node,
+                    Action::Remove(VolumeRemove {
+                        name: volume,
+                        snapshot,
+                        ..VolumeRemove::default()
+                    }),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// The snapshot of another node shows what a power cut of the writer would leave.
+    fn take_snapshot(&self, node: &Node) {
+        let (volume, name) = (self.branch.volume().unwrap().to_owned(), new_name());
+        let mut copy = BranchCopy {
+            volume: volume.clone(),
+            snapshot: name.clone(),
+            state: BranchState::empty(),
+        };
+        if !succeeds(node, Action::Snapshot(VolumeSnapshot { volume, name })) {
+            return;
+        }
+        let top = copy.top();
+        let found = match open_root(node).and_then(|root| read_listing(&root, &top)) {
+            Ok(found) => found,
+            Err(error) => return self.work.note_error(node, format!("a walk of {top}"), &error),
+        };
+        let mut history = self.branch.history.lock();
+        copy.state = history.explain(&top, &found);
+        let missing = differences(&found, &history.newest().listing());
+        if node.host == self.node().host && !missing.is_empty() {
+            history
+                .needs_loss
+                .push(format!("{top} lacks changes of the node that took it:{missing}"));
+        }
+        self.branch.copies.lock().push(copy);
+    }
+
+    fn restore(
+        &mut self,
+        node: &Node,
+        restore: VolumeRestore,
+        state: BranchState,
+    ) -> Result<(), StateUnknown> {
+        self.sync_all()?;
+        self.branch.restores.fetch_add(1, Ordering::Relaxed);
+        self.branch.history.lock().versions.push(state);
+        if !succeeds(node, Action::Restore(restore)) {
+            // Only a healthy cluster has surely finished the restore, or given it up.
+            while !self.work.is_over() {
+                sleep(RETRY_PAUSE);
+            }
+            return Err(StateUnknown);
+        }
+        let mut history = self.branch.history.lock();
+        history.note_return();
+        history.note_full_sync();
+        self.branch.restores.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}

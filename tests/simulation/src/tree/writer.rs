@@ -1,0 +1,238 @@
+//! The one program that changes a branch. It moves from node to node.
+
+use std::io;
+use std::thread::sleep;
+use std::time::Duration;
+
+use bramble_tests::consistency::mount::OpenFile as _;
+use rustix::fs::{OFlags, RenameFlags};
+
+use super::changes::{ByteEdit, Change, NewBytes, random_letter, random_path};
+use super::state::read_listing;
+use super::{Branch, RETRY_PAUSE, TreeWork, open_root};
+use crate::injector::pick;
+use crate::kernel::KernelFile;
+use crate::node::Node;
+use crate::{records, trace};
+
+/// The history of a round keeps each version in memory.
+const VERSIONS_MAX: usize = 600;
+
+/// A call has failed, so the writer does not know the state of its branch.
+pub struct StateUnknown;
+
+pub struct BranchWriter<'a> {
+    pub(super) work: &'a TreeWork<'a>,
+    pub(super) branch: &'a Branch,
+    /// The writer's own mount, and that of a node which it visits. An fsync of a root reports each loss since its open.
+    roots: Vec<(&'a Node, KernelFile)>,
+    /// An fsync has failed. The next one would not report the same loss.
+    has_loss: bool,
+    /// Stays open until the next edit, as a database's file does.
+    last_file: Option<KernelFile>,
+}
+
+impl<'a> BranchWriter<'a> {
+    /// Makes some changes on one node. Afterwards, all that is left of them is synced.
+    pub fn run(work: &'a TreeWork<'a>, branch: &'a Branch) {
+        let node = work.random_node();
+        let Ok(root) = open_root(node) else { return };
+        let mut writer = Self {
+            work,
+            branch,
+            roots: vec![(node, root)],
+            has_loss: false,
+            last_file: None,
+        };
+        let has_time = |_: &u32| !work.is_over() && branch.history.lock().versions.len() < VERSIONS_MAX;
+        let steps = (0..pick(1..20))
+            .take_while(has_time)
+            .try_for_each(|_| writer.step());
+        if steps.and_then(|()| writer.sync_all()).is_err() {
+            writer.recover();
+        }
+    }
+
+    pub(super) fn node(&self) -> &'a Node {
+        self.roots.last().unwrap().0
+    }
+
+    fn root(&self) -> &KernelFile {
+        &self.roots.last().unwrap().1
+    }
+
+    fn random_path(&self, letter: char) -> String {
+        random_path(self.branch.history.lock().newest(), letter)
+    }
+
+    fn random_change(&self, path: &str) -> Change {
+        Change::random(self.branch.history.lock().newest(), path)
+    }
+
+    fn step(&mut self) -> Result<(), StateUnknown> {
+        match pick(0..20) {
+            0..3 => self.publish()?,
+            3..6 => self.commit()?,
+            6 => self.edit_elsewhere()?,
+            7 => self.sync_names()?,
+            _ => {
+                let path = self.random_path(random_letter());
+                for _ in 0..pick(1..4) {
+                    self.change(&path, self.random_change(&path))?;
+                }
+            }
+        }
+        if self.branch.volume().is_some() && pick(0..10) == 0 {
+            self.run_volume_command()?;
+        }
+        self.work.hosts[self.node().host].pause(Duration::from_millis(pick(10..60)));
+        Ok(())
+    }
+
+    /// Returns false if the change is impossible.
+    fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
+        if !self.branch.history.lock().begin(path, &change) {
+            return Ok(false);
+        }
+        let what = format!("{}{path}: {change:?}", self.branch.top);
+        trace::detail(self.node().host, format_args!("call {what}"));
+        match change.call(self.root(), &self.branch.top, path) {
+            Err(error) if self.branch.may_refuse(path, &change, &error) => return Err(StateUnknown),
+            result => {
+                self.last_file = self
+                    .note(&what, result)?
+                    .or(self.last_file.take().filter(|_| pick(0..2) == 0))
+            }
+        }
+        self.branch.history.lock().note_return();
+        Ok(true)
+    }
+
+    fn note<T>(&self, what: &str, result: io::Result<T>) -> Result<T, StateUnknown> {
+        trace::detail(
+            self.node().host,
+            format_args!("ends {what}: {:?}", result.as_ref().err()),
+        );
+        result.map_err(|error| {
+            let may_be_fault = matches!(
+                error.raw_os_error(),
+                Some(libc::EIO | libc::ENOSPC | libc::ENOTCONN)
+            );
+            assert!(may_be_fault, "{} has refused {what}: {error}", self.node().name());
+            self.work.note_error(self.node(), what.to_owned(), &error);
+            StateUnknown
+        })
+    }
+
+    /// Gives new bytes their name without fsync.
+    fn publish(&mut self) -> Result<(), StateUnknown> {
+        let (draft, path) = (self.random_path('f'), self.random_path('f'));
+        self.change(&draft, Change::creation())?;
+        self.change(&draft, Change::Edit(ByteEdit::Write(0, NewBytes::random())))?;
+        if pick(0..2) == 0 || !self.change(&draft, Change::LinkTo(path.clone()))? {
+            self.change(&draft, Change::RenameTo(path, RenameFlags::empty()))?;
+        }
+        // This commits the name, and only those bytes that the name needs.
+        if pick(0..2) == 0 {
+            self.sync_names()
+        } else {
+            Ok(())
+        }
+    }
+
+    fn commit(&mut self) -> Result<(), StateUnknown> {
+        let (path, new) = (self.random_path('f'), NewBytes::random());
+        if !self.change(&path, Change::Edit(ByteEdit::Write(pick(0..8) * 4096, new)))? {
+            return Ok(());
+        }
+        self.note(
+            &format!("{}{path}: fsync", self.branch.top),
+            self.last_file.as_ref().unwrap().sync(),
+        )?;
+        if new.len >= records::SMALL_BYTES {
+            self.work.cluster.check_synced_copies(new.record);
+        }
+        let mut history = self.branch.history.lock();
+        // Full devices may have lost bytes before the open, and another fsync may have reported that.
+        let file = history
+            .newest()
+            .resolve(&path)
+            .filter(|_| !self.work.has_full_devices);
+        history.note_sync(file);
+        Ok(())
+    }
+
+    fn sync_names(&self) -> Result<(), StateUnknown> {
+        let top = self.root().open_file(&self.branch.top, OFlags::DIRECTORY);
+        self.note(
+            &format!("{}: fsync", self.branch.top),
+            top.and_then(|top| top.sync()),
+        )?;
+        self.branch.history.lock().note_sync(None);
+        Ok(())
+    }
+
+    /// Another node changes a file of which this one may have uncommitted bytes.
+    fn edit_elsewhere(&mut self) -> Result<(), StateUnknown> {
+        let (node, path) = (self.work.random_node(), self.random_path('f'));
+        let change = self.random_change(&path);
+        if matches!(&change, Change::Edit(edit) if !matches!(edit, ByteEdit::Copy { .. }))
+            && self.branch.history.lock().has_synced_name(&path)
+            && let Ok(root) = open_root(node)
+        {
+            self.roots.push((node, root));
+            self.change(&path, change)?;
+            self.sync_root()?;
+            self.roots.pop();
+        }
+        Ok(())
+    }
+
+    fn sync_root(&mut self) -> Result<(), StateUnknown> {
+        let synced = self.note(
+            &format!("{}: fsync of the root", self.branch.top),
+            self.root().sync(),
+        );
+        self.has_loss |= synced.is_err();
+        synced
+    }
+
+    pub(super) fn sync_all(&mut self) -> Result<(), StateUnknown> {
+        self.sync_root()?;
+        self.branch.history.lock().note_full_sync();
+        Ok(())
+    }
+
+    /// Finds out what is left of the branch, and checks it.
+    fn recover(mut self) {
+        for (_, root) in &self.roots {
+            // Afterwards, this mount has nothing that could still commit or be lost.
+            while let Err(error) = root.sync() {
+                self.has_loss = true;
+                if error.raw_os_error() == Some(libc::ENOTCONN) {
+                    break;
+                }
+                sleep(RETRY_PAUSE);
+            }
+        }
+        if !self.has_loss {
+            self.branch.history.lock().note_full_sync();
+        } else if self.work.has_full_devices {
+            self.branch.note_incomplete_files();
+        }
+        let (node, found) = loop {
+            let node = self.work.random_node();
+            match open_root(node).and_then(|root| read_listing(&root, &self.branch.top)) {
+                Ok(found) => break (node, found),
+                Err(error) => self
+                    .work
+                    .note_error(node, format!("a walk of {}", self.branch.top), &error),
+            }
+            sleep(RETRY_PAUSE);
+        };
+        trace::detail(node.host, format_args!("finds in {}: {found:?}", self.branch.top));
+        let mut history = self.branch.history.lock();
+        let state = history.explain(&format!("{} after an error", self.branch.top), &found);
+        history.settle(state);
+    }
+}
