@@ -1,8 +1,12 @@
 //! Sessions: checks whether they may still propose, and stores the answers to their proposals.
 
+use std::ops::{Bound, Range};
+
 use crate::kv::KvError;
 use crate::meta::types::*;
-use crate::meta::{Event, MetaError, Proposal, Refusal, Reply, Txn, keys, tables, value};
+use crate::meta::{
+    Event, LISTED_ANSWERS_LEVEL, MetaError, Proposal, Refusal, Reply, Txn, keys, tables, value,
+};
 
 use super::step::{Fail, Step};
 
@@ -49,8 +53,7 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
     }
     let chunk_floor = session.chunk_floor.max(proposal.chunk_floor);
     if (ack_floor, chunk_floor) != (session.ack_floor, session.chunk_floor) {
-        let known_end = session.ack_floor.saturating_add(ANSWERS_MAX);
-        for seq in session.ack_floor..ack_floor.min(known_end) {
+        for seq in answered_below(txn, &session, ack_floor)? {
             txn.delete(keys::answer(session.id, seq).into());
         }
         session.ack_floor = ack_floor;
@@ -58,6 +61,24 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
         txn.put(keys::session(session.id).into(), value::encode(&session)?);
     }
     Ok(Admission::Admitted)
+}
+
+/// The sequence numbers below `ack_floor` that may have a stored answer.
+fn answered_below(txn: &Txn<'_>, session: &Session, ack_floor: u64) -> Result<Range<u64>, KvError> {
+    let (start, known_end) = (session.ack_floor, session.ack_floor.saturating_add(ANSWERS_MAX));
+    if ack_floor <= known_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
+        return Ok(start..ack_floor.min(known_end));
+    }
+    // A daemon that continues a session skips many numbers. Each deletion would leave a row in the engine.
+    let range = (
+        Bound::Included(keys::answer(session.id, start)),
+        Bound::Excluded(keys::answer(session.id, known_end)),
+    );
+    let end = match txn.scan(range, true).next() {
+        Some(last) => tables::number("an answer", &last?.0, keys::answers(session.id).len())? + 1,
+        None => start,
+    };
+    Ok(start..end)
 }
 
 /// Stores the answer for repeats of the proposal.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::support::*;
-use crate::meta::apply::sessions::ANSWERS_MAX;
+use crate::meta::apply::sessions::{ANSWERS_MAX, admit};
 use crate::meta::*;
 
 fn proposal(session: SessionId, seq: u64, ack_floor: u64, name: &str) -> Proposal {
@@ -66,6 +66,27 @@ fn a_repeat_gets_the_same_answer_and_does_nothing() {
     assert_eq!(propose(2, 1, "b"), Err(MetaError::Stale));
     assert_eq!(bench.reader().session(session).unwrap().unwrap().ack_floor, 3);
     assert_eq!(bench.kept_answers(session), [3, 4, 5, 6]);
+}
+
+#[test]
+fn a_continued_session_deletes_only_the_answers_that_exist() {
+    let bench = Bench::new();
+    let session = bench.local.session();
+    for (seq, name) in [(1, "a"), (3, "b")] {
+        bench
+            .local
+            .propose(proposal(session, seq, 1, name))
+            .unwrap()
+            .1
+            .unwrap();
+    }
+    let (continued, reader) = (proposal(session, 1 << 40, 1 << 40, "c"), bench.reader());
+    let mut txn = Txn::new(reader.kv());
+    admit(&mut txn, &continued).unwrap();
+    // Three numbers, and the session's own row.
+    assert_eq!(txn.into_batch().changes.len(), 4);
+    bench.local.propose(continued).unwrap().1.unwrap();
+    assert_eq!(bench.kept_answers(session), [1 << 40]);
 }
 
 #[test]
