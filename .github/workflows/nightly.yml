@@ -1,4 +1,4 @@
-# Runs each part of `scripts/test full` with new seeds, and looks for unstable tests.
+# Runs `scripts/test release` and each part of `scripts/test full` with new seeds, and looks for unstable tests.
 name: nightly
 on:
   schedule:
@@ -18,6 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         command:
+          - release
           - full style
           - full unit
           - full fuzz

@@ -1,4 +1,4 @@
-# The tier for the night and for a release. Part of scripts/test.
+# The long tests, which run each night. Part of scripts/test.
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
@@ -101,7 +101,7 @@ full_cluster() {
     case $part in
         cluster) check_readme ;;
         memory)
-            [ -n "${BRAMBLE:-}" ] || cargo build --locked --quiet --workspace --profile packaged --bin bramble
+            build_packaged
             export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
             ;;
         guests) install_guests ;;
@@ -116,7 +116,7 @@ full_cluster() {
             ;;
         outages)
             install_sites
-            install_systems
+            install_systems bookworm trixie
             ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)
@@ -134,6 +134,8 @@ full_cluster() {
     judge_cluster
 }
 
+build_packaged() { [ -n "${BRAMBLE:-}" ] || cargo build --locked --quiet --workspace --profile packaged --bin bramble; }
+
 install_sites() {
     want_packages glusterfs-server lsyncd php-cli php-mysql samba smbclient syncthing
     [ -z "${BRAMBLE_TEST_WORDPRESS:-}" ] || return 0
@@ -144,13 +146,13 @@ install_sites() {
     (cd "$BRAMBLE_TEST_WORDPRESS" && apt-get -qq download wordpress wordpress-theme-twentytwentythree)
 }
 
-# Installs Debian 12 and 13 into directories, for machines with their own Docker, keepalived and systemd.
+# install_systems SUITE...: installs Debian into directories, for machines with their own Docker, keepalived and systemd.
 install_systems() {
     want_packages apache2-bin debian-archive-keyring libapache2-mod-php mmdebstrap socat
     export BRAMBLE_TEST_SYSTEMS="$CARGO_TARGET_DIR/systems"
     mkdir -p "$BRAMBLE_TEST_SYSTEMS"
     mirror=$(debian_mirror)
-    for suite in bookworm trixie; do
+    for suite in "$@"; do
         root=$BRAMBLE_TEST_SYSTEMS/$suite
         [ ! -d "$root" ] || continue
         say "installing Debian $suite into $root"

@@ -26,6 +26,7 @@ check_format() {
 check_lints() {
     want_rust_style
     want_packages mkdocs shellcheck systemd
+    scripts/plant-bugs --check
     with_tool mkdocs scripts/manual
     with_tool shellcheck check_scripts
     with_tool systemd-analyze check_units

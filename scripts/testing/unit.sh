@@ -1,6 +1,9 @@
 # The unit tests. Part of scripts/test.
 # shellcheck shell=sh
 
+# The quick tier tests the crates that keep the data. It leaves these to `rest`.
+LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-status bramble-swarm"
+
 # has_module DIRECTORY NAME
 has_module() { [ -e "$1/src/$2.rs" ] || [ -d "$1/src/$2" ]; }
 
@@ -37,6 +40,22 @@ build_units() {
     else
         build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test tables --test tiers
     fi
+}
+
+# build_tier_units quick|rest
+build_tier_units() {
+    say "building the unit tests of the tier $1"
+    crate='' unit_filter=''
+    if [ "$1" = quick ]; then
+        option=--exclude
+        set -- --workspace --test generated --test tables --test tiers
+    else
+        want_packages fio
+        option=-p
+        set -- -p bramble-simulation
+    fi
+    for later in $LATER_CRATES; do set -- "$@" "$option" "$later"; done
+    build_tests "$logs/unit-programs" test --no-run --lib "$@"
 }
 
 run_examples() {

@@ -32,7 +32,7 @@ fn run_in_root_copy(janitor: &Janitor, script: &str) -> String {
                  # Each call of dpkg would index all manual pages again.
                  rm -f root/var/lib/man-db/auto-update
                  cp script *.deb {bootstrap} root/tmp
-                 chroot root /bin/sh -eux /tmp/script 2>&1
+                 env -u BRAMBLE chroot root /bin/sh -eux /tmp/script 2>&1
              '"
         ),
     )
