@@ -11,6 +11,8 @@ use serde::de::DeserializeOwned;
 
 /// Longer files were not written by this program.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+const CHECKSUM_MARK: &str = "\n \t \t \t";
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_MARK.len() + 33;
 
 /// Creates a directory that only its owner can enter, durably; its parent must exist.
 pub fn create_private_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
@@ -21,7 +23,7 @@ pub fn create_private_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 /// Reads a whole file.
 ///
 /// # Errors
-/// Those of open and read; `InvalidData` if it is too long.
+/// Those of open and read; `InvalidData` if it is too long, or has a wrong [checksum](checksum_line).
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
@@ -34,7 +36,22 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     }
     let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, 0)?;
+    if let Some((text, line)) = bytes.split_last_chunk::<CHECKSUM_LINE_BYTES>()
+        && line.starts_with(CHECKSUM_MARK.as_bytes())
+        && line != checksum_line(text).as_bytes()
+    {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the checksum in its blank last line is wrong",
+        ));
+    }
     Ok(bytes)
+}
+
+/// The last line for a JSON file with `text`. It has a tab or a space for each bit, so older releases can parse the file.
+pub(crate) fn checksum_line(text: &[u8]) -> String {
+    let bits = format!("{:032b}", crc32fast::hash(text));
+    format!("{CHECKSUM_MARK}{}\n", bits.replace('0', " ").replace('1', "\t"))
 }
 
 /// As [`read`], for text.
@@ -81,4 +98,33 @@ pub fn visit(disk: &dyn Disk, path: &Path, depth_max: u32, visit_file: &mut dyn 
 /// Makes the name of `path` durable.
 pub fn sync_parent(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.sync_dir(parent(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raftstore::disk::SimDisk;
+
+    use super::*;
+    use crate::layout::{Layout, save_json};
+
+    #[test]
+    fn no_flipped_bit_gives_another_value() {
+        let disk = SimDisk::new();
+        let layout = Layout::new(Arc::new(disk.clone()), Path::new("/"));
+        let (path, value) = (layout.known_journals(), [17_u64, 4]);
+        save_json(&layout, &path, &value).unwrap();
+        let bytes = disk.contents(&path).unwrap();
+        for bit in 0..8 * bytes.len() as u64 {
+            let damaged = disk.fork();
+            damaged.flip_bits(&path, bit / 8, 1 << (bit % 8)).unwrap();
+            assert_eq!(read_json(&damaged, &path).unwrap_or(value), value);
+        }
+        assert_eq!(read_json(&disk, &path), Some(value));
+        // An older release reads and writes plain JSON.
+        assert_eq!(serde_json::from_slice(&bytes).ok(), Some(value));
+        replace_json(&disk, &path, &value).unwrap();
+        assert_eq!(read_json(&disk, &path), Some(value));
+    }
 }

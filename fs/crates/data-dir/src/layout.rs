@@ -300,16 +300,19 @@ impl Identity {
     /// Reads the identity. A newer format is reported as such, not as damage.
     pub fn load(layout: &Layout) -> Result<Self, StoreError> {
         let path = layout.identity();
+        let damaged = |reason: String| StoreError::Damaged {
+            path: path.clone(),
+            reason,
+        };
         let bytes = match files::read(&*layout.disk, &path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(StoreError::Missing(layout.root().to_owned()));
             }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(damaged(error.to_string()));
+            }
             Err(error) => return Err(StoreError::io(&path, error)),
-        };
-        let damaged = |reason: String| StoreError::Damaged {
-            path: path.clone(),
-            reason,
         };
         let value: serde_json::Value = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
         let version = value.get("format_version").and_then(serde_json::Value::as_u64);
@@ -343,11 +346,12 @@ pub fn load_members(layout: &Layout) -> Vec<(NodeId, Member)> {
         .unwrap_or_default()
 }
 
-/// Writes a JSON file of the store durably.
+/// Writes a JSON file of the store durably, and with a checksum.
 pub fn save_json<T: Serialize>(layout: &Layout, path: &Path, value: &T) -> Result<(), StoreError> {
     let text =
         serde_json::to_string_pretty(value).map_err(|error| StoreError::io(path, io::Error::other(error)))?;
-    files::replace_file(&*layout.disk, path, format!("{text}\n").as_bytes(), 0o600)
+    let checksum = files::checksum_line(text.as_bytes());
+    files::replace_file(&*layout.disk, path, (text + &checksum).as_bytes(), 0o600)
         .map_err(|error| StoreError::io(path, error))
 }
 

@@ -13,6 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftstore::meta::NodeId;
 use rcgen::{
@@ -34,6 +35,8 @@ use super::layout::Layout;
 pub const SERVER_NAME: &str = "bramble";
 /// While this file exists in `tls/`, it has the credentials, and the other four files can be of different ages.
 const PENDING_NAME: &str = "pending";
+/// A date in 2030. The certificates of all releases are valid then.
+const VALID_DATE: Duration = Duration::from_secs(1_900_000_000);
 
 /// Why certificates could not be made, read or checked.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +44,11 @@ pub enum TlsError {
     /// A certificate or key could not be made or parsed.
     #[error("certificate: {0}")]
     Certificate(String),
+    #[error(
+        "the certificates in {dir} are damaged ({reason}), so no other node would accept this one: move its store away, \
+         and let it join again under its name"
+    )]
+    Damaged { dir: PathBuf, reason: String },
     /// A file could not be read or written.
     #[error("cannot use {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
@@ -198,6 +206,29 @@ impl Credentials {
         })
     }
 
+    /// Checks these credentials as another node does. A node with damaged ones would wait for the others for ever.
+    pub fn verify(&self, layout: &Layout) -> Result<(), TlsError> {
+        let verify = || {
+            let provider = Arc::new(cipher::provider(cipher::has_aes()));
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider).build();
+            let (certificate, date) = (
+                der_of(&self.certificate_pem)?,
+                UnixTime::since_unix_epoch(VALID_DATE),
+            );
+            verifier
+                .map_err(unusable)?
+                .verify_client_cert(&certificate, &[], date)
+                .map_err(unusable)?;
+            // This compares the key with the certificate.
+            self.server_config().map(drop)
+        };
+        verify().map_err(|error| TlsError::Damaged {
+            dir: layout.tls(),
+            reason: error.to_string(),
+        })
+    }
+
     /// A new key and certificate for `node`, signed by the cluster's authority.
     pub fn issue(authority: &Authority, name: &str, node: NodeId) -> Result<Self, TlsError> {
         let request = KeyRequest::create(name)?;
@@ -346,7 +377,7 @@ pub fn name_of(der: &[u8]) -> Option<String> {
 pub async fn fetch_authority(
     peer: SocketAddr,
     expected: [u8; 32],
-    timeout: std::time::Duration,
+    timeout: Duration,
 ) -> Result<String, TlsError> {
     let unreachable = |error: &dyn std::fmt::Display| TlsError::Unreachable(peer, error.to_string());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -476,6 +507,23 @@ mod tests {
         assert_eq!(name_of(&der_of(&authority.certificate_pem).unwrap()), None);
         assert_eq!(node_of(&der_of(&authority.certificate_pem).unwrap()), None);
         assert_eq!(node_of(b"garbage"), None);
+    }
+
+    #[test]
+    fn damaged_credentials_are_named() {
+        let layout = Layout::new(Arc::new(raftstore::disk::SimDisk::new()), "/store".as_ref());
+        let good = Credentials::issue(&Authority::create("test").unwrap(), "pi-1", 1).unwrap();
+        good.verify(&layout).unwrap();
+        let mut damaged = [good.clone(), good.clone(), good.clone()];
+        let mut der = der_of(&good.certificate_pem).unwrap().to_vec();
+        *der.last_mut().unwrap() ^= 1;
+        damaged[0].certificate_pem = pem_of(&der.into());
+        damaged[1].authority = Authority::create("test").unwrap();
+        damaged[2].key_pem = good.authority.key_pem;
+        for credentials in damaged {
+            let error = credentials.verify(&layout).unwrap_err().to_string();
+            assert!(error.contains("/store/tls are damaged"), "{error}");
+        }
     }
 
     #[test]

@@ -100,6 +100,7 @@ impl RunningNode {
         let id = store.identity.node_id;
         Credentials::finish_save(&store.layout)?;
         let credentials = Credentials::load(&store.layout)?;
+        credentials.verify(&store.layout)?;
         cipher::prefer_fastest();
         let (failure, _) = watch::channel(None);
         let mut tasks = JoinSet::new();
