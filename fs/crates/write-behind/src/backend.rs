@@ -118,7 +118,7 @@ impl WriteBehindShared {
     ) -> Result<T, BackendError> {
         let mut pins: Option<PinGuard> = None;
         let mut request: Option<AwaitedLeases> = None;
-        let (mut flushes, mut lag) = (0, None);
+        let (mut flushes, mut lag, mut may_evict) = (0, None, true);
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Registered before the attempt, so that it misses no change.
@@ -137,7 +137,8 @@ impl WriteBehindShared {
                     drop(pins.take());
                     let mut awaited = match request.take() {
                         Some(awaited) if awaited.leases == leases => awaited,
-                        _ => self.request(leases),
+                        // With few unused leases, a second eviction would take those that this call has just got.
+                        _ => self.request(leases, std::mem::take(&mut may_evict)),
                     };
                     // The change may become possible without the lease: see
                     // [`WriteBehindState::may_write_back`].
@@ -174,11 +175,13 @@ impl WriteBehindShared {
         }
     }
 
-    fn request(self: &Arc<Self>, leases: Vec<Lease>) -> AwaitedLeases {
+    fn request(self: &Arc<Self>, leases: Vec<Lease>, may_evict: bool) -> AwaitedLeases {
         let mut state = self.state();
         let (message, answer) = state.leases.request(leases.clone());
         state.send_to_leader(message);
-        self.evict(&mut state);
+        if may_evict {
+            self.evict(&mut state);
+        }
         drop(state);
         AwaitedLeases {
             shared: Arc::clone(self),

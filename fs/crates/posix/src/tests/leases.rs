@@ -242,6 +242,28 @@ async fn a_lease_that_comes_when_its_caller_has_gone_can_be_given_back() {
     made.await.expect("the lease is given back");
 }
 
+#[tokio::test]
+async fn a_call_does_not_evict_the_leases_that_it_has_just_got() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    // As if programs used all other leases.
+    let options = WriteBehindOptions {
+        leases_max: 0,
+        ..small_batches()
+    };
+    let (_, vfs) = leased_node(&cluster, &leader, small_limits(), options);
+    let other = leased_vfs(&cluster, &leader, small_limits());
+    let (ino, _) = opened(&other, "file").await;
+    other.sync(ROOT_INO, None).await.unwrap();
+    // This leaves the leases of the directory and of the project, without a change that needs them.
+    refused(vfs.unlink(ROOT_INO, b"missing").await, libc::ENOENT);
+    let changed = tokio::time::timeout(Duration::from_secs(10), vfs.setattr(ino, AttrChange::default()));
+    changed
+        .await
+        .expect("the call requests two leases in turn")
+        .unwrap();
+}
+
 /// Size, permission bits and number of extents of a file, without pending changes.
 pub(super) fn committed(cluster: &LocalCluster, ino: Ino) -> (u64, u32, usize) {
     let reader = cluster.reader();
