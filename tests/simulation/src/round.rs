@@ -220,6 +220,10 @@ impl<'a> Round<'a> {
         }
     }
 
+    fn fills_devices(&self) -> bool {
+        self.faults.iter().any(|fault| fault.fills(fault.node))
+    }
+
     fn changes_data(&self) -> bool {
         self.faults
             .iter()
@@ -250,7 +254,7 @@ impl<'a> Round<'a> {
             cluster,
             hosts: &hosts,
             stop: &stop,
-            has_full_devices: self.faults.iter().any(|fault| fault.fills(fault.node)),
+            has_full_devices: self.fills_devices(),
             failed_calls: Mutex::default(),
         };
         let consequences = scope(|scope| {
@@ -348,7 +352,7 @@ impl<'a> Round<'a> {
             });
         trace::line(None, format_args!("all nodes are healthy"));
         // Nodes report their free space once a second, and keep the cluster's figure for another one.
-        if has_new_node || self.changes_data() || self.faults.iter().any(|fault| fault.fills(fault.node)) {
+        if has_new_node || self.changes_data() || self.fills_devices() {
             sleep(Duration::from_secs(3));
         }
         self.cluster.wait_until_sessions_work();

@@ -1,16 +1,18 @@
 //! Fixed sequences of failures, which are too long for a round. The seed chooses the nodes and the moments.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use raftstore::disk::Disk as _;
 use rand::seq::SliceRandom as _;
 
 use crate::cluster::RECOVERY_TIME_MAX;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_for, wait_until};
 use crate::injector::{Injector, pick};
-use crate::node::Node;
+use crate::node::{Node, STORE_PATH};
 use crate::report::Report;
 use crate::synced_file::SyncedFile;
 use crate::{admin, late_leader, os, progress, trace};
@@ -36,13 +38,15 @@ pub enum Scenario {
     ReplacedHome,
     /// Round trips to the leader take 0.4 to 5 seconds
     LateLeader,
+    /// A daemon starts on a device without a free byte. Later, the device has room again
+    FullStart,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
-            Self::LateLeader => (3, 0),
+            Self::LateLeader | Self::FullStart => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
@@ -70,6 +74,7 @@ impl Scenario {
             Self::ThreeDeadVoters => run.three_dead_voters(report),
             Self::LoneWitness => run.lone_witness(),
             Self::ReplacedHome => run.replaced_home(),
+            Self::FullStart => start_on_full_device(&run.order[0], cluster),
             Self::LateLeader => late_leader::play(cluster, report),
         }
         run.finish();
@@ -92,6 +97,22 @@ fn read(reader: &Node, files: &[SyncedFile]) {
             || file.verify(reader),
         );
     }
+}
+
+fn start_on_full_device(node: &Node, cluster: &Cluster) {
+    // A daemon frees its reserve first.
+    let _ = node
+        .device
+        .contents()
+        .remove(&Path::new(STORE_PATH).join("reserve"));
+    node.device.fill(0);
+    node.daemon().into_iter().for_each(os::kill);
+    wait_for(RECOVERY_TIME_MAX, "no temporary node continues the mount", || {
+        node.is_temporary() && node.is_served()
+    });
+    progress::check_writes(node);
+    node.device.free();
+    cluster.wait_until_healthy(RECOVERY_TIME_MAX);
 }
 
 fn wait_until_leads(node: &Node) {

@@ -86,6 +86,11 @@ fn a_leader_with_late_answers_gives_way() {
 }
 
 #[test]
+fn a_node_uses_a_device_again_that_was_full_at_its_start() {
+    play_scenario("full-start", "FullStart");
+}
+
+#[test]
 #[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");

@@ -20,12 +20,13 @@ use bramble_data_dir::memory_dir::{DeviceFailure, MemoryDir};
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::AddTemporaryNodeRequest;
 use parking_lot::Mutex;
+use raftstore::blocking;
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::device_check::{check_device, device_failure};
+use super::device_check::{check_device, device_failure, is_full};
 use super::node::RunningNode;
 use super::predecessor;
 use super::process::{failed_starts, fd_store};
@@ -282,9 +283,10 @@ impl OwnDevice {
     pub(super) fn warning(&self) -> Option<String> {
         let store = self.memory.device_store();
         self.failure.as_ref().map(|failure| {
+let remedy = if failure.was_full { "Make room on the device" } else { "Plug the device in again" };
             format!(
                 "the device of the store {} has failed ({}). Programs on this node go on with the files of the other \
-                 nodes. Plug the device in again, or replace it",
+                 nodes. {remedy}, or replace it",
                 store.root().display(),
                 failure.what
             )
@@ -305,6 +307,11 @@ impl OwnDevice {
             }
             match self.check().await {
                 Some(is_new) if was_away || is_new => good += 1,
+                Some(_)
+                    if failure.was_full && !blocking::in_place(|| is_full(&self.memory.device_store())) =>
+                {
+                    good += 1
+                }
                 // Whatever made the device fail is still there.
                 Some(_) => {}
                 None => (was_away, good) = (true, 0),
@@ -356,9 +363,11 @@ impl OwnDevice {
 /// not use the device. Returns whether that was recorded.
 fn note_failure(device: &OwnDevice, what: Option<String>) -> bool {
     let memory = &device.memory;
+    let was_full = is_full(&memory.device_store());
     let checked = check_device(&memory.device_store(), &device.is_checking);
     let failure = DeviceFailure {
         answers: checked.is_ok(),
+        was_full,
         what: match what.or(checked.err()) {
             Some(what) => what,
             None => return false,

@@ -36,6 +36,9 @@ pub struct DeviceFailure {
     pub what: String,
     /// The device can be read and written all the same. Only a new store helps.
     pub answers: bool,
+    /// The device had too little room for a start. Then room helps, too.
+    #[serde(default)]
+    pub was_full: bool,
 }
 
 /// The directory in memory that belongs to a store.
@@ -298,6 +301,7 @@ mod tests {
         let failure = DeviceFailure {
             what: "read error".into(),
             answers: false,
+            was_full: false,
         };
         memory.note_failure(&failure).unwrap();
         assert_eq!(memory.failure(), Some(failure));
