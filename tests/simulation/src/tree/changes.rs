@@ -132,7 +132,7 @@ impl Change {
             7 => Self::RenameTo(other, [RenameFlags::NOREPLACE, RenameFlags::EXCHANGE][pick(0..2)]),
             8 => Self::SetMode(inode.mode & libc::S_IFMT | pick(0..=0o777)),
             9 => Self::SetXattr((pick(0..3) > 0).then(|| vec![pick(0..=u8::MAX); pick(0..4)])),
-            _ => Self::Edit(ByteEdit::random(state, inode.bytes.len(), other)),
+            _ => Self::Edit(ByteEdit::random(state, path)),
         }
     }
 
@@ -217,8 +217,9 @@ impl Change {
 }
 
 impl ByteEdit {
-    fn random(state: &BranchState, size: usize, source: String) -> Self {
-        let (offset, len) = (pick(0..size + size / 4 + 2), random_len());
+    pub fn random(state: &BranchState, path: &str) -> Self {
+        let size = state.at(path).map_or(0, |file| file.bytes.len());
+        let (offset, len) = (pick(0..size + size / 4 + 4096), random_len());
         let offset = [offset, offset / 4096 * 4096][pick(0..2)];
         match pick(0..16) {
             0..2 => Self::Append(NewBytes::random()),
@@ -240,6 +241,7 @@ impl ByteEdit {
                 }
             }
             8..10 => {
+                let source = random_path(state, 'f');
                 let source_size = state.at(&source).map_or(0, |source| source.bytes.len());
                 let from = pick(0..2) * pick(0..=source_size);
                 Self::Copy {

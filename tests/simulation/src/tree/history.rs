@@ -150,7 +150,10 @@ impl BranchHistory {
                 .0
                 .retain(|id, _| paths.values().any(|named| named == id) || !self.is_dirty(*id));
             for (path, id) in paths {
-                state.edit(id).bytes = found[&path].bytes.clone();
+                // Equal bytes stay shared with the earlier versions.
+                if state.0[&id].bytes != found[&path].bytes {
+                    state.edit(id).bytes = found[&path].bytes.clone();
+                }
             }
             return state;
         }
@@ -169,12 +172,14 @@ impl BranchHistory {
         self.is_derived_after(oldest, id) || is_mixture(bytes, 0..usize::MAX, &self.versions[oldest..], id)
     }
 
-    /// Continues with the state that the writer has found after an error.
-    pub fn settle(&mut self, state: BranchState) {
+    /// Continues with the state that the writer has found.
+    pub fn settle(&mut self, state: BranchState, has_loss: bool) {
         self.versions.push(state);
-        self.needs_loss.clear();
         self.note_return();
+        if has_loss {
+            self.needs_loss.clear();
+            self.after_loss = self.returned;
+        }
         self.note_full_sync();
-        self.after_loss = self.returned;
     }
 }

@@ -35,6 +35,9 @@ pub struct BranchWriter<'a> {
 impl<'a> BranchWriter<'a> {
     /// Makes some changes on one node. Afterwards, all that is left of them is synced.
     pub fn run(work: &'a TreeWork<'a>, branch: &'a Branch) {
+        if branch.history.lock().versions.len() >= VERSIONS_MAX {
+            return;
+        }
         let node = work.random_node();
         let Ok(root) = open_root(node) else { return };
         let mut writer = Self {
@@ -44,13 +47,12 @@ impl<'a> BranchWriter<'a> {
             has_loss: false,
             last_file: None,
         };
-        let has_time = |_: &u32| !work.is_over() && branch.history.lock().versions.len() < VERSIONS_MAX;
-        let steps = (0..pick(1..20))
-            .take_while(has_time)
-            .try_for_each(|_| writer.step());
-        if steps.and_then(|()| writer.sync_all()).is_err() {
-            writer.recover();
+        for _ in 0..pick(1..20) {
+            if work.is_over() || writer.step().is_err() {
+                break;
+            }
         }
+        writer.read_back();
     }
 
     pub(super) fn node(&self) -> &'a Node {
@@ -75,6 +77,14 @@ impl<'a> BranchWriter<'a> {
             3..6 => self.commit()?,
             6 => self.edit_elsewhere()?,
             7 => self.sync_names()?,
+            8..11 => {
+                // These edits meet each other in the node's memory.
+                let path = self.random_path('f');
+                for _ in 0..pick(2..6) {
+                    let edit = ByteEdit::random(self.branch.history.lock().newest(), &path);
+                    self.change(&path, Change::Edit(edit))?;
+                }
+            }
             _ => {
                 let path = self.random_path(random_letter());
                 for _ in 0..pick(1..4) {
@@ -203,11 +213,12 @@ impl<'a> BranchWriter<'a> {
         Ok(())
     }
 
-    /// Finds out what is left of the branch, and checks it.
-    fn recover(mut self) {
-        for (_, root) in &self.roots {
+    /// Syncs the branch, and checks what is left of it before the next writer overwrites it.
+    fn read_back(mut self) {
+        for (node, root) in &self.roots {
             // Afterwards, this mount has nothing that could still commit or be lost.
             while let Err(error) = root.sync() {
+                self.work.note_error(node, "fsync of the root".into(), &error);
                 self.has_loss = true;
                 if error.raw_os_error() == Some(libc::ENOTCONN) {
                     break;
@@ -232,7 +243,7 @@ impl<'a> BranchWriter<'a> {
         };
         trace::detail(node.host, format_args!("finds in {}: {found:?}", self.branch.top));
         let mut history = self.branch.history.lock();
-        let state = history.explain(&format!("{} after an error", self.branch.top), &found);
-        history.settle(state);
+        let state = history.explain(&self.branch.top, &found);
+        history.settle(state, self.has_loss);
     }
 }
