@@ -283,7 +283,11 @@ impl OwnDevice {
     pub(super) fn warning(&self) -> Option<String> {
         let store = self.memory.device_store();
         self.failure.as_ref().map(|failure| {
-let remedy = if failure.was_full { "Make room on the device" } else { "Plug the device in again" };
+            let remedy = if failure.was_full {
+                "Make room on the device"
+            } else {
+                "Plug the device in again"
+            };
             format!(
                 "the device of the store {} has failed ({}). Programs on this node go on with the files of the other \
                  nodes. {remedy}, or replace it",
