@@ -206,7 +206,7 @@ impl Credentials {
         })
     }
 
-    /// Checks these credentials as another node does. A node with damaged ones would wait for the others for ever.
+    /// Verifies this node's certificate and key. The other nodes refuse a connection with a damaged certificate.
     pub fn verify(&self, layout: &Layout) -> Result<(), TlsError> {
         let verify = || {
             let provider = Arc::new(cipher::provider(cipher::has_aes()));
