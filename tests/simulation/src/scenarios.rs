@@ -11,9 +11,11 @@ use rand::seq::SliceRandom as _;
 
 use crate::cluster::RECOVERY_TIME_MAX;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_for, wait_until};
+use crate::device::Trap;
 use crate::injector::{Injector, pick};
 use crate::node::{Node, STORE_PATH};
 use crate::report::Report;
+use crate::store_files::StoreFile;
 use crate::synced_file::SyncedFile;
 use crate::{admin, late_leader, os, progress, trace};
 
@@ -40,26 +42,27 @@ pub enum Scenario {
     LateLeader,
     /// A daemon starts on a device without a free byte. Later, the device has room again
     FullStart,
+    /// A device refuses one sync during the start of a daemon, again and again
+    RefusedStart,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
-            Self::LateLeader | Self::FullStart => (3, 0),
+            Self::LateLeader | Self::FullStart | Self::RefusedStart => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
         }
     }
 
-    /// Those that seeds play in turn. The others take minutes.
+    /// Those that seeds play in turn. Each of the others has a cluster test.
     pub const SHORT: [Self; 3] = [Self::LoneWitness, Self::ReplacedHome, Self::SilentVoter];
 
     pub fn play(self, cluster: &Cluster, report: &mut Report) {
         trace::line(None, format_args!("begins: {self:?}"));
         cluster.expect_copies(false);
-        cluster.repair_damage();
         cluster.wait_until_replicated();
         let mut order = cluster.nodes.clone();
         os::random(|rng| order.shuffle(rng));
@@ -75,6 +78,7 @@ impl Scenario {
             Self::LoneWitness => run.lone_witness(),
             Self::ReplacedHome => run.replaced_home(),
             Self::FullStart => start_on_full_device(&run.order[0], cluster),
+            Self::RefusedStart => refuse_starts(&run.order[0], cluster),
             Self::LateLeader => late_leader::play(cluster, report),
         }
         run.finish();
@@ -99,6 +103,39 @@ fn read(reader: &Node, files: &[SyncedFile]) {
     }
 }
 
+fn fail_start(node: &Node) {
+    node.daemon().into_iter().for_each(os::kill);
+    wait_for(RECOVERY_TIME_MAX, "no temporary node continues the mount", || {
+        node.is_temporary() && node.is_served()
+    });
+}
+
+fn refuse_starts(node: &Node, cluster: &Cluster) {
+    let refuse = || {
+        node.device.set_trap(Some((Trap::FailedSync, StoreFile::Pack, 0)));
+        fail_start(node);
+    };
+    for _ in 0..3 {
+        refuse();
+        cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+    }
+    refuse();
+    let daemon = node.daemon();
+    sleep(RECOVERY_TIME_MAX);
+    assert_eq!(
+        node.daemon(),
+        daemon,
+        "the node tries a failing device without end"
+    );
+    progress::check_writes(node);
+    // The administrator follows the advice of the error, and gives the device another chance.
+    node.device
+        .contents()
+        .remove(&Path::new(STORE_PATH).join("repairs"))
+        .unwrap();
+    cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+}
+
 fn start_on_full_device(node: &Node, cluster: &Cluster) {
     // A daemon frees its reserve first.
     let _ = node
@@ -106,10 +143,7 @@ fn start_on_full_device(node: &Node, cluster: &Cluster) {
         .contents()
         .remove(&Path::new(STORE_PATH).join("reserve"));
     node.device.fill(0);
-    node.daemon().into_iter().for_each(os::kill);
-    wait_for(RECOVERY_TIME_MAX, "no temporary node continues the mount", || {
-        node.is_temporary() && node.is_served()
-    });
+    fail_start(node);
     progress::check_writes(node);
     node.device.free();
     cluster.wait_until_healthy(RECOVERY_TIME_MAX);

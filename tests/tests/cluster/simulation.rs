@@ -91,6 +91,11 @@ fn a_node_uses_a_device_again_that_was_full_at_its_start() {
 }
 
 #[test]
+fn a_device_may_refuse_three_starts_in_a_week() {
+    play_scenario("refused-start", "RefusedStart");
+}
+
+#[test]
 #[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");

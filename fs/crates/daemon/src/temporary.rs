@@ -20,7 +20,7 @@ use bramble_data_dir::memory_dir::{DeviceFailure, MemoryDir};
 use bramble_data_dir::tls::Credentials;
 use bramble_proto::AddTemporaryNodeRequest;
 use parking_lot::Mutex;
-use raftstore::blocking;
+use raftstore::clock::SystemClock;
 use raftstore::meta::NodeId;
 use raftstore::raft::Member;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -32,6 +32,7 @@ use super::predecessor;
 use super::process::{failed_starts, fd_store};
 use super::remount::Remounter;
 use super::run_error::{RunError, TemporaryError};
+use super::upkeep::repairs::Repairs;
 
 /// The store may take this part of the machine's memory: 1/4.
 const MEMORY_PART: u64 = 4;
@@ -309,21 +310,27 @@ impl OwnDevice {
             if full >= FULL_CHECKS_MIN {
                 return TemporaryEnd::MemoryFull;
             }
-            match self.check().await {
-                Some(is_new) if was_away || is_new => good += 1,
-                Some(_)
-                    if failure.was_full && !blocking::in_place(|| is_full(&self.memory.device_store())) =>
-                {
-                    good += 1
-                }
-                // Whatever made the device fail is still there.
-                Some(_) => {}
-                None => (was_away, good) = (true, 0),
-            }
-            if good >= GOOD_CHECKS_MIN {
+            let Some(is_new) = self.check().await else {
+                (was_away, good) = (true, 0);
+                continue;
+            };
+            good = GOOD_CHECKS_MIN.min(good + 1);
+            if good == GOOD_CHECKS_MIN && (was_away || is_new || self.grants_retry(failure).await) {
                 return TemporaryEnd::DeviceReady;
             }
         }
+    }
+
+    /// Whether a device that has never stopped answering gets another start. Only a start shows whether the cause is
+    /// still there, and each one makes programs wait. So it counts as a repair.
+    async fn grants_retry(&self, failure: &DeviceFailure) -> bool {
+        let (store, failure) = (self.memory.device_store(), failure.clone());
+        let grant = move || {
+            // A lack of room is no defect of the device.
+            !is_full(&store)
+                && (failure.was_full || Repairs::new(&store, &SystemClock).count(&failure.what).is_ok())
+        };
+        tokio::task::spawn_blocking(grant).await.unwrap_or(false)
     }
 
     /// Whether the device can be used, and has a store of this cluster. If so, returns whether that store is a new

@@ -34,9 +34,9 @@ const HASH_BYTES: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceFailure {
     pub what: String,
-    /// The device can be read and written all the same. Only a new store helps.
+    /// The device can be read and written all the same.
     pub answers: bool,
-    /// The device had too little room for a start. Then room helps, too.
+    /// The device had too little room for a start.
     #[serde(default)]
     pub was_full: bool,
 }

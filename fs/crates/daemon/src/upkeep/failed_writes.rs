@@ -40,9 +40,7 @@ pub fn repeated_in_journal(layout: &Layout) -> Option<String> {
 /// Counts a stop of the chunk store after a failed write. Fails if the device must be replaced, or if it
 /// refuses all writes.
 pub fn count_chunks(layout: &Layout, clock: &dyn Clock, what: &str) -> Result<(), RepairError> {
-    let repairs = Repairs::new(layout, clock);
-    repairs.begin(&format!("the chunks: {what}"))?;
-    repairs.finish()
+    Repairs::new(layout, clock).count(&format!("the chunks: {what}"))
 }
 
 fn load(layout: &Layout) -> Failures {

@@ -93,6 +93,12 @@ impl<'a> Repairs<'a> {
         self.save(&repairs)
     }
 
+    /// Records a failure whose only repair is a restart of the daemon. Fails like [`Repairs::begin`].
+    pub fn count(&self, what: &str) -> Result<(), RepairError> {
+        self.begin(what)?;
+        self.finish()
+    }
+
     /// Whether a repair now would leave at least one more for later damage.
     #[must_use]
     pub fn has_spare(&self) -> bool {
