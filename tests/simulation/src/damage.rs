@@ -12,6 +12,8 @@ use crate::{os, trace};
 
 /// Most bytes of a store are garbage, so a single flip seldom meets a read.
 const BYTES_PER_FLIP: usize = 16 << 10;
+/// Payloads are smaller than chunks.
+const JOURNAL_BYTES_PER_FLIP: usize = 1 << 10;
 /// Then the administrator replaces the device.
 const FAILED_STARTS_MAX: usize = 3;
 
@@ -32,7 +34,11 @@ fn flip_bits(node: &Node, kind: StoreFile) -> bool {
         let flips = if is_single {
             len.min(1)
         } else {
-            len.div_ceil(BYTES_PER_FLIP)
+            len.div_ceil(if kind == StoreFile::Journal {
+                JOURNAL_BYTES_PER_FLIP
+            } else {
+                BYTES_PER_FLIP
+            })
         };
         trace::line(
             Some(node.host),

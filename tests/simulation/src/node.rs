@@ -155,6 +155,10 @@ impl Node {
             .open_file(path, flags)
     }
 
+    pub fn open_root(&self) -> io::Result<KernelFile> {
+        self.open("", OFlags::DIRECTORY)
+    }
+
     /// Whether the daemon runs without its device.
     pub fn is_temporary(&self) -> bool {
         self.state().memory.list(Path::new("/run/memory/store")).is_ok()

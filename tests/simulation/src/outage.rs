@@ -97,7 +97,6 @@ impl Outage<'_> {
     fn prepare(&self, rng: &mut StdRng, turn: usize) -> Option<Task> {
         let (cluster, fault) = (self.cluster, self.fault);
         cluster.expect_copies(self.changes_members());
-        cluster.repair_damage();
         cluster.wait_until_replicated();
         cluster
             .nodes

@@ -24,7 +24,9 @@ impl SyncedFile {
     pub fn create(cluster: &Cluster, writer: &Node, is_large: bool) -> io::Result<Self> {
         let record = pick(0..u64::MAX);
         let synced = Self { record, is_large };
-        let file = open_root(writer)?.open(&synced.name(), OFlags::CREATE | OFlags::WRONLY, 0o644)?;
+        let file = writer
+            .open_root()?
+            .open(&synced.name(), OFlags::CREATE | OFlags::WRONLY, 0o644)?;
         file.write_all(&records::record_bytes(record, is_large))?;
         file.sync()?;
         cluster.check_synced_copies(record);
@@ -32,7 +34,7 @@ impl SyncedFile {
     }
 
     pub fn verify(self, reader: &Node) -> io::Result<()> {
-        let file = open_root(reader)?.open(&self.name(), OFlags::RDONLY, 0)?;
+        let file = reader.open_root()?.open(&self.name(), OFlags::RDONLY, 0)?;
         if file.read_all()? != records::record_bytes(self.record, self.is_large) {
             return Err(io::Error::other("it has wrong bytes"));
         }
@@ -41,11 +43,6 @@ impl SyncedFile {
 
     pub fn verify_and_remove(self, reader: &Node) -> io::Result<()> {
         self.verify(reader)?;
-        open_root(reader)?.remove(&self.name(), AtFlags::empty())
+        reader.open_root()?.remove(&self.name(), AtFlags::empty())
     }
-}
-
-fn open_root(node: &Node) -> io::Result<Box<dyn OpenFile>> {
-    let mount = node.mount().ok_or(rustix::io::Errno::NOENT)?;
-    mount.open("", OFlags::RDONLY | OFlags::DIRECTORY)
 }

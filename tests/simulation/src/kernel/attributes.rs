@@ -42,6 +42,10 @@ impl KernelFile {
         self.with_inode(path, |ino| self.kernel.attributes(ino))
     }
 
+    pub fn fstat(&self) -> io::Result<Attributes> {
+        os_result(self.kernel.attributes(self.ino))
+    }
+
     pub fn read_link(&self, path: &str) -> io::Result<Vec<u8>> {
         self.with_inode(path, |ino| {
             self.kernel.connection.call(Request::new(Opcode::ReadLink, ino))

@@ -23,7 +23,6 @@ use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::{OpenFile as _, ProgramHost};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
 
 use self::changes::Change;
 use self::history::BranchHistory;
@@ -34,16 +33,11 @@ use self::writer::BranchWriter;
 use crate::admin;
 use crate::cluster::{Cluster, must_work};
 use crate::injector::pick;
-use crate::kernel::KernelFile;
 use crate::node::Node;
 use crate::report::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 const LIMITED_VOLUME: &str = "limited";
-
-fn open_root(node: &Node) -> io::Result<KernelFile> {
-    node.open("", OFlags::DIRECTORY)
-}
 
 struct Branch {
     /// Its directory below the mount.
@@ -75,7 +69,7 @@ impl Branch {
             admin::volume(node, Action::Create(create)).unwrap();
         } else {
             must_work("mkdir", || {
-                let root = open_root(node)?;
+                let root = node.open_root()?;
                 root.make_dir(&branch.top)?;
                 root.sync()
             });
@@ -134,7 +128,7 @@ impl Tree {
         let compare = |top: &str, state: &BranchState| {
             let what = format!("invariant 2: a walk of {top} on {}", node.name());
             let wrong = differences(
-                &must_work(&what, || read_listing(&open_root(node)?, top)),
+                &must_work(&what, || read_listing(&node.open_root()?, top)),
                 &state.listing(),
             );
             assert!(wrong.is_empty(), "{what} differs from the synced files:{wrong}");

@@ -157,7 +157,10 @@ impl<'a> BranchReader<'a> {
                 };
                 let mut opened = reachable(&self.branch.history.lock().versions[synced..], path);
                 opened.remove(&None);
-                self.repeat(300, path, Some(&opened), |_| read(&file, range()))
+                self.repeat(300, path, Some(&opened), |_| match pick(0..2) {
+                    0 => read(&file, range()),
+                    _ => file.fstat().map(Observation::Attributes),
+                })
             }
         }
     }

@@ -6,9 +6,9 @@ use std::thread::sleep;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
 
+use super::RETRY_PAUSE;
 use super::state::{BranchState, differences, read_listing};
 use super::writer::{BranchWriter, StateUnknown};
-use super::{RETRY_PAUSE, open_root};
 use crate::injector::pick;
 use crate::node::Node;
 use crate::{admin, os, trace};
@@ -112,7 +112,7 @@ impl BranchWriter<'_> {
             return;
         }
         let top = copy.top();
-        let found = match open_root(node).and_then(|root| read_listing(&root, &top)) {
+        let found = match node.open_root().and_then(|root| read_listing(&root, &top)) {
             Ok(found) => found,
             Err(error) => return self.work.note_error(node, format!("a walk of {top}"), &error),
         };

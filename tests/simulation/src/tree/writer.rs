@@ -9,7 +9,7 @@ use rustix::fs::{OFlags, RenameFlags};
 
 use super::changes::{ByteEdit, Change, NewBytes, random_letter, random_path};
 use super::state::read_listing;
-use super::{Branch, RETRY_PAUSE, TreeWork, open_root};
+use super::{Branch, RETRY_PAUSE, TreeWork};
 use crate::injector::pick;
 use crate::kernel::KernelFile;
 use crate::node::Node;
@@ -39,7 +39,7 @@ impl<'a> BranchWriter<'a> {
             return;
         }
         let node = work.random_node();
-        let Ok(root) = open_root(node) else { return };
+        let Ok(root) = node.open_root() else { return };
         let mut writer = Self {
             work,
             branch,
@@ -188,7 +188,7 @@ impl<'a> BranchWriter<'a> {
         let change = self.random_change(&path);
         if matches!(&change, Change::Edit(edit) if !matches!(edit, ByteEdit::Copy { .. }))
             && self.branch.history.lock().has_synced_name(&path)
-            && let Ok(root) = open_root(node)
+            && let Ok(root) = node.open_root()
         {
             self.roots.push((node, root));
             self.change(&path, change)?;
@@ -233,7 +233,10 @@ impl<'a> BranchWriter<'a> {
         }
         let (node, found) = loop {
             let node = self.work.random_node();
-            match open_root(node).and_then(|root| read_listing(&root, &self.branch.top)) {
+            match node
+                .open_root()
+                .and_then(|root| read_listing(&root, &self.branch.top))
+            {
                 Ok(found) => break (node, found),
                 Err(error) => self
                     .work
