@@ -226,6 +226,10 @@ impl<'a> Injector<'a> {
 
     /// Returns whether a call of the daemon has sprung the trap.
     fn spring(node: &Node, trap: Trap, file: StoreFile) -> bool {
+        if pick(0..3) == 0 {
+            // The trap then meets a daemon that does not serve its mount yet.
+            node.daemon().into_iter().for_each(os::kill);
+        }
         let passing_calls = pick(0..if file == StoreFile::Journal { 8 } else { 2 });
         node.device.set_trap(Some((trap, file, passing_calls)));
         let has_sprung = || !node.device.has_trap();

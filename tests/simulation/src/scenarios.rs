@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
+use bramble_tests::consistency::mount::OpenFile as _;
 use clap::ValueEnum;
 use raftstore::disk::Disk as _;
 use rand::seq::SliceRandom as _;
+use rustix::fs::OFlags;
 
 use crate::cluster::RECOVERY_TIME_MAX;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_for, wait_until};
@@ -110,7 +112,33 @@ fn fail_start(node: &Node) {
     });
 }
 
+/// The journal fails after the node has started, and before its daemon serves the mount.
+fn fail_while_catching_up(node: &Node, cluster: &Cluster) {
+    let set_links = |link| {
+        for other in cluster.nodes.iter().filter(|other| other.host != node.host) {
+            os::set_link(other.host, node.host, link);
+        }
+    };
+    let file = node.open("unsynced", OFlags::CREATE | OFlags::WRONLY).unwrap();
+    file.sync().unwrap();
+    progress::check_writes(cluster.other_than(node));
+    file.write_at(b"row", 0).unwrap();
+    set_links(os::Link::Cut);
+    node.daemon().into_iter().for_each(os::kill);
+    sleep(Duration::from_secs(2));
+    progress::check_writes(cluster.other_than(node));
+    node.device
+        .set_trap(Some((Trap::FailedWrite, StoreFile::Journal, 0)));
+    set_links(os::Link::Good);
+    must_work("fsync after a failed start", || file.sync());
+    assert!(!node.device.has_trap(), "the journal has not failed");
+    cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+}
+
 fn refuse_starts(node: &Node, cluster: &Cluster) {
+    for node in &cluster.nodes {
+        fail_while_catching_up(node, cluster);
+    }
     let refuse = || {
         node.device.set_trap(Some((Trap::FailedSync, StoreFile::Pack, 0)));
         fail_start(node);

@@ -71,7 +71,7 @@ pub(super) enum ProcessEnd {
 pub(super) enum MountEnd {
     /// The daemon unmounts, commits all changes, and stops the node.
     Unmount,
-    /// The daemon only stops the node. An inherited mount waits for the next daemon.
+    /// There is no mount, so the daemon only stops the node.
     Untouched,
     /// The daemon commits all changes. The next daemon continues the mount and the session.
     HandOver,
@@ -107,7 +107,9 @@ impl DaemonEnd {
         use ProcessEnd::{Failure, Restart, Success};
 
         let stop = match stage {
-            Absent | Inherited => Untouched,
+            Absent => Untouched,
+            // A node that stops ends its session, and the waiting programs would lose their changes and locks.
+            Inherited => Abandon,
             Served | Continuable => Unmount,
         };
         let removed = || Failure(RunError::LeftQuorum(WireError::Removed.to_string()));
