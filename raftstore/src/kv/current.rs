@@ -14,21 +14,29 @@ pub(super) struct CurrentFile {
     pub(super) generation: u64,
 }
 
+fn with_checksum(text: &str) -> String {
+    format!("{text}crc32 {:08x}\n", crc32fast::hash(text.as_bytes()))
+}
+
 impl CurrentFile {
     pub(super) fn to_text(self) -> String {
-        let text = format!(
+        with_checksum(&format!(
             "{TITLE} {VERSION}\nengine {}\ngeneration {}\n",
             self.kind, self.generation
-        );
-        let crc = crc32fast::hash(text.as_bytes());
-        format!("{text}crc32 {crc:08x}\n")
+        ))
     }
 
-    /// A file of a later version begins with the title and a higher number, whatever follows. It is not
-    /// damage.
+    /// A file of a later version begins with the title and a higher number. It is not damage, unless it has a
+    /// wrong checksum.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, KvError> {
         let damaged = || KvError::Damaged("its file CURRENT is malformed".into());
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;
+        // The checksum comes first, because a flipped bit can raise the version.
+        if let Some((body, _)) = text.rsplit_once("crc32 ")
+            && with_checksum(body) != text
+        {
+            return Err(damaged());
+        }
         let mut lines = text.lines();
         let mut field = |name: &str| -> Result<&str, KvError> {
             let (found, value) = lines
@@ -75,7 +83,10 @@ mod tests {
             for bit in 0..8 {
                 let mut bytes = text.clone().into_bytes();
                 bytes[at] ^= 1 << bit;
-                assert!(CurrentFile::parse(&bytes).is_err(), "bit {bit} of byte {at}");
+                assert!(
+                    matches!(CurrentFile::parse(&bytes), Err(KvError::Damaged(_))),
+                    "bit {bit} of byte {at}"
+                );
             }
         }
     }

@@ -126,6 +126,11 @@ impl StoreDir {
         self.failure.subscribe()
     }
 
+    /// Call this when the generation that has failed is closed, and before another one becomes the current one.
+    pub(crate) fn clear_failure(&self) {
+        self.failure.send_replace(None);
+    }
+
     /// Creates an empty generation, and makes it the current one.
     pub(crate) fn create(self: &Arc<Self>) -> Result<Arc<Generation>, KvError> {
         let generation = self.create_inactive()?;

@@ -99,7 +99,11 @@ impl MetaStore {
         let (dir, generation) = StoreDir::open(disk, options)?;
         match generation.and_then(Self::over) {
             Ok(store) => Ok(OpenedStore::Ready(store)),
-            Err(why @ KvError::Damaged(_)) => Ok(OpenedStore::Damaged(DamagedStore { dir, why })),
+            Err(why @ KvError::Damaged(_)) => {
+                // Otherwise, the repaired store would report this failure, and end its daemon.
+                dir.clear_failure();
+                Ok(OpenedStore::Damaged(DamagedStore { dir, why }))
+            }
             Err(other) => Err(other),
         }
     }

@@ -455,6 +455,32 @@ fn damage_is_told_and_a_peers_state_repairs_it() {
 }
 
 #[test]
+fn a_repaired_store_does_not_report_the_old_failure() {
+    let disk = SimDisk::new();
+    let open = || {
+        let options = StoreOptions {
+            kind: EngineKind::Memory,
+            ..StoreOptions::new("/meta")
+        };
+        MetaStore::open_or_damaged(Arc::new(disk.clone()), options).unwrap()
+    };
+    drop(open());
+    disk.fail_write_at(1);
+    let OpenedStore::Damaged(damaged) = open() else {
+        panic!("the device has refused no write")
+    };
+    let received = feed(damaged.receiver().unwrap(), &frames(&live(9, 50, 2).0)).unwrap();
+    assert!(
+        damaged
+            .replace_with(received)
+            .unwrap()
+            .failure()
+            .borrow()
+            .is_none()
+    );
+}
+
+#[test]
 fn metadata_that_the_device_cannot_read_is_damaged() {
     let disk = SimDisk::new();
     let options = || StoreOptions {
