@@ -14,6 +14,7 @@ use rustix::fs::OFlags;
 use crate::cluster::RECOVERY_TIME_MAX;
 use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, pick};
+use crate::kernel::LockWait;
 use crate::report::Report;
 use crate::round::join_within;
 use crate::tenant::{create, enter};
@@ -80,8 +81,11 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     let pages = Vec::from_iter((0..20).map(|page| format!("page{page}")));
     pages.iter().for_each(|page| drop(create(&*dir, page).unwrap()));
     dir.sync().unwrap();
-    let [other_table, other_lock] =
-        ["table", "lock"].map(|name| other_dir.open(name, OFlags::RDWR, 0).unwrap());
+    let [other_table, other_lock] = ["table", "lock"].map(|name| {
+        cluster.nodes[fault.other]
+            .open(&format!("{top}/database/{name}"), OFlags::RDWR)
+            .unwrap()
+    });
     let read_idle = || other_dir.open("idle", OFlags::RDONLY, 0)?.read_all();
     read_idle().unwrap();
     // This leaves a lease with the other node, so its next attempt recalls nothing.
@@ -106,9 +110,12 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
             Rival::Uploader => create(&*other_dir, "upload").unwrap().sync().unwrap(),
             Rival::Successor => drop(read_idle().unwrap()),
             Rival::WantsLease => drop(other_table.write_at(b"rival", 0).unwrap()),
-            Rival::WantsLock => other_lock
-                .lock(RangeLock::Write)
-                .expect("a silent node keeps a wanted lock"),
+            Rival::WantsLock => {
+                let wait = [LockWait::For(Duration::from_millis(1)), LockWait::Never][turn % 2];
+                other_lock
+                    .lock_whole(false, RangeLock::Write, wait)
+                    .expect("a silent node keeps a wanted lock");
+            }
         }
         let waited = os::now() - begun;
         // A start that makes progress has 5.5 s.

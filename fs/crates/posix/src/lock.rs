@@ -153,26 +153,29 @@ impl Vfs {
         }
     }
 
-    /// Tries once to take the lock. Returns false if it is not available now.
+    /// Tries to take the lock. Returns false if a node that is not silent holds a conflicting lock.
     async fn try_as_waiter(&self, request: &LockRequest, waiting: &Waiting) -> Result<bool, FsError> {
-        let blocker = match self.known_blocker(request)? {
-            Some(held) if held.owner.session == self.backend.session() => Some(held),
-            // Also if the lock of another node blocks it, so that the holder's node learns that somebody waits.
-            _ => self.propose_lock(request).await?,
-        };
-        let Some(blocker) = blocker else {
-            return Ok(true);
-        };
-        let lock = self.lock_of(request);
-        if lock.owner.kind == LockKind::Posix
-            && let Some(steps) = waiting.blocked_by(lock, blocker.owner)
-            && self.all_still_block(&steps)?
-        {
-            return Err(FsError::Deadlock);
+        loop {
+            let blocker = match self.known_blocker(request)? {
+                Some(held) if held.owner.session == self.backend.session() => Some(held),
+                // Also if the lock of another node blocks it, so that the holder's node learns that somebody waits.
+                _ => self.propose_lock(request).await?,
+            };
+            let Some(blocker) = blocker else {
+                return Ok(true);
+            };
+            let lock = self.lock_of(request);
+            if lock.owner.kind == LockKind::Posix
+                && let Some(steps) = waiting.blocked_by(lock, blocker.owner)
+                && self.all_still_block(&steps)?
+            {
+                return Err(FsError::Deadlock);
+            }
+            // The silent node may have unlocked long ago, so its lock is no reason for EINTR.
+            if !self.backend.end_if_silent(blocker.owner.session).await? {
+                return Ok(false);
+            }
         }
-        // The end of that session frees its locks, which wakes the caller.
-        self.backend.end_if_silent(blocker.owner.session).await?;
-        Ok(false)
     }
 
     /// Whether each blocker still holds a conflicting lock. The recorded blocker of a waiter may be outdated:
