@@ -49,7 +49,7 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// The last line for a JSON file with `text`. It has a tab or a space for each bit, so older releases can parse the file.
-pub(crate) fn checksum_line(text: &[u8]) -> String {
+fn checksum_line(text: &[u8]) -> String {
     let bits = format!("{:032b}", crc32fast::hash(text));
     format!("{CHECKSUM_MARK}{}\n", bits.replace('0', " ").replace('1', "\t"))
 }
@@ -72,9 +72,14 @@ pub fn read_json<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Option<T>
     serde_json::from_slice(&read(disk, path).ok()?).ok()
 }
 
-/// As [`replace_file`], for a JSON file that only root may read.
+/// As [`replace_file`], for a JSON file with a checksum. Only root may read it.
 pub fn replace_json(disk: &dyn Disk, path: &Path, value: &impl Serialize) -> io::Result<()> {
-    replace_file(disk, path, &serde_json::to_vec(value)?, 0o600)
+    replace_with_checksum(disk, path, serde_json::to_string(value)?)
+}
+
+pub(crate) fn replace_with_checksum(disk: &dyn Disk, path: &Path, json: String) -> io::Result<()> {
+    let checksum = checksum_line(json.as_bytes());
+    replace_file(disk, path, (json + &checksum).as_bytes(), 0o600)
 }
 
 /// Opens the file at `path`, or each file in that directory down to `depth_max`, and passes it to
@@ -124,7 +129,7 @@ mod tests {
         assert_eq!(read_json(&disk, &path), Some(value));
         // An older release reads and writes plain JSON.
         assert_eq!(serde_json::from_slice(&bytes).ok(), Some(value));
-        replace_json(&disk, &path, &value).unwrap();
+        replace_file(&disk, &path, b"[17, 4]", 0o600).unwrap();
         assert_eq!(read_json(&disk, &path), Some(value));
     }
 }

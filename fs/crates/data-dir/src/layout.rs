@@ -350,9 +350,7 @@ pub fn load_members(layout: &Layout) -> Vec<(NodeId, Member)> {
 pub fn save_json<T: Serialize>(layout: &Layout, path: &Path, value: &T) -> Result<(), StoreError> {
     let text =
         serde_json::to_string_pretty(value).map_err(|error| StoreError::io(path, io::Error::other(error)))?;
-    let checksum = files::checksum_line(text.as_bytes());
-    files::replace_file(&*layout.disk, path, (text + &checksum).as_bytes(), 0o600)
-        .map_err(|error| StoreError::io(path, error))
+    files::replace_with_checksum(&*layout.disk, path, text).map_err(|error| StoreError::io(path, error))
 }
 
 /// An open store. It holds the lock until it is dropped.

@@ -45,8 +45,8 @@ pub enum TlsError {
     #[error("certificate: {0}")]
     Certificate(String),
     #[error(
-        "the certificates in {dir} are damaged ({reason}), so no other node would accept this one: move its store away, \
-         and let it join again under its name"
+        "the certificates or keys in {dir} are damaged ({reason}): move this node's store away, and let the node join again \
+         under its name"
     )]
     Damaged { dir: PathBuf, reason: String },
     /// A file could not be read or written.
@@ -206,20 +206,23 @@ impl Credentials {
         })
     }
 
-    /// Verifies this node's certificate and key. The other nodes refuse a connection with a damaged certificate.
+    /// Verifies this node's certificate and both keys. The other nodes refuse a connection with a damaged certificate.
     pub fn verify(&self, layout: &Layout) -> Result<(), TlsError> {
         let verify = || {
             let provider = Arc::new(cipher::provider(cipher::has_aes()));
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider).build();
-            let (certificate, date) = (
-                der_of(&self.certificate_pem)?,
+            let (verifier, date) = (
+                verifier.map_err(unusable)?,
                 UnixTime::since_unix_epoch(VALID_DATE),
             );
-            verifier
-                .map_err(unusable)?
-                .verify_client_cert(&certificate, &[], date)
-                .map_err(unusable)?;
+            // A leader with a damaged key of the authority would refuse each node that joins.
+            let issued = Self::issue(&self.authority, SERVER_NAME, 0)?;
+            for pem in [&self.certificate_pem, &issued.certificate_pem] {
+                verifier
+                    .verify_client_cert(&der_of(pem)?, &[], date)
+                    .map_err(unusable)?;
+            }
             // This compares the key with the certificate.
             self.server_config().map(drop)
         };
@@ -514,12 +517,14 @@ mod tests {
         let layout = Layout::new(Arc::new(raftstore::disk::SimDisk::new()), "/store".as_ref());
         let good = Credentials::issue(&Authority::create("test").unwrap(), "pi-1", 1).unwrap();
         good.verify(&layout).unwrap();
-        let mut damaged = [good.clone(), good.clone(), good.clone()];
+        let mut damaged = [(); 5].map(|()| good.clone());
         let mut der = der_of(&good.certificate_pem).unwrap().to_vec();
         *der.last_mut().unwrap() ^= 1;
         damaged[0].certificate_pem = pem_of(&der.into());
         damaged[1].authority = Authority::create("test").unwrap();
         damaged[2].key_pem = good.authority.key_pem;
+        damaged[3].authority.key_pem = good.key_pem;
+        damaged[4].authority.key_pem.remove(40);
         for credentials in damaged {
             let error = credentials.verify(&layout).unwrap_err().to_string();
             assert!(error.contains("/store/tls are damaged"), "{error}");

@@ -151,9 +151,8 @@ impl Leftovers {
     }
 
     fn save(&self) {
-        let text = serde_json::to_vec_pretty(&self.list()).unwrap_or_default();
-        let path = self.layout.leftovers();
-        if let Err(error) = files::replace_file(&**self.layout.disk(), &path, &text, 0o600) {
+        if let Err(error) = files::replace_json(&**self.layout.disk(), &self.layout.leftovers(), &self.list())
+        {
             tracing::debug!(%error, "cannot record the age of damaged data");
         }
     }

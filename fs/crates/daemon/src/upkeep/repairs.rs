@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use bramble_data_dir::files;
-use bramble_data_dir::layout::{Layout, StoreError};
+use bramble_data_dir::layout::{Layout, StoreError, save_json};
 use raftstore::clock::Clock;
 use serde::{Deserialize, Serialize};
 
@@ -122,18 +122,7 @@ impl<'a> Repairs<'a> {
     }
 
     fn save(&self, repairs: &[Repair]) -> Result<(), RepairError> {
-        let path = self.layout.repairs();
-        let failed = |error| StoreError::io(&path, error);
-        let text =
-            serde_json::to_string_pretty(repairs).map_err(|error| failed(std::io::Error::other(error)))?;
-        files::replace_file(
-            &**self.layout.disk(),
-            &path,
-            format!("{text}\n").as_bytes(),
-            0o600,
-        )
-        .map_err(failed)?;
-        Ok(())
+        Ok(save_json(self.layout, &self.layout.repairs(), &repairs)?)
     }
 }
 
