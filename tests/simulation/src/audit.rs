@@ -118,6 +118,12 @@ struct ReplayedStore {
 }
 
 impl ReplayedStore {
+    fn has_damaged(&self, id: ChunkId, known: ChunkHistory) -> bool {
+        self.chunks.contains(id)
+            && known.dropped_by & (1 << self.host) == 0
+            && self.chunks.read_device(id).is_err()
+    }
+
     fn has(&self, id: ChunkId, known: ChunkHistory) -> bool {
         // A dropped chunk stays in its pack for a while.
         (self.chunks.is_good(id) && known.dropped_by & (1 << self.host) == 0)
@@ -181,6 +187,12 @@ pub fn check_stores(cluster: &Cluster, report: &mut Report) -> Result<(), String
             !known.is_dead,
             "invariant 12: a node has dropped the chunk {id}, which a file uses"
         );
+        if let Some(store) = stores.iter().find(|store| store.has_damaged(id, known)) {
+            return Err(format!(
+                "invariant 8: node{} keeps a damaged copy of the chunk {id}",
+                store.host
+            ));
+        }
         let holders = Vec::from_iter(
             stores
                 .iter()

@@ -1,7 +1,7 @@
 //! Two programs on each node take, convert and give up locks, and write under the exclusive ones, as PHP's sessions do.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
@@ -18,8 +18,10 @@ use crate::os;
 use crate::report::Report;
 use crate::tenant::has_kept_session;
 
-/// The last file gets fcntl locks, and the others flocks.
-const LOCKED_FILES: u64 = 3;
+/// The first file gets flocks, and the second fcntl locks.
+const LOCKED_FILES: u64 = 2;
+/// All fcntl locks lie within these first bytes.
+const LOCKED_BYTES: u64 = 4;
 /// After this time, a signal can end a call that no lock has blocked: the daemon does not see the simulated programs.
 const SIGNALLED_TIME_MAX: Duration = Duration::from_secs(25);
 const TURNS_MAX: usize = 60;
@@ -30,12 +32,21 @@ pub struct LockTurn {
     /// Tells the open files of all programs apart.
     owner: u64,
     file: u64,
+    bytes: RangeInclusive<u64>,
+    /// The program has unlocked this byte at once, which splits or shortens its lock.
+    freed_byte: Option<u64>,
     is_exclusive: bool,
     is_refused: bool,
     /// From the request until the lock is surely free. After an error, that time is unknown.
     claimed: Range<Duration>,
     /// While the program has surely held the lock.
     held: Option<Range<Duration>>,
+}
+
+impl LockTurn {
+    fn common_bytes(&self, other: &Self) -> impl Iterator<Item = u64> {
+        (0..LOCKED_BYTES).filter(|byte| self.bytes.contains(byte) && other.bytes.contains(byte))
+    }
 }
 
 fn pause(time_ms_max: u64) {
@@ -49,7 +60,7 @@ fn request(file: &KernelFile, turn: &mut LockTurn, wait: LockWait) -> io::Result
     } else {
         RangeLock::Read
     };
-    let Err(error) = file.lock_whole(is_flock(turn.file), kind, wait) else {
+    let Err(error) = file.lock_bytes(is_flock(turn.file), turn.bytes.clone(), kind, wait) else {
         return Ok(true);
     };
     match error.raw_os_error() {
@@ -62,7 +73,7 @@ fn request(file: &KernelFile, turn: &mut LockTurn, wait: LockWait) -> io::Result
 }
 
 fn is_flock(file: u64) -> bool {
-    file < LOCKED_FILES - 1
+    file == 0
 }
 
 fn take_turn(node: &Node, round: &str, turns: &mut Vec<LockTurn>) -> io::Result<()> {
@@ -72,6 +83,12 @@ fn take_turn(node: &Node, round: &str, turns: &mut Vec<LockTurn>) -> io::Result<
         open(format!("locker{}", node.host))?,
         open(format!("locked{number}"))?,
     );
+    let start = pick(0..LOCKED_BYTES) / 2;
+    let bytes = if is_flock(number) {
+        0..=i64::MAX as u64
+    } else {
+        start..=pick(start..LOCKED_BYTES)
+    };
     let mut is_exclusive = pick(0..5) == 0;
     // Two conversions can wait for each other, so only a first request waits without a limit.
     for waits_max in [3, 2].into_iter().take(if pick(0..3) == 0 { 2 } else { 1 }) {
@@ -81,6 +98,8 @@ fn take_turn(node: &Node, round: &str, turns: &mut Vec<LockTurn>) -> io::Result<
             node: node.host,
             owner,
             file: number,
+            bytes: bytes.clone(),
+            freed_byte: (!is_flock(number)).then(|| pick(0..LOCKED_BYTES)),
             is_exclusive,
             is_refused: false,
             claimed: os::now()..Duration::MAX,
@@ -88,6 +107,9 @@ fn take_turn(node: &Node, round: &str, turns: &mut Vec<LockTurn>) -> io::Result<
         });
         let turn = turns.last_mut().unwrap();
         let granted_at = request(&file, turn, wait)?.then(os::now);
+        if let Some(byte) = granted_at.and(turn.freed_byte) {
+            file.lock_bytes(false, byte..=byte, RangeLock::Unlock, LockWait::Never)?;
+        }
         // A full device can refuse both. The sync commits a lock that is held.
         if is_exclusive && granted_at.is_some() {
             let _ = file.write_at(&[1; 100], 0);
@@ -140,6 +162,7 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
             other.owner != turn.owner
                 && !other.is_refused
                 && other.file == turn.file
+                && turn.common_bytes(other).next().is_some()
                 && (turn.is_exclusive || other.is_exclusive)
         });
         if turn.is_refused {
@@ -151,10 +174,12 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
             report.count("lock refused");
         } else if let Some(held) = &turn.held {
             let rival = rivals.find(|other| {
-                other
-                    .held
-                    .as_ref()
-                    .is_some_and(|other| other.start < held.end && held.start < other.end)
+                let is_kept = |byte| ![turn.freed_byte, other.freed_byte].contains(&Some(byte));
+                turn.common_bytes(other).any(is_kept)
+                    && other
+                        .held
+                        .as_ref()
+                        .is_some_and(|other| other.start < held.end && held.start < other.end)
             });
             assert!(
                 rival.is_none(),

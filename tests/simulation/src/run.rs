@@ -265,6 +265,7 @@ impl Run<'_> {
         for node in &self.cluster.nodes {
             self.tree.verify(node, &mut report);
         }
+        self.tree.exceed_quota(&self.cluster.nodes[0]);
         leftovers::remove_all_and_check(&self.cluster.nodes);
         self.cluster.wait_until_purged();
         report.count("emptied at the end");

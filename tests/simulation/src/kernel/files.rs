@@ -1,6 +1,7 @@
 //! System calls on an open file or directory.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,12 +84,26 @@ impl KernelFile {
 
     /// Locks the whole file with flock or fcntl. The open file is the owner.
     pub fn lock_whole(&self, is_flock: bool, kind: RangeLock, wait: LockWait) -> io::Result<()> {
+        self.lock_bytes(is_flock, 0..=i64::MAX as u64, kind, wait)
+    }
+
+    pub fn lock_bytes(
+        &self,
+        is_flock: bool,
+        bytes: RangeInclusive<u64>,
+        kind: RangeLock,
+        wait: LockWait,
+    ) -> io::Result<()> {
         let (opcode, signal_at) = match wait {
             LockWait::Never => (Opcode::SetLock, None),
             LockWait::For(time) => (Opcode::WaitForLock, Some(os::now() + time)),
             LockWait::Forever => (Opcode::WaitForLock, None),
         };
-        let range = self.request(opcode).u64(self.handle).u64(0).u64(i64::MAX as u64);
+        let range = self
+            .request(opcode)
+            .u64(self.handle)
+            .u64(*bytes.start())
+            .u64(*bytes.end());
         let request = range.u32(kind as u32).u32(1).u32(is_flock.into()).u32(0);
         os_result(self.kernel.connection.call_until(request, signal_at)).map(drop)
     }

@@ -23,6 +23,7 @@ use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::{OpenFile as _, ProgramHost};
 use parking_lot::Mutex;
+use rustix::fs::OFlags;
 
 use self::changes::Change;
 use self::history::BranchHistory;
@@ -38,6 +39,7 @@ use crate::report::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 const LIMITED_VOLUME: &str = "limited";
+const QUOTA_BYTES: usize = 1 << 20;
 
 struct Branch {
     /// Its directory below the mount.
@@ -60,7 +62,7 @@ impl Branch {
             incomplete_files: Mutex::default(),
         };
         if let Some(name) = branch.volume() {
-            let size = (name == LIMITED_VOLUME).then(|| ("size".to_owned(), "1M".to_owned()));
+            let size = (name == LIMITED_VOLUME).then(|| ("size".to_owned(), QUOTA_BYTES.to_string()));
             let create = VolumeCreate {
                 name: name.to_owned(),
                 options: size.into_iter().collect(),
@@ -91,20 +93,18 @@ impl Branch {
         self.incomplete_files.lock().extend(dirty);
     }
 
+    fn is_incomplete(&self, path: &str) -> bool {
+        let file = self.history.lock().newest().resolve(path);
+        file.is_some_and(|id| self.incomplete_files.lock().contains(&id))
+    }
+
     /// Whether a change may fail with `error` although no fault lasts.
     fn may_refuse(&self, path: &str, change: &Change, error: &io::Error) -> bool {
-        let history = self.history.lock();
-        let is_incomplete = |path| {
-            history
-                .newest()
-                .resolve(path)
-                .is_some_and(|id| self.incomplete_files.lock().contains(&id))
-        };
         match (error.raw_os_error(), change) {
             (_, Change::Remove | Change::SetMode(_)) => false,
             (Some(libc::EDQUOT), _) => self.volume() == Some(LIMITED_VOLUME),
             (Some(libc::EIO), Change::RenameTo(to, _) | Change::LinkTo(to)) => {
-                is_incomplete(to) || is_incomplete(path)
+                self.is_incomplete(to) || self.is_incomplete(path)
             }
             _ => false,
         }
@@ -121,6 +121,24 @@ impl Tree {
             format!("volumes/{LIMITED_VOLUME}"),
         ];
         Self(tops.map(|top| Branch::create(node, top)))
+    }
+
+    /// Writes without a pause until the quota refuses. The model does not know that file, so this ends the tree.
+    pub fn exceed_quota(self, node: &Node) {
+        let error = must_work("a burst of writes", || {
+            let file = node.open(
+                &format!("volumes/{LIMITED_VOLUME}/burst"),
+                OFlags::CREATE | OFlags::WRONLY | OFlags::APPEND,
+            );
+            Ok(file
+                .and_then(|file| (0..=8).try_for_each(|_| file.append(&vec![1; QUOTA_BYTES / 8]).map(drop)))
+                .err())
+        });
+        assert_eq!(
+            error.and_then(|error| error.raw_os_error()),
+            Some(libc::EDQUOT),
+            "invariant 10: a quota does not hold"
+        );
     }
 
     /// Compares all branches, snapshots and clones with the model. No fault may last.

@@ -155,10 +155,13 @@ impl<'a> BranchWriter<'a> {
         if !self.change(&path, Change::Edit(ByteEdit::Write(pick(0..8) * 4096, new)))? {
             return Ok(());
         }
-        self.note(
-            &format!("{}{path}: fsync", self.branch.top),
-            self.last_file.as_ref().unwrap().sync(),
-        )?;
+        match self.last_file.as_ref().unwrap().sync() {
+            // As on Linux, the first fsync reports a loss, however old it is.
+            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && self.branch.is_incomplete(&path) => {
+                return Err(StateUnknown);
+            }
+            synced => self.note(&format!("{}{path}: fsync", self.branch.top), synced)?,
+        }
         if new.len >= records::SMALL_BYTES {
             self.work.cluster.check_synced_copies(new.record);
         }
