@@ -118,7 +118,12 @@ impl LeadershipTransfer {
                 .filter_map(candidate),
         );
         candidates.sort_by_key(|(node, rank)| (*rank, Reverse(matched(node))));
-        (rank(*id), candidates)
+        let mut own = rank(*id);
+        // The next leader would end a bypassed session. A lag that is over does not justify that.
+        if pace.recovering.contains(id) && matches!(self.has_bypassed_session(), Ok(true)) {
+            own.limps = false;
+        }
+        (own, candidates)
     }
 
     fn is_ready(&self, node: NodeId, advantage: Advantage) -> bool {

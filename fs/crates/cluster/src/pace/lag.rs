@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// From this lag on, a node lags.
 pub(super) const LONG_LAG: Duration = Duration::from_secs(5);
-const SHORT_LAG: Duration = Duration::from_secs(1);
+pub(super) const SHORT_LAG: Duration = Duration::from_secs(1);
 /// A node stops lagging once its lag has been short for as long as it lagged before, or for this time.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 const KNOWN_INDICES_MAX: usize = 4096;
