@@ -9,8 +9,9 @@ use raftstore::meta::{Ino, MetaError, Op, ProjectKind, Reader};
 
 use super::pending::inodes_of;
 
-/// Records the loss of `op`, if there is one. `reader` has the state that has refused it, or a later one.
-pub(super) fn note(losses: &Losses, reader: &Reader, op: &Op, error: MetaError) {
+/// The inodes that have lost `op`, and whether it has changed names. `None` if there is no loss. `reader` has the state that
+/// has refused it, or a later one.
+pub(super) fn loss_of(reader: &Reader, op: &Op, error: &MetaError) -> Option<(Vec<Ino>, bool)> {
     let (inodes, names) = match op {
         Op::Write { ino, .. } | Op::Flush { ino, .. } | Op::Lock { ino, .. } | Op::Unlock { ino, .. } => {
             (vec![*ino], false)
@@ -18,9 +19,15 @@ pub(super) fn note(losses: &Losses, reader: &Reader, op: &Op, error: MetaError) 
         op => (inodes_of(op), true),
     };
     let is_deleted = |ino: &Ino| matches!(is_deleted(reader, *ino), Ok(true));
-    if matches!(error, MetaError::Refused(_)) && inodes.iter().all(is_deleted) {
+    let is_harmless = matches!(error, MetaError::Refused(_)) && inodes.iter().all(is_deleted);
+    (!is_harmless).then_some((inodes, names))
+}
+
+/// Records the [loss](loss_of) of `op`, if there is one.
+pub(super) fn note(losses: &Losses, reader: &Reader, op: &Op, error: MetaError) {
+    let Some((inodes, names)) = loss_of(reader, op, &error) else {
         return;
-    }
+    };
     tracing::error!(op = op.to_string(), %error, "the cluster has refused a change that this node had acknowledged");
     // A program that has lost a lock gets the error, too: another one may have changed the file.
     losses.add(inodes, names, BackendError::Meta(error));

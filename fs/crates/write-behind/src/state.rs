@@ -694,6 +694,15 @@ impl WriteBehindState {
                 answer => answer.err(),
             };
             if let Some(error) = refusal {
+                // The leader has suspended the session after this daemon had continued it, and another node has got the lease.
+                // Without the change, that lease would look unused, and the session could resume.
+                if let Some((inodes, _)) = refusals::loss_of(&self.reader, &change.op, &error)
+                    && let Some(ino) = inodes.first()
+                    && (self.reader.suspension(session)?.is_some() || self.reader.session(session)?.is_none())
+                {
+                    self.log.fence(FenceCause::LostChange, *ino);
+                    break;
+                }
                 refusals::note(&self.losses, &self.reader, &change.op, error);
             }
             self.leases

@@ -8,7 +8,7 @@ use bramble_backend::{Backend, BackendError, Propose as _, QuorumTimeout};
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
-use raftstore::meta::{AttrChange, Fallocate, LockKind, Observer, Op, RenameMode, XattrMode};
+use raftstore::meta::{AttrChange, Fallocate, LockKind, Observer, Op, RenameMode, Suspension, XattrMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
@@ -407,6 +407,30 @@ fn the_mount_is_fenced_if_its_session_ends_while_a_daemon_starts() {
         node.run(async |vfs| refused(vfs.open(ino, READ_WRITE).await, libc::EIO));
         assert!(EarlierLog::open(node.log.try_clone().unwrap()).is_err());
     }
+}
+
+#[test]
+fn the_mount_is_fenced_if_another_node_takes_a_name_while_a_daemon_starts() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let mut node = Node::new(&cluster, &leader);
+    node.run(async |vfs| {
+        directory(vfs, "committed").await;
+        cluster.set_quorum(false);
+        vfs.make(ROOT_INO, b"contested", new(FileKind::Directory, 0o755))
+            .await
+            .unwrap();
+    });
+    let earlier = node.kill();
+    cluster.set_quorum(true);
+    let (session, suspension) = (node.inner.session(), Some(Suspension::LeasesBypassed));
+    cluster.system(Op::SetSuspension { session, suspension }).unwrap();
+    Runtime::new()
+        .unwrap()
+        .block_on(async { directory(&cluster.vfs(small_limits()).unwrap(), "contested").await });
+    let log = MountLog::after(&earlier).unwrap();
+    node.start(log.clone(), Some(earlier));
+    assert!(log.is_fenced());
 }
 
 #[test]
