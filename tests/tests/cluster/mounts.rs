@@ -1,6 +1,7 @@
 //! The mount is removed while the daemon runs.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use bramble_tests::run::run;
@@ -22,4 +23,22 @@ fn a_filesystem_that_someone_unmounts_is_mounted_again() {
         assert_eq!(fs::read(node.path("file")).unwrap(), b"text");
         assert_eq!(node.pid(), pid);
     }
+}
+
+#[test]
+fn a_program_on_a_stopped_node_reads_no_old_contents() {
+    let cluster = Cluster::own("stopped-reader", Options::default());
+    let (reader, writer) = (cluster.node(1), cluster.node(0));
+    fs::write(reader.path("page"), b"old").unwrap();
+    // The kernel may cache an answer for an eighth of the age of its lease.
+    std::thread::sleep(Duration::from_secs(16));
+    let file = fs::File::open(reader.path("page")).unwrap();
+    let read = || {
+        let mut bytes = [0; 3];
+        file.read_exact_at(&mut bytes, 0).map(|()| bytes).ok()
+    };
+    assert_eq!([read(), read()], [Some(*b"old"); 2]);
+    reader.stop();
+    fs::write(writer.path("page"), b"new").unwrap();
+    assert_eq!(read(), None);
 }

@@ -279,6 +279,7 @@ impl MountedFilesystem {
         if let Some(plugin) = plugin {
             plugin.stop().await;
         }
+        backend.end_kernel_caching().await;
         let unmounting = tokio::task::spawn_blocking(|| handle.unmount());
         match tokio::time::timeout(STOP_TIMEOUT, unmounting).await {
             Ok(Ok(Ok(how))) => tracing::info!(?how, "unmounted"),

@@ -519,6 +519,24 @@ impl LeasedBackend {
         &self.shared
     }
 
+    /// Makes the kernel forget all names and attributes, and cache no new ones. Call this before a stop gives up all
+    /// leases, because the kernel also answers from its cache on a mount that has ended.
+    pub async fn end_kernel_caching(&self) {
+        let shared = &self.shared;
+        shared.state().may_kernel_cache = false;
+        let cached = shared.state().leases.kernel_cached(shared.now());
+        let forget = |ino| async move {
+            // A recall must not release the lease while the notification is under way.
+            let pinned = shared.state().leases.pin(vec![ino]);
+            let _guard = PinGuard {
+                shared: Arc::clone(shared),
+                pinned,
+            };
+            shared.forget_kernel_answers(ino, Duration::MAX).await;
+        };
+        futures::future::join_all(cached.into_iter().map(forget)).await;
+    }
+
     /// Refuses new changes from now on. The flusher still commits pending ones. For a daemon that stops while
     /// its mount may still be in use.
     pub fn refuse_changes(&self) {

@@ -119,6 +119,7 @@ pub(super) struct WriteBehindState {
     pub(super) losses: Arc<Losses>,
     /// The daemon is stopping: it refuses new changes, and the flusher still commits pending ones.
     pub(super) is_stopping: bool,
+    pub(super) may_kernel_cache: bool,
     /// If set, all calls fail with this error.
     failed: Option<BackendError>,
     pub(super) flush_requests: FlushRequests,
@@ -158,6 +159,7 @@ impl WriteBehindState {
             recalls: BTreeSet::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,
+            may_kernel_cache: true,
             failed: None,
             flush_requests: FlushRequests::default(),
             due: BTreeSet::new(),
@@ -238,7 +240,7 @@ impl WriteBehindState {
         stamp: CacheStamp,
         now: Duration,
     ) -> Option<(Duration, Pinned)> {
-        if self.session.is_none() || self.failed.is_some() {
+        if self.session.is_none() || self.failed.is_some() || !self.may_kernel_cache {
             return None;
         }
         // If the caller of a direct change is killed, the kernel does not learn when the change takes effect.

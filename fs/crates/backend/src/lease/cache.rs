@@ -398,6 +398,12 @@ impl LeaseCache {
         held.map(|held| held.kernel.until()).max().unwrap_or_default()
     }
 
+    /// The leases on which answers in the kernel's cache may still rely.
+    pub fn kernel_cached(&self, now: Duration) -> Vec<Ino> {
+        let cached = self.held.iter().filter(|(_, held)| held.kernel.until() > now);
+        cached.map(|(ino, _)| *ino).collect()
+    }
+
     /// The next step to make the kernel forget all answers that rely on the lease of `ino`. The caller must
     /// complete the step before it asks for the next one.
     pub fn forget_step(&mut self, ino: Ino, now: Duration) -> ForgetStep {
