@@ -88,6 +88,7 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     });
     let read_idle = || other_dir.open("idle", OFlags::RDONLY, 0)?.read_all();
     read_idle().unwrap();
+    dir.mode_of("upload").unwrap_err();
     // This leaves a lease with the other node, so its next attempt recalls nothing.
     other_lock.lock(RangeLock::Write).unwrap_err();
     // An absence counts a quarter longer, and the clocks drift. These opens must lie before it.
@@ -129,6 +130,11 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
             waited <= limit,
             "{rival:?} has waited {waited:?} during {fault:?}"
         );
+        if rival == Rival::Uploader {
+            // This call must wait until the node is back.
+            dir.mode_of("upload")
+                .expect("invariant 4: the silent node misses a new file");
+        }
         assert!(slowing.join().unwrap(), "{fault:?} has met nothing");
         cluster.wait_until_healthy(RECOVERY_TIME_MAX);
         stop.store(true, Ordering::Relaxed);
