@@ -243,6 +243,8 @@ fn nodes_of_two_releases_share_locks() {
     for node in &cluster.nodes()[..2] {
         node.restart();
         cluster.wait_healthy();
+        // A new daemon keeps the leases of the last one until the kernel's cache has expired. That is no wait for a lock.
+        std::fs::write(cluster.node(2).path("file"), b"text").unwrap();
         check_lock_handovers(cluster.nodes());
     }
 }
