@@ -172,10 +172,11 @@ impl Volumes {
     pub async fn watch_copies(self: Arc<Self>) {
         let mut unused = BTreeSet::new();
         loop {
-            task::next_round(SEARCH_INTERVAL).await;
+            // This comes before the pause, because a copy of the last daemon blocks the removal of its snapshot.
             if let Err(error) = self.drop_abandoned_copies().await {
                 tracing::debug!(%error, "cannot drop an abandoned copy yet");
             }
+            task::next_round(SEARCH_INTERVAL).await;
             if let Err(error) = self.step_adoptions().await {
                 tracing::debug!(%error, "cannot continue an adoption yet");
             }
