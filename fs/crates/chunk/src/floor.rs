@@ -4,6 +4,8 @@
 //! after another node has removed their file.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
@@ -11,11 +13,18 @@ use raftstore::meta::Op;
 
 use super::merger::{Merger, blocking};
 
+/// Long, because each raise is a commit.
+const UNWATCHED_INTERVAL: Duration = Duration::from_secs(120);
+
 impl Merger {
-    /// Raises this node's floor whenever reclaiming waits for a floor. Runs until it is dropped.
+    /// Raises this node's floor whenever reclaiming may wait for it. Runs until it is dropped.
     pub async fn run_floor(&self) {
         loop {
-            self.replicator.floor_needed.notified().await;
+            let needed =
+                tokio::time::timeout(UNWATCHED_INTERVAL, self.replicator.floor_needed.notified()).await;
+            if needed.is_err() && !self.replicator.has_unwatched_chunks.load(Ordering::Relaxed) {
+                continue;
+            }
             if let Err(error) = self.raise_floor().await {
                 tracing::debug!(%error, "cannot raise the chunk floor");
             }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bramble_backend::BackendError;
@@ -158,6 +159,11 @@ impl<'a> Replication<'a> {
     }
 
     fn begin(&mut self, targets: &CopyTargets) {
+        if !targets.homes.contains(&self.replicator.node) {
+            self.replicator
+                .has_unwatched_chunks
+                .store(true, Ordering::Relaxed);
+        }
         self.attempts += 1;
         self.expected.clear();
         self.tried.clone_from(&self.asked);
@@ -294,6 +300,9 @@ impl<'a> Replication<'a> {
                 self.durable.extend(nodes);
             }
             Err(CopyError::Full) => {
+                self.replicator
+                    .has_unwatched_chunks
+                    .fetch_or(node == self.replicator.node, Ordering::Relaxed);
                 self.unable.insert(node);
             }
             Err(CopyError::Stopped(reason)) => {

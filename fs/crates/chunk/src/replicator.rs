@@ -2,7 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -91,6 +91,8 @@ pub struct ChunkReplicator {
     pub(super) promises: Promises,
     /// Notified when a chunk without references is not below the floor of its session.
     pub(super) floor_needed: Notify,
+    /// This node has written a chunk without a copy of its own. It would not notice that such a chunk stays unused.
+    pub(super) has_unwatched_chunks: AtomicBool,
     foreground: AtomicUsize,
     repair_requests: mpsc::Sender<ChunkId>,
     repair_receiver: Mutex<Option<mpsc::Receiver<ChunkId>>>,
@@ -123,6 +125,7 @@ impl ChunkReplicator {
             foreign: Arc::default(),
             promises: Promises::new(options.promise_time),
             floor_needed: Notify::new(),
+            has_unwatched_chunks: AtomicBool::new(false),
             foreground: AtomicUsize::new(0),
             repair_requests,
             repair_receiver: Mutex::new(Some(repair_receiver)),

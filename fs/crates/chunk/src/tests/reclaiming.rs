@@ -88,6 +88,23 @@ async fn an_idle_node_releases_a_chunk_that_no_file_has_used() {
 }
 
 #[tokio::test]
+async fn an_idle_node_releases_an_unused_chunk_that_only_others_have() {
+    let cluster = ChunkCluster::new(4);
+    let (node, merger) = (cluster.node(4), cluster.merger(4));
+    let id = node
+        .replicator
+        .write(&node.namer, bytes(1, 1000))
+        .await
+        .expect("write")
+        .id;
+    assert!(!node.has(id));
+    assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Undecided);
+    tokio::time::pause();
+    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_floor()).await;
+    assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Dead);
+}
+
+#[tokio::test]
 async fn a_chunk_whose_op_is_under_way_is_kept() {
     let cluster = ChunkCluster::new(3);
     let node = cluster.node(1);
