@@ -129,6 +129,9 @@ impl WriteBehindShared {
                 let pins = pins.as_ref().filter(|pins| state.leases.are_pinned(&pins.pinned));
                 try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.inodes))?
             };
+            // A grant pins its leases until the call takes it. A call that waits for something else, such as the end
+            // of a recall, would never take it.
+            request.take_if(|_| !matches!(outcome, Err(Attempt::Acquire(_))));
             match outcome {
                 Ok(done) => return Ok(done),
                 Err(Attempt::Acquire(leases)) => {
