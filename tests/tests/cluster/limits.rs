@@ -203,7 +203,7 @@ fn a_full_device_is_reported_and_survived() {
 }
 
 /// Runs a shell script in `dir`, and returns `Some` if it succeeds.
-fn succeeds(dir: &Path, script: &str) -> Result<String, String> {
+pub(crate) fn succeeds(dir: &Path, script: &str) -> Result<String, String> {
     outcome(&bramble_tests::run::try_sh(dir, script))
 }
 
@@ -302,10 +302,11 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     });
     sh(&full.store, "rm -f reserve");
     fill(device_dir);
-    // Small synced writes travel in the log, and use up the segments that are ready.
+    // Small synced writes travel in the log, and use up the 8 MiB of segments that are ready. The node goes on
+    // until 8 MiB more wait in its memory.
     sh(
         &leader.mount,
-        "dd if=/dev/urandom of=load bs=32k count=500 oflag=dsync status=none",
+        "dd if=/dev/urandom of=load bs=32k count=900 oflag=dsync status=none",
     );
     assert!(full.log_contains("no room for another journal segment"));
 
