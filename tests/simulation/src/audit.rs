@@ -118,15 +118,17 @@ struct ReplayedStore {
 }
 
 impl ReplayedStore {
+    /// A dropped chunk stays in its pack for a while.
+    fn has_dropped(&self, known: ChunkHistory) -> bool {
+        known.dropped_by & (1 << self.host) != 0
+    }
+
     fn has_damaged(&self, id: ChunkId, known: ChunkHistory) -> bool {
-        self.chunks.contains(id)
-            && known.dropped_by & (1 << self.host) == 0
-            && self.chunks.read_device(id).is_err()
+        self.chunks.contains(id) && !self.has_dropped(known) && self.chunks.read_device(id).is_err()
     }
 
     fn has(&self, id: ChunkId, known: ChunkHistory) -> bool {
-        // A dropped chunk stays in its pack for a while.
-        (self.chunks.is_good(id) && known.dropped_by & (1 << self.host) == 0)
+        (self.chunks.is_good(id) && !self.has_dropped(known))
             || id
                 .payload_index()
                 .is_some_and(|index| self.journal.has_payload(index))

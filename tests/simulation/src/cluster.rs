@@ -11,7 +11,6 @@ use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rustix::fs::OFlags;
 use serde_json::json;
 
 use crate::device::{CAPACITIES_BYTES, Device, SPEEDS};
@@ -275,11 +274,7 @@ impl Cluster {
     pub fn wait_until_sessions_work(&self) {
         for node in &self.nodes {
             must_work(&format!("invariant 13: fsync on {}", node.name()), || {
-                while node
-                    .open("", OFlags::DIRECTORY)
-                    .and_then(|root| root.sync())
-                    .is_err()
-                {
+                while node.open_root().and_then(|root| root.sync()).is_err() {
                     std::thread::sleep(Duration::from_millis(100));
                 }
                 Ok(())

@@ -29,7 +29,7 @@ pub fn forget_losses(node: &Node) {
         WRITE_TIME_MAX,
         &format!("invariant 13: a second fsync on {}", node.name()),
         || {
-            let root = node.open("", OFlags::DIRECTORY)?;
+            let root = node.open_root()?;
             root.sync().or_else(|_| root.sync())
         },
     );

@@ -9,7 +9,6 @@ use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use rustix::fs::OFlags;
 
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_until};
 use crate::faults::{Fault, FaultKind};
@@ -87,7 +86,7 @@ impl RunStyle {
     fn rounds(self) -> u32 {
         match self {
             Self::Storm => 6,
-            Self::Silence => 7,
+            Self::Silence => silent_node::RIVALS as u32,
             Self::Outage => 2,
             Self::Heavy | Self::Limping | Self::Aging | Self::Scenario => 1,
         }
@@ -235,7 +234,7 @@ impl Run<'_> {
     fn prepare_database(&mut self, kinds: &[FaultKind], turn: usize) -> (Fault, String) {
         let (nodes, dir) = (&self.cluster.nodes, format!("database{turn}"));
         nodes.iter().for_each(|node| progress::forget_losses(node));
-        must_work("mkdir", || nodes[0].open("", OFlags::DIRECTORY)?.make_dir(&dir));
+        must_work("mkdir", || nodes[0].open_root()?.make_dir(&dir));
         let wanted = Fault::kinds(self.options.fault_prefixes().0);
         let mut in_turn = kinds.iter().cycle().skip(turn % kinds.len()).take(kinds.len());
         let kind = in_turn

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bramble_tests::consistency::mount::OpenFile;
 use bramble_tests::sys::RangeLock;
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags};
 
 use crate::cluster::RECOVERY_TIME_MAX;
 use crate::faults::{Fault, FaultKind};
@@ -34,6 +34,9 @@ const RIVAL_DELAY: Duration = Duration::from_secs(28);
 /// A second for the recall, and a commit.
 const RIVAL_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// So many turns play each rival once. The number has no common divisor with that of the faults.
+pub const RIVALS: usize = 7;
+
 /// The work of another node while the node is silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rival {
@@ -47,7 +50,7 @@ enum Rival {
     /// Reads a file that the database has open for writing. It has the lease already.
     Successor,
     WantsLease,
-    WantsLock,
+    WantsLock(LockWait),
 }
 
 /// Plays `fault` for at least half a minute, in the directory `top`. `turn` chooses the rival.
@@ -58,14 +61,17 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     };
     let cluster = injector.cluster;
     let leads = cluster.leader() == Some(fault.node);
-    let rival = match (turn % 7, fault.kind) {
+    let rival = match (turn % RIVALS, fault.kind) {
         // A leader goes on without its own journal, so its programs keep their locks.
         (_, FaultKind::StalledDevice) if leads => Rival::Absent,
         (0, _) => Rival::Neighbour,
         (1, _) => Rival::WantsLease,
         // Here the kernel counts no I/O, so each start seems to make progress.
-        (2, kind) if kind != FaultKind::StalledStart => Rival::WantsLock,
-        (3, _) => Rival::Stranger,
+        (2, kind) if kind != FaultKind::StalledStart => Rival::WantsLock(LockWait::Never),
+        (6, kind) if kind != FaultKind::StalledStart => {
+            Rival::WantsLock(LockWait::For(Duration::from_millis(1)))
+        }
+        (3, _) if (turn / RIVALS).is_multiple_of(2) => Rival::Stranger,
         // A start that makes progress is not silent.
         (4, kind) if kind != FaultKind::StalledStart => Rival::Successor,
         (5, _) => Rival::Uploader,
@@ -80,6 +86,10 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     lock.lock(RangeLock::Write).unwrap();
     let pages = Vec::from_iter((0..20).map(|page| format!("page{page}")));
     pages.iter().for_each(|page| drop(create(&*dir, page).unwrap()));
+    let temporary = create(&*dir, "temporary").unwrap();
+    dir.remove("temporary", AtFlags::empty()).unwrap();
+    temporary.write_at(b"sorted", 0).unwrap();
+    temporary.sync().unwrap();
     dir.sync().unwrap();
     let [other_table, other_lock] = ["table", "lock"].map(|name| {
         cluster.nodes[fault.other]
@@ -111,8 +121,8 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
             Rival::Uploader => create(&*other_dir, "upload").unwrap().sync().unwrap(),
             Rival::Successor => drop(read_idle().unwrap()),
             Rival::WantsLease => drop(other_table.write_at(b"rival", 0).unwrap()),
-            Rival::WantsLock => {
-                let wait = [LockWait::For(Duration::from_millis(1)), LockWait::Never][turn % 2];
+
+            Rival::WantsLock(wait) => {
                 other_lock
                     .lock_whole(false, RangeLock::Write, wait)
                     .expect("a silent node keeps a wanted lock");
@@ -158,9 +168,15 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
                 "invariant 16: nobody wanted the files, but {fault:?} gave {outcome:?}"
             );
             other_lock.lock(RangeLock::Write).unwrap_err();
+            assert_eq!(
+                temporary
+                    .read_all()
+                    .expect("invariant 16: a nameless file is gone"),
+                b"sorted"
+            );
             assert_eq!(dir.mode_of("upload").is_ok(), rival == Rival::Uploader);
         }
-        Rival::WantsLock => assert!(outcome.is_err(), "the database writes without its lock"),
+        Rival::WantsLock(_) => assert!(outcome.is_err(), "the database writes without its lock"),
         Rival::Successor => assert!(
             outcome.is_err(),
             "the database writes after its successor has read"

@@ -35,6 +35,7 @@ use crate::admin;
 use crate::cluster::{Cluster, must_work};
 use crate::injector::pick;
 use crate::node::Node;
+use crate::os::HostId;
 use crate::report::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
@@ -50,6 +51,8 @@ struct Branch {
     restores: AtomicU32,
     /// Files of which full devices may have lost bytes.
     incomplete_files: Mutex<BTreeSet<FileId>>,
+    /// Those whose node has not reported that loss to an fsync.
+    unreported_losses: Mutex<BTreeSet<(HostId, FileId)>>,
 }
 
 impl Branch {
@@ -60,6 +63,7 @@ impl Branch {
             copies: Mutex::default(),
             restores: AtomicU32::default(),
             incomplete_files: Mutex::default(),
+            unreported_losses: Mutex::default(),
         };
         if let Some(name) = branch.volume() {
             let size = (name == LIMITED_VOLUME).then(|| ("size".to_owned(), QUOTA_BYTES.to_string()));
@@ -87,10 +91,18 @@ impl Branch {
         self.restores.load(Ordering::Relaxed)
     }
 
-    fn note_incomplete_files(&self) {
+    fn note_incomplete_files(&self, node: &Node) {
         let history = self.history.lock();
         let dirty = history.newest().0.keys().filter(|id| history.is_dirty(**id));
+        self.unreported_losses
+            .lock()
+            .extend(dirty.clone().map(|id| (node.host, *id)));
         self.incomplete_files.lock().extend(dirty);
+    }
+
+    fn take_unreported_loss(&self, node: &Node, path: &str) -> bool {
+        let file = self.history.lock().newest().resolve(path);
+        file.is_some_and(|id| self.unreported_losses.lock().remove(&(node.host, id)))
     }
 
     fn is_incomplete(&self, path: &str) -> bool {

@@ -157,7 +157,10 @@ impl<'a> BranchWriter<'a> {
         }
         match self.last_file.as_ref().unwrap().sync() {
             // As on Linux, the first fsync reports a loss, however old it is.
-            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && self.branch.is_incomplete(&path) => {
+            Err(error)
+                if error.raw_os_error() == Some(libc::ENOSPC)
+                    && self.branch.take_unreported_loss(self.node(), &path) =>
+            {
                 return Err(StateUnknown);
             }
             synced => self.note(&format!("{}{path}: fsync", self.branch.top), synced)?,
@@ -232,7 +235,7 @@ impl<'a> BranchWriter<'a> {
         if !self.has_loss {
             self.branch.history.lock().note_full_sync();
         } else if self.work.has_full_devices {
-            self.branch.note_incomplete_files();
+            self.branch.note_incomplete_files(self.node());
         }
         let (node, found) = loop {
             let node = self.work.random_node();
