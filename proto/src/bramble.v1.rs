@@ -1093,7 +1093,7 @@ pub struct NodeStats {
     /// Whether other programs use the device.
     #[prost(bool, tag = "14")]
     pub is_shared: bool,
-    /// Whether the node has started and not yet counted all its garbage. Then `garbage_bytes` is too low.
+    /// Whether the node still counts or measures garbage that may save a snapshot. Then `garbage_bytes` may be too low.
     #[prost(bool, tag = "15")]
     pub is_counting_garbage: bool,
 }

@@ -1,12 +1,7 @@
 //! Compresses file data for the journal and the packs. docs/design/compression.md gives the reasons.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use parking_lot::Mutex;
 use zstd_safe::{CCtx, DCtx};
-
-use crate::clock::Clock;
 
 /// The number of zstd in the formats. It is the only codec.
 pub const CODEC_ZSTD: u8 = 1;
@@ -19,20 +14,34 @@ const SAMPLE_DISTANCE_BYTES: usize = 17;
 /// The 241 samples of random bytes have 156 different values, give or take 5.
 const RANDOM_VALUES_MIN: usize = 135;
 
-/// While programs wait, an encoder takes at most one part in this many of the time.
-const ENCODING_TIME_PARTS: u32 = 4;
-/// An encoder can save up its part of this much time.
-const ENCODING_BURST: Duration = Duration::from_secs(4);
 /// Limits count at least one part in this many of the decoded bytes. These bytes still cross the network.
 const DECODED_BYTES_PARTS: u64 = 4;
 
 /// Reads share these, so that no read creates a decoder, and no thread keeps one.
 static IDLE_DECODERS: Mutex<[Option<DCtx<'static>>; 4]> = Mutex::new([const { None }; 4]);
 
-/// The bytes that a limit of size or rate counts for compressed data.
-#[must_use]
-pub fn weighted_bytes(stored_bytes: u64, decoded_bytes: u64) -> u64 {
-    stored_bytes.max(decoded_bytes / DECODED_BYTES_PARTS)
+/// A size as programs see it. Quotas, memory and the network count these bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DecodedSize(pub u64);
+
+/// Bytes on a device. Only the store that has the data knows them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredSize(pub u64);
+
+impl DecodedSize {
+    /// The most that these bytes can take on a device.
+    #[must_use]
+    pub fn if_raw(self) -> StoredSize {
+        StoredSize(self.0)
+    }
+}
+
+impl StoredSize {
+    /// What a limit of size or rate counts for data with both sizes.
+    #[must_use]
+    pub fn weighted(self, decoded: DecodedSize) -> Self {
+        Self(self.0.max(decoded.0 / DECODED_BYTES_PARTS))
+    }
 }
 
 /// Whether samples say that no part of `data` shrinks, as with photos and encrypted files.
@@ -48,28 +57,15 @@ pub fn looks_random(data: &[u8]) -> bool {
         })
 }
 
-/// The encoder of one writing thread.
+/// The encoder of one thread. Its result depends only on the data.
+#[derive(Default)]
 pub struct Encoder {
     /// The first use creates it.
     context: Option<CCtx<'static>>,
     output: Vec<u8>,
-    clock: Arc<dyn Clock>,
-    /// When the encoder's share of the time has caught up with its work.
-    paid_at: Duration,
 }
 
 impl Encoder {
-    /// An encoder that measures its work with `clock`.
-    #[must_use]
-    pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self {
-            context: None,
-            output: Vec::new(),
-            clock,
-            paid_at: Duration::ZERO,
-        }
-    }
-
     /// The compressed form of `data`, if it is shorter.
     pub fn shrink(&mut self, data: &[u8]) -> Option<&[u8]> {
         if looks_random(data) {
@@ -85,19 +81,6 @@ impl Encoder {
             .as_mut()?
             .compress(&mut self.output, data, ZSTD_LEVEL);
         len.is_ok_and(|len| len < data.len()).then_some(&self.output)
-    }
-
-    /// Runs `work`, unless earlier work has used up the encoder's share of the time. So a slow processor never limits the
-    /// rate of a fast device.
-    pub fn in_spare_time<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        let begun = self.clock.monotonic();
-        if self.paid_at > begun + ENCODING_BURST {
-            return None;
-        }
-        let result = work(self);
-        let time = self.clock.monotonic().saturating_sub(begun);
-        self.paid_at = self.paid_at.max(begun) + time * ENCODING_TIME_PARTS;
-        Some(result)
     }
 }
 
@@ -124,15 +107,13 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
-    use crate::clock::SystemClock;
-    use crate::testing::ManualClock;
 
     fn text() -> Vec<u8> {
         Vec::from_iter((0..500).flat_map(|row| format!("row {row} has the value {}\n", row * 7).into_bytes()))
     }
 
     fn shrunk(data: &[u8]) -> Option<Vec<u8>> {
-        Encoder::new(Arc::new(SystemClock)).shrink(data).map(Vec::from)
+        Encoder::default().shrink(data).map(Vec::from)
     }
 
     #[test]
@@ -157,26 +138,6 @@ mod tests {
         }
         data.extend(text());
         assert!(shrunk(&data).is_some());
-    }
-
-    #[test]
-    fn an_encoder_that_is_slower_than_the_device_takes_a_quarter_of_the_time() {
-        let encoded_in_100_s = |encoding_ms, writing_ms| {
-            let clock = ManualClock::at(0);
-            let (mut encoder, mut encoded) = (Encoder::new(clock.clone()), Vec::new());
-            while clock.monotonic().as_secs() < 100 {
-                clock.advance(writing_ms);
-                let work = |_: &mut Encoder| clock.advance(encoding_ms);
-                encoded.push(encoder.in_spare_time(work).is_some());
-            }
-            encoded
-        };
-        assert!(!encoded_in_100_s(10, 30).contains(&false));
-        let times = encoded_in_100_s(10, 1)
-            .into_iter()
-            .filter(|encoded| *encoded)
-            .count();
-        assert!((2500..=2610).contains(&times), "{times}");
     }
 
     #[test]

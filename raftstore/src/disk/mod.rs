@@ -121,6 +121,11 @@ pub trait DiskFile: Send + Sync + 'static {
     /// the same. This is a hint: it has no effect if there is no space, or if the filesystem does not support
     /// it. [`DiskFile::set_len`] frees the space beyond the file's length.
     fn reserve(&self, _bytes: u64) {}
+
+    /// The space behind the end of the file that [`DiskFile::reserve`] has taken.
+    fn bytes_reserved_ahead(&self) -> u64 {
+        0
+    }
     /// Drops these bytes from the kernel's cache, so that the next read comes from the device. A `len` of 0
     /// means up to the end. This is a hint: bytes that are not on the device yet stay in the cache, and
     /// adjacent bytes may leave it.

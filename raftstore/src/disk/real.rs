@@ -13,6 +13,8 @@ use rustix::fs::{Advice, FallocateFlags};
 
 use super::{Disk, DiskFile, Open, Space};
 
+const STAT_BLOCK_BYTES: u64 = 512;
+
 /// Of a longer range, the kernel may prefetch only the beginning.
 const PREFETCH_BYTES_MAX: u64 = 128 << 10;
 /// The largest unit of the page cache that the store's reads and writes create.
@@ -117,7 +119,6 @@ impl Disk for RealDisk {
     }
 
     fn tree_bytes(&self, dir: &Path) -> io::Result<u64> {
-        const STAT_BLOCK_BYTES: u64 = 512;
         let device = fs::metadata(dir)?.dev();
         let entry_bytes = |entry: fs::DirEntry| match entry.metadata()? {
             found if !found.is_dir() => Ok(found.blocks() * STAT_BLOCK_BYTES),
@@ -175,6 +176,11 @@ impl DiskFile for RealFile {
     fn reserve(&self, bytes: u64) {
         // If this fails, the filesystem allocates the space with each write.
         let _ = rustix::fs::fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, bytes);
+    }
+
+    fn bytes_reserved_ahead(&self) -> u64 {
+        let ahead = |found: fs::Metadata| (found.blocks() * STAT_BLOCK_BYTES).saturating_sub(found.len());
+        self.0.metadata().map_or(0, ahead)
     }
 
     fn drop_cached(&self, offset: u64, len: u64) {

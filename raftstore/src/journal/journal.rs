@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -22,8 +22,7 @@ use super::segment::{Segment, SegmentFiles};
 use super::stats::JournalStats;
 use super::{JournalError, JournalOptions, StoreIdentity, preparer, writer};
 use crate::clock::Clock;
-use crate::compression::Encoder;
-use crate::disk::Disk;
+use crate::disk::{Disk, Space};
 use crate::latency::Latencies;
 use crate::raft::{Entry, LogId, Vote};
 
@@ -53,12 +52,13 @@ impl Journal {
         options: JournalOptions,
     ) -> Result<(Arc<Self>, Recovery), JournalError> {
         options.check(&identity)?;
-        let meter = Arc::new(Meter::new(Arc::clone(&clock)));
+        let meter = Arc::new(Meter::new(clock));
         let files = SegmentFiles {
             disk,
             dir,
             identity,
             meter,
+            unfinished_bytes: AtomicU64::new(0),
         };
         let recovered = recovery::recover(&files, &options)?;
         let report = recovered.report.clone();
@@ -73,7 +73,7 @@ impl Journal {
                 .spawn(run)
                 .map_err(|error| JournalError::io("start a thread", &error))
         };
-        let writer = writer::Writer::new(Arc::clone(&shared), recovered.tail, Encoder::new(clock));
+        let writer = writer::Writer::new(Arc::clone(&shared), recovered.tail);
         journal.keep(spawn("journal-write", Box::new(move || writer.run()))?);
         journal.keep(spawn(
             "journal-prepare",
@@ -343,6 +343,16 @@ impl Journal {
     #[must_use]
     pub fn sync_times(&self) -> Latencies {
         self.shared.files.meter.sync_times.read()
+    }
+
+    /// Bytes that the journal will take by itself, for the segments that it creates while it is idle.
+    #[must_use]
+    pub fn planned_bytes(&self, device: Space) -> u64 {
+        let options = &self.shared.options;
+        let missing = options.segments_min.saturating_sub(self.shared.lock().segments());
+        (missing as u64 * options.segment_bytes)
+            .saturating_sub(self.shared.files.unfinished_bytes.load(Ordering::Relaxed))
+            .min(preparer::bytes_for_extra_segments(device))
     }
 
     /// Current statistics of the journal.

@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
@@ -11,7 +12,7 @@ use parking_lot::MutexGuard;
 use super::SpaceCondition;
 use super::core::{Core, SharedJournal};
 use super::segment::Segment;
-use crate::disk::{is_full, is_unreadable};
+use crate::disk::{Space, is_full, is_unreadable};
 
 /// How long to wait before another attempt on a full device.
 const RETRY: Duration = Duration::from_secs(1);
@@ -63,6 +64,7 @@ pub(super) fn run(shared: &SharedJournal) {
                 shared.files.discard(slot).map(|()| None),
             ),
         };
+        shared.files.unfinished_bytes.store(0, Ordering::Relaxed);
         match result {
             Ok(prepared) => {
                 unwritable = 0;
@@ -173,11 +175,17 @@ fn create(shared: &SharedJournal, slot: u32, generation: u64, pause: &dyn Fn()) 
     shared.files.begin(file, slot, capacity_bytes, generation)
 }
 
+pub(super) fn bytes_for_extra_segments(device: Space) -> u64 {
+    device
+        .available_bytes
+        .saturating_sub(device.capacity_bytes / AHEAD_FREE_PART)
+}
+
 /// Creates an extra segment, with pauses for appends. On a device that is too full, it only waits. It then
 /// uses no slot and no generation.
 fn create_ahead(shared: &SharedJournal) -> io::Result<Option<Arc<Segment>>> {
     let space = shared.files.disk.space(&shared.files.dir)?;
-    if space.available_bytes < space.capacity_bytes / AHEAD_FREE_PART {
+    if bytes_for_extra_segments(space) == 0 {
         retry_later(shared, shared.lock());
         return Ok(None);
     }

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::format::{
     BLOCK_BYTES, ChecksumSeed, FORMAT_VERSION, FRAMES_OFFSET, Record, SegmentHeader, decode_record,
@@ -121,6 +122,8 @@ pub(super) struct SegmentFiles {
     pub(super) dir: PathBuf,
     pub(super) identity: StoreIdentity,
     pub(super) meter: Arc<Meter>,
+    /// The length of a new segment that the journal does not count yet.
+    pub(super) unfinished_bytes: AtomicU64,
 }
 
 impl SegmentFiles {
@@ -168,6 +171,8 @@ impl SegmentFiles {
                     offset + start as u64,
                 )?;
             }
+            self.unfinished_bytes
+                .store(offset + take as u64, Ordering::Relaxed);
             // A sync after each piece would make the filesystem commit its own journal each time.
             file.write_back(offset, take as u64)?;
             offset += take as u64;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::compression::{DecodedSize, StoredSize};
+
 /// Whether there is room for another segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpaceCondition {
@@ -59,6 +61,8 @@ impl JournalStats {
     /// The size that the journal's limit counts.
     #[must_use]
     pub fn weighted_bytes(&self) -> u64 {
-        crate::compression::weighted_bytes(self.live_bytes, self.decoded_bytes)
+        StoredSize(self.live_bytes)
+            .weighted(DecodedSize(self.decoded_bytes))
+            .0
     }
 }

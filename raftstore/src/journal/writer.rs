@@ -65,11 +65,11 @@ struct WrittenEntry {
 type FailedOperation = String;
 
 impl Writer {
-    pub(super) fn new(shared: Arc<SharedJournal>, tail: Tail, encoder: Encoder) -> Self {
+    pub(super) fn new(shared: Arc<SharedJournal>, tail: Tail) -> Self {
         Self {
             shared,
             tail,
-            encoder,
+            encoder: Encoder::default(),
         }
     }
 
@@ -251,27 +251,20 @@ impl Writer {
     }
 
     fn push_records(&mut self, frame: &mut FrameBuilder, drained: &Drained) -> Vec<PushedRecord> {
-        let mut push_all = |mut encoder: Option<&mut Encoder>| {
-            let push = |record: &QueuedRecord| {
-                frame.push(
-                    record.kind(),
-                    record.index,
-                    &record.body,
-                    &record.payload,
-                    encoder.as_deref_mut(),
-                )
-            };
-            Vec::from_iter(drained.records.iter().map(push))
-        };
         // A frame takes a whole block, however small it is.
         let can_shrink = (FRAME_HEADER_BYTES + drained.records_bytes) as u64 > BLOCK_BYTES;
-        if can_shrink
-            && self.shared.compresses.load(Ordering::Relaxed)
-            && let Some(pushed) = self.encoder.in_spare_time(|encoder| push_all(Some(encoder)))
-        {
-            return pushed;
-        }
-        push_all(None)
+        let compresses = can_shrink && self.shared.compresses.load(Ordering::Relaxed);
+        let push = |record: &QueuedRecord| {
+            let encoder = compresses.then_some(&mut self.encoder);
+            frame.push(
+                record.kind(),
+                record.index,
+                &record.body,
+                &record.payload,
+                encoder,
+            )
+        };
+        drained.records.iter().map(push).collect()
     }
 
     /// Ends the current segment.

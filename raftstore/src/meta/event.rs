@@ -45,7 +45,11 @@ pub enum Event {
         by: SessionId,
     },
     /// An inode lost its last name.
-    Orphaned { ino: Ino },
+    Orphaned {
+        ino: Ino,
+        /// The session that made the change.
+        by: SessionId,
+    },
     /// A chunk got its first reference. Not sent for log payloads.
     ChunkAdded { id: ChunkId },
     /// A file uses fewer bytes of a chunk that still has references. Not sent for log payloads.

@@ -173,7 +173,7 @@ impl Belonging {
                 sleep(SCHEDULE_TIME);
                 assert!(
                     self.count_snapshots(node) >= self.snapshots,
-                    "invariant 12: an absence has deleted a snapshot"
+                    "invariant 12: a snapshot has gone early"
                 );
             }
         }

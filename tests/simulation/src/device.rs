@@ -147,6 +147,11 @@ impl Device {
         self.fill(self.reserve_bytes() + spare_bytes);
     }
 
+    /// With less free space, a schedule gives up snapshots.
+    pub fn short_bytes(&self) -> u64 {
+        ((self.capacity_bytes - self.reserve_bytes()) / 10).min(8 << 30)
+    }
+
     /// What a node with the default settings keeps from programs.
     fn reserve_bytes(&self) -> u64 {
         (self.capacity_bytes / 100 * 3).max(64 << 20)

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bramble_proto::VolumeRemove;
 use bramble_proto::volume_request::Action;
 use bramble_tests::consistency::mount::OpenFile;
-use rustix::fs::OFlags;
 use serde_json::Value;
 
 use crate::cluster::{must_work_within, wait_until};
@@ -14,7 +13,7 @@ use crate::injector::pick;
 use crate::node::Node;
 use crate::{admin, progress, trace};
 
-/// A silent node keeps its session, and so all removed files, for 180 s. A node drops a chunk after some rounds of 30 s.
+/// A silent node keeps the files that it has removed for 180 s. A node drops a chunk after some rounds of 30 s.
 pub const FREEING_TIME_MAX: Duration = Duration::from_secs(360);
 const REMOVAL_TIME_MAX: Duration = Duration::from_secs(600);
 
@@ -51,7 +50,7 @@ pub fn remove_all_and_check(nodes: &[Arc<Node>]) {
     progress::forget_losses(remover);
     remove_volumes(remover);
     let directories = must_work_within(REMOVAL_TIME_MAX, "invariant 14: rm -r", || {
-        let root: &dyn OpenFile = &remover.open("", OFlags::DIRECTORY)?;
+        let root: &dyn OpenFile = &remover.open_root()?;
         for name in root.list()?.iter().filter(|name| !name.starts_with('.')) {
             root.remove_tree(name)?;
         }

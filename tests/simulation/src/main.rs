@@ -35,6 +35,7 @@ mod promises;
 mod rare_branches;
 mod records;
 mod report;
+mod room;
 mod round;
 mod run;
 mod scenarios;

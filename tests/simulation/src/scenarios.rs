@@ -19,7 +19,7 @@ use crate::node::{Node, STORE_PATH};
 use crate::report::Report;
 use crate::store_files::StoreFile;
 use crate::synced_file::SyncedFile;
-use crate::{admin, late_leader, os, progress, trace};
+use crate::{admin, late_leader, os, progress, room, trace};
 
 /// Five minutes on the fastest clock, less the time since the last keep-alive.
 pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
@@ -46,13 +46,15 @@ pub enum Scenario {
     FullStart,
     /// A device refuses one sync during the start of a daemon, again and again
     RefusedStart,
+    /// Programs fill the devices with text and photos, delete, and write again. A node is dead, or daemons restart
+    Room,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
-            Self::LateLeader | Self::FullStart | Self::RefusedStart => (3, 0),
+            Self::LateLeader | Self::FullStart | Self::RefusedStart | Self::Room => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
@@ -81,6 +83,7 @@ impl Scenario {
             Self::ReplacedHome => run.replaced_home(),
             Self::FullStart => start_on_full_device(&run.order[0], cluster),
             Self::RefusedStart => refuse_starts(&run.order[0], cluster),
+            Self::Room => room::play(cluster, &run.order),
             Self::LateLeader => late_leader::play(cluster, report),
         }
         run.finish();

@@ -20,7 +20,7 @@ fn chunk_bytes(node: &Node) -> u64 {
     node.status().number("/chunks/live_bytes")
 }
 
-fn offered_bytes(node: &Node) -> u64 {
+pub(crate) fn offered_bytes(node: &Node) -> u64 {
     let space = rustix::fs::statvfs(&node.mount).unwrap();
     space.f_bavail * space.f_frsize
 }
@@ -34,6 +34,13 @@ fn text_shrinks_on_each_node_that_wants_it_and_all_readers_get_it_back() {
     plain.edit_json("config.json", |config| config["compression"] = "off".into());
     cluster.start(2);
     cluster.wait_healthy();
+    sh(
+        &first.mount,
+        "yes line | head -c 24M | dd of=log bs=64K iflag=fullblock oflag=dsync status=none; rm log",
+    );
+    cluster.wait_caught_up(2);
+    let segments = plain.status().number("/journal/live_segments");
+    assert!(segments <= 2, "a raw journal needs {segments} segments");
     // The small file stays in the journal.
     sh(
         &first.mount,

@@ -96,6 +96,11 @@ fn a_device_may_refuse_three_starts_in_a_week() {
 }
 
 #[test]
+fn deleting_makes_room_for_text_and_photos() {
+    play_scenario("room", "Room");
+}
+
+#[test]
 #[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");

@@ -22,7 +22,7 @@ use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Re
 
 pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
 pub use self::losses::{LossMark, Losses};
-pub use self::space::{ClusterSpace, SpacePressure};
+pub use self::space::{ClusterSpace, SMALL_FILE_BYTES_MAX, SpacePressure};
 pub use self::unflushed::Unflushed;
 pub use self::unflushed::{LayerView, index};
 
@@ -156,6 +156,11 @@ pub trait Backend: Propose {
     /// while no other node wants it. Returns true if the session has ended during this call. Waits only for a silent node.
     async fn end_if_silent(&self, _other: SessionId) -> Result<bool, BackendError> {
         Ok(false)
+    }
+
+    /// Returns when the leader has had `time` to free removed files. It frees none while a node is just falling silent.
+    async fn allow_for_reaping(&self, time: Duration) {
+        tokio::time::sleep(time).await;
     }
 
     /// Call this before a program opens a file. A silent node that has the file open for writing then loses its session.

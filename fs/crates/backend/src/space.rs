@@ -3,6 +3,9 @@
 /// Space is short if less than a tenth is free, and less than this.
 const SHORT_BYTES_MAX: u64 = 8 << 30;
 
+/// Files up to this size can still be saved on a full cluster. The log carries this much if no device takes a chunk.
+pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
+
 /// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterSpace {
@@ -12,9 +15,15 @@ pub struct ClusterSpace {
     pub available_bytes: u64,
     /// The most that fits when all nodes are back. An absence never reduces it.
     pub lasting_bytes: u64,
+    /// Bytes that this node has accepted, and that the two figures above lack. They count as raw until they are stored.
+    pub uncommitted_bytes: u64,
+    /// Too few devices have reported, so the figures may be far too high.
+    pub is_presumed: bool,
+    /// Whether the reserve of the devices has room for small files.
+    pub takes_small_files: bool,
     /// An absence never raises it.
     pub pressure: SpacePressure,
-    /// The same without the nodes that have not counted their garbage since their start. Only this justifies a deletion.
+    /// The same without the nodes that still count their garbage. Only this justifies a deletion.
     pub proven_pressure: SpacePressure,
     /// The rate to which each node slows its overwrites, until the cleaner has made room.
     pub paced_bytes_per_s: Option<u64>,
@@ -28,6 +37,9 @@ impl ClusterSpace {
             capacity_bytes,
             available_bytes,
             lasting_bytes: available_bytes,
+            uncommitted_bytes: 0,
+            is_presumed: false,
+            takes_small_files: false,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             paced_bytes_per_s: None,
@@ -39,6 +51,7 @@ impl ClusterSpace {
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes
             .min(self.lasting_bytes.saturating_sub(reserved_bytes))
+            .saturating_sub(self.uncommitted_bytes)
     }
 }
 

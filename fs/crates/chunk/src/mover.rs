@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bramble_backend::BackendError;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
-use raftstore::compression::weighted_bytes;
+use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     CHUNK_BYTES_MAX, ChunkId, FileMerge, Ino, Merge, MetaError, Op, RELOCATIONS_LEVEL, Relocation,
@@ -150,8 +150,9 @@ impl Merger {
             return Err(RelocationError::MissingCopy);
         }
         let bytes: usize = survivors.iter().map(|survivor| survivor.range.len()).sum();
-        let cost_of = |bytes: u64| (bytes.max(CHUNK_COST_BYTES) as f64 * terms.cost_factor) as u64;
-        let cost = cost_of(bytes as u64);
+        let cost_of =
+            |size: StoredSize| StoredSize((size.0.max(CHUNK_COST_BYTES) as f64 * terms.cost_factor) as u64);
+        let cost = cost_of(DecodedSize(bytes as u64).if_raw());
         budget.take(cost).await;
         let mut lost = BTreeSet::new();
         let (data, extents) = self.read(survivors, bytes, &mut lost).await?;
@@ -162,14 +163,8 @@ impl Merger {
                 .replicate(&(self.namer)(), data, terms.origin)
                 .await?;
             // The journal takes more of data that shrinks, and the merger must keep up with it.
-            let stored_bytes = self
-                .replicator
-                .store
-                .stored_bytes(guard.id, bytes)
-                .unwrap_or(bytes);
-            budget
-                .give_back(cost - cost_of(weighted_bytes(stored_bytes, bytes)))
-                .await;
+            let real_cost = cost_of(self.replicator.store.weighted_size(guard.id, DecodedSize(bytes)));
+            budget.give_back(StoredSize(cost.0 - real_cost.0)).await;
             if !is_on_all_homes && terms.needs_all_homes {
                 // The old chunks have more copies, so they stay.
                 return Err(RelocationError::MissingCopy);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftstore::compression::StoredSize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -25,23 +26,24 @@ impl Budget {
     }
 
     /// As [`Budget::take`], at a rate that grows with `urgency`. At 1 it has no limit.
-    pub(super) async fn take_urgently(&self, bytes: u64, urgency: f64) {
-        self.take((bytes as f64 * (1.0 - urgency)) as u64).await;
+    pub(super) async fn take_urgently(&self, StoredSize(bytes): StoredSize, urgency: f64) {
+        self.take(StoredSize((bytes as f64 * (1.0 - urgency)) as u64))
+            .await;
     }
 
     /// Returns bytes that an earlier call has taken, and not needed.
-    pub(super) async fn give_back(&self, bytes: u64) {
+    pub(super) async fn give_back(&self, bytes: StoredSize) {
         if let Some(paid_at) = self.paid_at.lock().await.as_mut() {
             *paid_at = paid_at.checked_sub(self.price(bytes)).unwrap_or(*paid_at);
         }
     }
 
-    fn price(&self, bytes: u64) -> Duration {
+    fn price(&self, StoredSize(bytes): StoredSize) -> Duration {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_s_max as f64)
     }
 
     /// Waits until the rate has caught up with all earlier bytes. The next call then waits for `bytes`.
-    pub(super) async fn take(&self, bytes: u64) {
+    pub(super) async fn take(&self, bytes: StoredSize) {
         let wait_until = {
             let mut paid_at = self.paid_at.lock().await;
             let now = Instant::now();
@@ -63,7 +65,7 @@ mod tests {
         let budget = Budget::new(1000);
         let start = Instant::now();
         for _ in 0..20 {
-            budget.take(500).await;
+            budget.take(StoredSize(500)).await;
         }
         let took = start.elapsed();
         assert!(

@@ -53,7 +53,8 @@ impl ChunkReplicator {
         let mut backoff = self.options.backoff_min;
         loop {
             let targets = self.copy_targets(guard.id)?;
-            if replication.attempt(&targets).await? {
+            let attempt = replication.attempt(&targets).await;
+            if attempt.inspect_err(|_| self.store.forget_intake(guard.id))? {
                 return Ok((guard, replication.is_on_all(&targets.homes)));
             }
             // With stand-ins, each name leads to the same nodes.

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
+use bramble_base::timing::{EARLY_KEEP_ALIVE_INTERVAL, OVERDUE_AFTER, RECONNECT_TIME, SESSION_TIMEOUT};
+use bramble_chunk::store::DeviceRoom;
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator, roles};
 use bytes::Bytes;
+use raftstore::blocking;
+use raftstore::compression::StoredSize;
 use raftstore::disk::Space;
 use raftstore::journal::JournalError;
 use raftstore::kv::KvError;
@@ -90,9 +94,9 @@ impl NodeBackend {
     pub fn space_model(&self) -> Result<SpaceModel, KvError> {
         let (reader, store) = (self.meta.reader(), self.chunks.store());
         let reported = Arc::clone(&self.session.view().borrow());
-        // Reports are seconds old, and a program that deletes a file asks at once. So this adds the chunks that have died here
-        // since each report, in proportion to the placement groups of the two nodes.
-        let table = if store.bytes_freed_after(0) > 0 {
+        // Reports are seconds old, and a program that writes or deletes a file asks at once. So this counts the chunks that
+        // have arrived or died here since each report, in proportion to the placement groups of the two nodes.
+        let table = if store.bytes_freed_after(0) > 0 || store.stored_within(SESSION_TIMEOUT).0 > 0 {
             reader.placement_table()?
         } else {
             Vec::new()
@@ -100,15 +104,21 @@ impl NodeBackend {
         let groups = |node| table.iter().filter(|homes| homes.contains(&node)).count() as u64;
         let device = |node| {
             reported.device_of(node, |stats| {
-                let freed_bytes = (store.bytes_freed_after(stats.garbage_log_index) * groups(node))
-                    .checked_div(groups(self.cluster.id));
+                let share = |bytes: u64| {
+                    (bytes * groups(node))
+                        .checked_div(groups(self.cluster.id))
+                        .unwrap_or(0)
+                };
+                let age = reported.age_of(node, self.cluster.clock.monotonic());
+                let StoredSize(new_bytes) = store.stored_within(age.unwrap_or_default());
+                let freed_bytes = store.bytes_freed_after(stats.garbage_log_index);
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
-                    available_bytes: stats.available_bytes,
+                    available_bytes: stats.available_bytes.saturating_sub(share(new_bytes)),
                 };
                 store.options().room(
                     space,
-                    stats.garbage_bytes.saturating_add(freed_bytes.unwrap_or(0)),
+                    stats.garbage_bytes.saturating_add(share(freed_bytes)),
                     stats.is_shared,
                 )
             })
@@ -125,7 +135,7 @@ impl NodeBackend {
         let counting = reported
             .nodes
             .iter()
-            .filter(|report| report.stats.is_some_and(|stats| stats.is_counting_garbage));
+            .filter(|report| report.stats.is_none_or(|stats| stats.is_counting_garbage));
         Ok(SpaceModel {
             homes,
             without_data,
@@ -142,11 +152,27 @@ impl NodeBackend {
             .get()
             .and_then(|maintenance| maintenance.shrunk_at());
         let has_new_garbage = shrunk_at.is_some_and(|at| at.elapsed().max(waited) < GARBAGE_REPORT_DELAY);
+        // The reports lack the files that programs have just removed.
+        let has_removals = waited < GARBAGE_REPORT_DELAY
+            && (self.chunks.store().bytes_freed_after(0) > 0
+                || !blocking::in_place(|| self.meta.reader().orphans(0, 1))?.is_empty());
         let has_garbage = self
             .space_model()?
             .deciding()
             .is_some_and(|device| device.is_worth_waiting());
-        Ok(has_new_garbage || (has_garbage && waited < CLEANER_WAIT_MAX))
+        Ok(has_new_garbage || has_removals || (has_garbage && waited < CLEANER_WAIT_MAX))
+    }
+
+    /// Whether the leader may wait for a silent node whose session it has not suspended yet.
+    fn has_overdue_session(&self) -> Result<bool, KvError> {
+        let (reader, reported) = (self.meta.reader(), Arc::clone(&self.session.view().borrow()));
+        for session in reader.sessions()? {
+            let age = reported.age_of(session.node, self.cluster.clock.monotonic());
+            if age.is_none_or(|age| age >= OVERDUE_AFTER) && reader.suspension(session.id)?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn caught_up(&self) -> Result<(), BackendError> {
@@ -223,15 +249,31 @@ impl Backend for NodeBackend {
         Ok(self.session.end_if_silent(other).await?)
     }
 
+    async fn allow_for_reaping(&self, time: Duration) {
+        let mut end = Instant::now() + time;
+        let latest = end + SESSION_TIMEOUT + RECONNECT_TIME;
+        while Instant::now() < end {
+            tokio::time::sleep_until(end.min(Instant::now() + EARLY_KEEP_ALIVE_INTERVAL)).await;
+            if self.has_overdue_session().unwrap_or(false) {
+                end = latest.min(Instant::now() + time);
+            }
+        }
+    }
+
     async fn announce_open(&self, ino: Ino) {
         self.opens.announce(ino, &self.cluster).await;
     }
 
     async fn pace(&self, bytes: u64, overwrites: bool) {
-        let room = || self.space_model().ok()?.deciding();
-        let write = self.write_pacer.admit(bytes, || room()?.write_bytes_per_s_max());
+        let rate = |on_device: fn(&DeviceRoom) -> Option<u64>| {
+            let room = StoredSize(on_device(&self.space_model().ok()?.deciding()?)?);
+            Some(self.chunks.store().expected_to_fill(room).0)
+        };
+        let write = self
+            .write_pacer
+            .admit(bytes, || rate(DeviceRoom::write_bytes_per_s_max));
         if overwrites {
-            let rate = || room()?.overwrite_bytes_per_s_max();
+            let rate = || rate(DeviceRoom::overwrite_bytes_per_s_max);
             tokio::join!(write, self.overwrite_pacer.admit(bytes, rate));
         } else {
             write.await;

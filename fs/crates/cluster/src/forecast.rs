@@ -28,6 +28,8 @@ pub(crate) struct ClusterPlan {
     replicas: usize,
     /// One copy of all chunks.
     data_bytes: u64,
+    /// The same on the node that stores them in the least room. A new node compresses, so it needs no more.
+    compressed_bytes: u64,
     reserved_bytes: u64,
 }
 
@@ -47,9 +49,9 @@ impl ClusterPlan {
     pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
         let (table, without_data) = (reader.placement_table()?, roles::names_without_data(reader)?);
         let mut reports = Vec::new();
-        // By the nodes that may lack chunks, and by those that have all. The largest figure counts, because another node
-        // may store the data in that size, too: compression differs from node to node.
-        let mut group_bytes = [None; 2];
+        // By the nodes that may lack chunks, and by those that have all. The largest figure counts, because a node
+        // without compression stores the data in that size.
+        let (mut group_bytes, mut least_group_bytes) = ([None; 2], u64::MAX);
         for node in reader.nodes()?.into_iter().filter(|node| !node.is_temporary()) {
             let stats = liveness
                 .last_keep_alive(node.id)
@@ -60,7 +62,11 @@ impl ClusterPlan {
                 && let Some(pack_bytes) = stats.pack_bytes
             {
                 let largest = &mut group_bytes[usize::from(stats.chunks_complete)];
-                *largest = Some(pack_bytes.saturating_sub(stats.garbage_bytes) / groups).max(*largest);
+                let bytes = pack_bytes.saturating_sub(stats.garbage_bytes) / groups;
+                *largest = Some(bytes).max(*largest);
+                if stats.chunks_complete {
+                    least_group_bytes = least_group_bytes.min(bytes);
+                }
             }
             reports.push((node, stats, groups));
         }
@@ -92,6 +98,7 @@ impl ClusterPlan {
             nodes: nodes.collect(),
             replicas: reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize),
             data_bytes,
+            compressed_bytes: least_group_bytes.saturating_mul(all_groups).min(data_bytes),
             reserved_bytes: reader.claimed_bytes()?,
         })
     }
@@ -142,6 +149,7 @@ impl ClusterPlan {
 
     /// How much more room a joining node needs for its share. A shortage of the other devices does not count.
     pub(crate) fn lacking_bytes(mut self, newcomer: PlannedNode) -> u64 {
+        self.data_bytes = self.compressed_bytes;
         if self.node(&newcomer.name).is_some() {
             // Bytes that nobody has written must not keep a dead node from being replaced.
             self.reserved_bytes = 0;
@@ -228,6 +236,7 @@ mod tests {
             nodes: sizes_gib.iter().enumerate().map(node).collect(),
             replicas: 3,
             data_bytes: 70 << 30,
+            compressed_bytes: 70 << 30,
             reserved_bytes: 0,
         }
     }

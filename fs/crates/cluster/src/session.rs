@@ -280,8 +280,7 @@ impl SessionKeeper {
             // Also for a node that seems healthy: its silence may have just begun.
             self.wanted.lock().insert(other.0);
             let view = Arc::clone(&self.view.borrow());
-            let report = view.nodes.iter().find(|report| report.node_id == node);
-            let silence = report.and_then(|report| view.silence(report));
+            let silence = view.report_of(node).and_then(|report| view.silence(report));
             if silence < Some(OVERDUE_AFTER) && self.meta.reader().suspension(other)?.is_none() {
                 break;
             }

@@ -38,7 +38,7 @@ pub struct SpaceModel {
     /// The nodes with data.
     pub(super) homes: Vec<(NodeId, DeviceReport)>,
     pub(super) without_data: Vec<(NodeId, DeviceReport)>,
-    /// The nodes that have just started, and still report garbage as live data.
+    /// The nodes whose reports may show garbage as live data.
     pub(super) counting: Vec<NodeId>,
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
@@ -78,10 +78,17 @@ impl SpaceModel {
         // The size in `df` is that of the homes, however small a stand-in is.
         let homes = takers.iter().filter(|taker| self.homes.contains(taker)).count();
         let sized = if homes == 0 { &takers } else { &takers[..homes] };
+        let needed = takers.len().min(*self.copies.start());
+        let taking_small = takers
+            .iter()
+            .filter(|(_, device)| device.room().is_none_or(|room| room.takes_small_files));
         ClusterSpace {
             capacity_bytes: fitting(sized, |room| room.capacity_bytes),
             available_bytes: fitting(&takers, DeviceRoom::free_bytes),
             lasting_bytes: fitting(&self.homes, DeviceRoom::free_bytes),
+            uncommitted_bytes: 0,
+            is_presumed: self.ranked().len() < needed,
+            takes_small_files: taking_small.count() >= needed,
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),
             paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),

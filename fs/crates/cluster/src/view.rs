@@ -24,17 +24,26 @@ pub struct ClusterView {
     pub at: Option<Duration>,
     /// Since when the reports say that the leader has never heard from a node.
     unheard_since: BTreeMap<NodeId, Duration>,
+    /// The last statistics of the nodes that have not reported to a new leader yet.
+    earlier_stats: BTreeMap<NodeId, NodeStats>,
 }
 
 impl ClusterView {
     /// The view after new reports.
     pub(super) fn updated(&self, mut nodes: Vec<NodeReport>, now: Duration) -> Self {
-        let mut unheard_since = BTreeMap::new();
+        let (mut unheard_since, mut earlier_stats) = (BTreeMap::new(), BTreeMap::new());
         // After an outage, the other nodes need their time to reach the leader again.
         let is_recent = self.at.is_some_and(|at| now < at + SESSION_TIMEOUT);
         for node in &mut nodes {
             // For a starting node, older leaders report nothing but zeros.
             node.stats.take_if(|stats| *stats == NodeStats::default());
+            if node.stats.is_none()
+                && let Some(earlier) = self
+                    .report_of(node.node_id)
+                    .filter(|earlier| is_recent && self.is_heard(earlier))
+            {
+                earlier_stats.extend(self.stats_of(earlier).map(|stats| (node.node_id, stats)));
+            }
             if node.silent_ms.is_none() {
                 let since = self.unheard_since.get(&node.node_id).filter(|_| is_recent);
                 unheard_since.insert(node.node_id, since.copied().unwrap_or(now));
@@ -45,17 +54,33 @@ impl ClusterView {
             nodes,
             at: Some(now),
             unheard_since,
+            earlier_stats,
         }
+    }
+
+    pub(super) fn report_of(&self, node: NodeId) -> Option<&NodeReport> {
+        self.nodes.iter().find(|report| report.node_id == node)
+    }
+
+    fn stats_of(&self, node: &NodeReport) -> Option<NodeStats> {
+        node.stats
+            .or_else(|| self.earlier_stats.get(&node.node_id).copied())
+    }
+
+    /// The time since the node's last known keep-alive; `None` if the leader has had none.
+    pub(super) fn age_of(&self, node: NodeId, now: Duration) -> Option<Duration> {
+        Some(Duration::from_millis(self.report_of(node)?.silent_ms?) + now.saturating_sub(self.at?))
     }
 
     /// `room_of` judges the statistics of a node that answers.
     pub(super) fn device_of(&self, node: NodeId, room_of: impl Fn(&NodeStats) -> DeviceRoom) -> DeviceReport {
-        match self.nodes.iter().find(|report| report.node_id == node) {
+        match self.report_of(node) {
             Some(report) if self.silence(report) >= Some(SESSION_TIMEOUT) => DeviceReport::Absent,
-            Some(NodeReport {
-                stats: Some(stats), ..
-            }) => DeviceReport::Known(room_of(stats)),
-            _ => DeviceReport::Unknown,
+            report => report
+                .and_then(|report| self.stats_of(report))
+                .map_or(DeviceReport::Unknown, |stats| {
+                    DeviceReport::Known(room_of(&stats))
+                }),
         }
     }
 

@@ -44,6 +44,7 @@ impl Vfs {
             .submit_fenced_for_inode(fence, Op::SetAttr { ino, change })
             .await?;
         self.removals.note_truncation(ino, cut_bytes);
+        self.repay_bytes(cut_bytes);
         Ok(inode)
     }
 }

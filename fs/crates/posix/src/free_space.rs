@@ -2,11 +2,13 @@
 //!
 //! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
 //! into their range may use that much.
+//!
+//! On a full cluster, small files *borrow* from the reserve of the devices. So programs can still save their settings.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use bramble_backend::ClusterSpace;
+use bramble_backend::{ClusterSpace, SMALL_FILE_BYTES_MAX, SyncWhat};
 use raftstore::meta::{Ino, NAME_BYTES_MAX, NO_PROJECT, Project, Refusal, Source};
 
 use super::removals::RemovalWait;
@@ -15,11 +17,20 @@ use super::{FileSystemSpace, FsError, Vfs};
 /// A new name or attribute only requires that any space is left. Its size on the devices depends on the
 /// engine.
 pub(super) const ENTRY_BYTES: u64 = 1;
+/// The small files of a node can grow by this much on a full cluster.
+const BORROWED_BYTES_MAX: u64 = 4 << 20;
+/// What a new name or attribute borrows at least.
+const BORROWED_ENTRY_BYTES: u64 = 4096;
+/// Other writers can take the room that a flush has shown, so a call measures several times.
+const MEASUREMENTS_MAX: u32 = 32;
 /// How long a measurement may admit changes. Only a new one refuses them.
 const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Devices report their space late, so other writers can take a little of the reserved space. Writes into allocated
 /// ranges then take up to this share of the capacity from the space that statfs never shows.
 const OVERDRAFT_PERCENT: u64 = 1;
+/// Just after a start, statfs waits for the reports of the other nodes.
+const REPORT_WAIT: Duration = Duration::from_millis(100);
+const REPORT_WAITS_MAX: u32 = 30;
 /// Smallest unit in which statfs counts.
 const BLOCK_BYTES: u32 = 4096;
 const BLOCK_BYTES_MAX: u32 = 1 << 20;
@@ -37,6 +48,8 @@ pub(super) struct SpaceAccount {
     unwritten_bytes: u64,
     /// The total of all [`PendingReservation`]s.
     pending_bytes: u64,
+    /// The growth of small files since the cluster is full, less what programs have removed since.
+    borrowed_bytes: u64,
 }
 
 impl SpaceAccount {
@@ -45,11 +58,29 @@ impl SpaceAccount {
             .free_bytes(self.reserved_bytes.saturating_add(self.pending_bytes))
     }
 
-    /// Whether a write of `len` bytes fits, if `reserved` of them go into allocated ranges.
-    fn fits(&self, len: u64, reserved: u64) -> bool {
+    /// Counts a write of `len` bytes if it fits. `reserved` of them go into allocated ranges.
+    fn take(&mut self, len: u64, reserved: u64) -> bool {
         let may_overdraw = self.reserved_bytes <= self.devices.capacity_bytes / 100 * OVERDRAFT_PERCENT;
-        len.saturating_sub(reserved) <= self.free_bytes()
-            && (len <= self.devices.available_bytes || may_overdraw)
+        let unreserved = len.saturating_sub(reserved);
+        let fits = unreserved <= self.free_bytes()
+            && (len + self.devices.uncommitted_bytes <= self.devices.available_bytes || may_overdraw);
+        if fits {
+            self.devices.uncommitted_bytes += unreserved;
+        }
+        fits
+    }
+
+    /// Counts a change of `len` bytes if the reserve takes it.
+    fn borrow(&mut self, len: u64, growth_bytes: u64) -> bool {
+        let fits = self.devices.takes_small_files
+            && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX
+            // The devices may refuse each chunk, so the log must be able to carry all accepted bytes.
+            && self.devices.uncommitted_bytes + len <= SMALL_FILE_BYTES_MAX;
+        if fits {
+            self.devices.uncommitted_bytes += len;
+            self.borrowed_bytes += growth_bytes;
+        }
+        fits
     }
 }
 
@@ -78,7 +109,13 @@ impl Vfs {
     /// Below a directory with a quota, this reports the quota and its use instead of the whole filesystem.
     pub async fn statfs(&self, ino: Ino) -> Result<FileSystemSpace, FsError> {
         self.wait_for_removals(RemovalWait::STATFS).await?;
-        let space = self.measure_space().await?;
+        let mut space = self.measure_space().await?;
+        for _ in 0..REPORT_WAITS_MAX {
+            if space.devices.is_presumed {
+                tokio::time::sleep(REPORT_WAIT).await;
+                space = self.measure_space().await?;
+            }
+        }
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;
         let (mut capacity, mut available) = (space.devices.capacity_bytes, space.free_bytes());
@@ -131,15 +168,16 @@ impl Vfs {
         Ok(self.backend.space().await?.paced_bytes_per_s)
     }
 
-    /// ENOSPC unless `len` more bytes fit. New names and attributes need this check, too. The rest is a
+    /// ENOSPC unless a new name or attribute of `len` bytes fits. The rest of the devices is a
     /// reserve for the journal and the engine, and for removing files.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
-        self.admit(|space| len <= space.free_bytes()).await
+        self.admit(|space| len <= space.free_bytes() || space.borrow(0, len.max(BORROWED_ENTRY_BYTES)))
+            .await
     }
 
     /// As [`Vfs::check_space`], for a write, which may use the space that its range has reserved.
     pub(super) async fn check_write_space(&self, ino: Ino, offset: u64, len: u64) -> Result<(), FsError> {
-        if self.admits_at_once(|space| len <= space.free_bytes()) {
+        if self.admits_at_once(|space| space.take(len, 0)) {
             return Ok(());
         }
         let reserved = match self.backend.reader().reserved_bytes_of(ino)? {
@@ -150,7 +188,26 @@ impl Vfs {
                     .unwritten
             }
         };
-        self.admit(|space| space.fits(len, reserved)).await
+        let (size, end) = (self.size(ino).unwrap_or(0), offset.saturating_add(len));
+        let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX;
+        self.admit(|space| {
+            space.take(len, reserved) || (is_small && space.borrow(len, end.saturating_sub(size)))
+        })
+        .await
+    }
+
+    /// Lets small files use the bytes of a truncation. A few freed bytes do not lift the devices above their reserve.
+    pub(super) fn repay_bytes(&self, bytes: u64) {
+        let mut space = self.space.lock();
+        space.borrowed_bytes = space.borrowed_bytes.saturating_sub(bytes);
+    }
+
+    /// The same for a file that has lost its last name.
+    pub(super) fn repay_file(&self, ino: Ino) {
+        let has_borrowed = self.space.lock().borrowed_bytes > 0;
+        if has_borrowed {
+            self.repay_bytes(BORROWED_ENTRY_BYTES + self.size(ino).unwrap_or(0));
+        }
     }
 
     /// As [`Vfs::check_space`], for a change that reserves `bytes` when it commits.
@@ -206,16 +263,24 @@ impl Vfs {
         if self.admits_at_once(&fits) {
             return Ok(());
         }
-        self.measure_space().await?;
-        if fits(&mut self.space.lock()) {
-            return Ok(());
+        let mut has_waited = false;
+        for _ in 0..MEASUREMENTS_MAX {
+            let mut flushed = self.measure_space().await?;
+            if fits(&mut self.space.lock()) {
+                return Ok(());
+            }
+            flushed.devices.uncommitted_bytes = 0;
+            if fits(&mut flushed) {
+                // Only the store can tell how much these bytes shrink.
+                self.backend.sync(SyncWhat::Everything).await?;
+            } else if std::mem::replace(&mut has_waited, true) {
+                break;
+            } else {
+                // In a box, because few calls need this large future.
+                Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
+            }
         }
-        // In a box, because few calls need this large future.
-        Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
-        self.measure_space().await?;
-        fits(&mut self.space.lock())
-            .then_some(())
-            .ok_or(Refusal::NoSpace.into())
+        Err(Refusal::NoSpace.into())
     }
 
     async fn measure_space(&self) -> Result<SpaceAccount, FsError> {
@@ -230,6 +295,9 @@ impl Vfs {
             reserved_bytes,
             ..*space
         };
+        if space.free_bytes() >= BORROWED_BYTES_MAX {
+            space.borrowed_bytes = 0;
+        }
         Ok(*space)
     }
 

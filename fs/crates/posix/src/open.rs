@@ -243,6 +243,7 @@ impl Vfs {
         let op = Op::SetAttr { ino, change };
         let truncated = self.submit_fenced_for_inode(fence, op).await?;
         self.removals.note_truncation(ino, inode.allocated_bytes);
+        self.repay_bytes(inode.size);
         Ok(truncated)
     }
 }

@@ -103,7 +103,10 @@ impl Vfs {
         }
         if bytes >= wait.bytes_min {
             // After a failure or a timeout, the space is not free. fsync reports lost changes.
-            let _ = tokio::time::timeout(wait.timeout, self.complete_removals(&awaited)).await;
+            tokio::select! {
+                _ = self.complete_removals(&awaited) => {}
+                () = self.backend.allow_for_reaping(wait.timeout) => {}
+            }
             for (number, removal) in &mut self.removals.0.lock().by_number {
                 if awaited.contains_key(number) {
                     removal.waited = removal.waited.max(wait.timeout);

@@ -523,7 +523,8 @@ impl KernelCache for Vfs {
         for event in events {
             match event {
                 Event::LockFreed { ino } => self.locks.wake(*ino),
-                Event::Orphaned { ino } => {
+                Event::Orphaned { ino, .. } => {
+                    self.repay_file(*ino);
                     self.removals.note_orphan(*ino);
                     self.forget_unreadable(*ino);
                 }

@@ -190,7 +190,7 @@ impl Vfs {
         Ok(())
     }
 
-    fn size(&self, ino: Ino) -> Result<u64, FsError> {
+    pub(super) fn size(&self, ino: Ino) -> Result<u64, FsError> {
         Ok(present(&self.backend.reader(), ino)?.size)
     }
 }

@@ -650,6 +650,10 @@ impl Backend for LeasedBackend {
         self.shared.inner.end_if_silent(other).await
     }
 
+    async fn allow_for_reaping(&self, time: Duration) {
+        self.shared.inner.allow_for_reaping(time).await;
+    }
+
     async fn announce_open(&self, ino: Ino) {
         self.shared.inner.announce_open(ino).await;
     }
@@ -660,10 +664,8 @@ impl Backend for LeasedBackend {
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         let space = self.shared.inner.space().await?;
-        let pending = self.shared.unreserved_dirty_bytes()?;
         Ok(ClusterSpace {
-            available_bytes: space.available_bytes.saturating_sub(pending),
-            lasting_bytes: space.lasting_bytes.saturating_sub(pending),
+            uncommitted_bytes: self.shared.unreserved_dirty_bytes()?,
             ..space
         })
     }

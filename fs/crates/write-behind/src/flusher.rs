@@ -177,7 +177,8 @@ impl WriteBehindShared {
                     Ok(stored) => state.pending.stored(job.number, stored),
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
-                        let files = state.pending.store_failed(&job, self.options.inline_bytes_max);
+                        let bytes_max = self.options.inline_bytes_max.max(self.options.rescued_bytes_max);
+                        let files = state.pending.store_failed(&job, bytes_max);
                         if files.is_empty() {
                             tracing::warn!(%error, "written data could not be stored as chunks: the journal takes what is needed");
                         } else {

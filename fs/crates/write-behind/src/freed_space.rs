@@ -45,10 +45,6 @@ impl WriteBehindShared {
         if orphans.is_empty() {
             return Ok(false);
         }
-        // The leader frees the files only after the node of each session has answered.
-        for session in reader.sessions()? {
-            self.inner.end_if_silent(session.id).await?;
-        }
         let freed = async {
             while !reader
                 .project(before.id)?
@@ -58,14 +54,14 @@ impl WriteBehindShared {
             }
             Ok(true)
         };
-        tokio::time::timeout(REAP_TIMEOUT, freed)
-            .await
-            .unwrap_or_else(|_| {
-                let mut open = self.open_orphans.0.lock();
-                let room = ORPHANS_MAX.saturating_sub(open.len());
-                open.extend(orphans.into_iter().take(room).map(|ino| (ino, self.now())));
-                Ok(false)
-            })
+        tokio::select! {
+            freed = freed => return freed,
+            () = self.inner.allow_for_reaping(REAP_TIMEOUT) => {}
+        }
+        let mut open = self.open_orphans.0.lock();
+        let room = ORPHANS_MAX.saturating_sub(open.len());
+        open.extend(orphans.into_iter().take(room).map(|ino| (ino, self.now())));
+        Ok(false)
     }
 
     async fn flush_project(&self, project: ProjectId) -> Result<(), BackendError> {

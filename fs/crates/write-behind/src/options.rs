@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bramble_backend::SMALL_FILE_BYTES_MAX;
 use bramble_base::device::DeviceSpeed;
 use raftstore::meta::CHUNK_BYTES_MAX;
 
@@ -50,6 +51,8 @@ pub struct WriteBehindOptions {
     /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
     /// count less.
     pub inline_bytes_max: usize,
+    /// If no device takes a chunk, the log carries this much of its smallest files, or `inline_bytes_max` if that is more.
+    pub rescued_bytes_max: usize,
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.
     pub chunk_writes_max: usize,
@@ -77,6 +80,7 @@ impl Default for WriteBehindOptions {
             memory_bytes_aim: 80 << 20,
             age_max: Duration::from_secs(5),
             inline_bytes_max: 256 << 10,
+            rescued_bytes_max: SMALL_FILE_BYTES_MAX as usize,
             chunk_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 3,
             file_stores_max: 1,

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftstore::compression::weighted_bytes;
+use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
 use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
 
@@ -220,7 +220,8 @@ impl WriteBehindState {
             return bytes;
         }
         let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
-        let stored_bytes = weighted_bytes(0, shrinking_bytes as u64) as usize + (bytes - shrinking_bytes);
+        let StoredSize(shrunk_bytes) = StoredSize(0).weighted(DecodedSize(shrinking_bytes as u64));
+        let stored_bytes = shrunk_bytes as usize + (bytes - shrinking_bytes);
         // The network carries the decoded bytes, so all flushes of a batch together must stay below their limit.
         stored_bytes.max(limit_bytes * bytes / decoded_bytes_max)
     }

@@ -1,7 +1,7 @@
 //! Payloads that shrink.
 
 use super::*;
-use crate::compression::weighted_bytes;
+use crate::compression::{DecodedSize, StoredSize};
 use crate::journal::Salvage;
 use crate::journal::format::{ChecksumSeed, DECODED_BYTES_MAX, RecordKind, decode_record, encode_record};
 
@@ -66,7 +66,7 @@ fn a_journal_of_zeros_reaches_its_limit() {
     }
     let stats = journal.stats();
     assert_eq!((stats.live_bytes >> 20, stats.weighted_bytes() >> 20), (1, 5));
-    assert_eq!(weighted_bytes(7, 7), 7);
+    assert_eq!(StoredSize(7).weighted(DecodedSize(7)), StoredSize(7));
 }
 
 #[test]

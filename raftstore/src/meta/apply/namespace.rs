@@ -165,7 +165,10 @@ impl Step<'_, '_> {
 
     fn orphan(&mut self, ino: Ino) -> Result<(), Fail> {
         self.txn.put(keys::orphan(ino).into(), value::encode(&())?);
-        self.events.push(Event::Orphaned { ino });
+        self.events.push(Event::Orphaned {
+            ino,
+            by: self.context.session,
+        });
         Ok(())
     }
 }

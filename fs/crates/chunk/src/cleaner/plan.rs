@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftstore::compression::StoredSize;
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation};
 
@@ -50,7 +51,7 @@ fn choose_chunks(
     let bytes_max = (store.stats().live_bytes / PLAN_PARTS).clamp(STAGE_BYTES, PLAN_BYTES_MAX);
     for pack in store.sparse_chunks(need.shortage, need.used_percent_max()) {
         let stage = bytes / STAGE_BYTES;
-        for (id, used_bytes) in pack {
+        for (id, StoredSize(used_bytes)) in pack {
             if groups.contains(&id.placement_group()) {
                 // The room may not last for a whole stage. Then each chunk must become empty before the next begins.
                 stages.insert(

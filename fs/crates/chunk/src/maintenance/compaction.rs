@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
+use raftstore::compression::StoredSize;
 use tokio::time::Instant;
 
 use super::{Maintainer, ROOM_CHECK_INTERVAL};
@@ -50,7 +51,7 @@ impl Maintainer {
                 return Ok(());
             }
             self.compact_budget
-                .take_urgently(step.copied_bytes, room.urgency())
+                .take_urgently(StoredSize(step.copied_bytes), room.urgency())
                 .await;
         }
     }

@@ -3,6 +3,7 @@
 //! All of it runs at a limited rate, and waits while programs read and write.
 
 mod compaction;
+mod measuring;
 mod reclaim;
 mod repair;
 mod scrub;
@@ -111,10 +112,8 @@ pub(super) struct Maintainer {
     scrub_wanted: Notify,
     /// New chunks whose copies have not arrived here yet.
     awaited: Mutex<DelayedChunks>,
-    /// After a start, all chunks count as fully used. The first walk finds the dead ones.
-    has_counted_dead: AtomicBool,
-    /// The first count, with its survey, finds the unused parts of the others.
-    has_counted_live: AtomicBool,
+    /// Whether this daemon has counted the used bytes of all chunks once.
+    has_counted: AtomicBool,
 }
 
 impl Maintainer {
@@ -133,8 +132,7 @@ impl Maintainer {
             scrub: Mutex::default(),
             scrub_wanted: Notify::new(),
             awaited: Mutex::default(),
-            has_counted_dead: AtomicBool::new(false),
-            has_counted_live: AtomicBool::new(false),
+            has_counted: AtomicBool::new(false),
             replicator,
             watcher,
             options,
@@ -181,6 +179,7 @@ impl ChunkMaintenance {
         loops.spawn_boxed(Arc::clone(&maintainer).repair_loop(repair_requests));
         loops.spawn_boxed(Arc::clone(&maintainer).reclaim_loop());
         loops.spawn_boxed(Arc::clone(&maintainer).usage_loop());
+        loops.spawn_boxed(Arc::clone(&maintainer).measuring_loop());
         loops.spawn_boxed(Arc::clone(&maintainer).scrub_loop());
         loops.spawn_boxed(Arc::clone(&maintainer).compact_loop());
         Self {
@@ -233,9 +232,7 @@ impl ChunkMaintenance {
     /// Whether the store's count of garbage includes all that became garbage before this daemon started.
     #[must_use]
     pub fn has_counted_garbage(&self) -> bool {
-        let maintainer = &self.maintainer;
-        maintainer.has_counted_dead.load(Ordering::Relaxed)
-            && maintainer.has_counted_live.load(Ordering::Relaxed)
+        self.maintainer.has_counted.load(Ordering::Relaxed)
     }
 
     /// Chunks that this node keeps until all their homes have them.

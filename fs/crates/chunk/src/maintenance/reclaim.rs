@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftstore::kv::KvError;
@@ -73,7 +72,7 @@ impl Maintainer {
         }
     }
 
-    fn grace(&self) -> Duration {
+    pub(super) fn grace(&self) -> Duration {
         match self.replicator.store.room().shortage() {
             Shortage::None => self.options.dead_grace,
             _ => self.options.dead_grace.min(SHORT_GRACE),
@@ -104,10 +103,21 @@ impl Maintainer {
             after = next;
             if after.is_none() {
                 self.replicator.foreign.walk_ends(kept);
-                self.has_counted_dead.store(true, Ordering::Relaxed);
                 return kept == 0 && !needs_walk;
             }
         }
+    }
+
+    /// Counts the dead chunks as garbage, and leaves them to the next walk.
+    pub(super) async fn count_dead(self: &Arc<Self>) -> Result<(), KvError> {
+        let mut after = None;
+        while let (.., Some(last)) = self
+            .blocking(move |maintainer| maintainer.unwanted(after))
+            .await?
+        {
+            after = Some(last);
+        }
+        Ok(())
     }
 
     /// Returns the garbage of one page, and where the next page starts.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bramble_backend::BackendError;
 use futures::StreamExt;
 use parking_lot::MutexGuard;
+use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use tokio::sync::mpsc;
@@ -372,11 +373,12 @@ impl Maintainer {
         let _room = self.fetching.acquire_many(permits).await.ok()?;
         self.yield_to_programs().await;
         // The length is known only after the fetch, so the next chunk waits for it.
-        self.repair_budget.take(0).await;
+        self.repair_budget.take(StoredSize(0)).await;
         match self.replicator.restore(id, Duration::ZERO).await {
             Ok(bytes) => {
                 let len = bytes.len() as u64;
-                self.repair_budget.take(len).await;
+                let size = self.replicator.store.weighted_size(id, DecodedSize(len));
+                self.repair_budget.take(size).await;
                 self.replicator.store.is_good(id).then_some(len)
             }
             Err(BackendError::ChunkGone(_)) => Some(0),

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftstore::compression::DecodedSize;
 use raftstore::kv::KvError;
 use raftstore::meta::ChunkId;
 use serde::{Deserialize, Serialize};
@@ -145,7 +146,8 @@ impl Maintainer {
                 break;
             }
             for (id, len) in page {
-                self.scrub_budget.take(u64::from(len)).await;
+                let size = self.replicator.store.weighted_size(id, DecodedSize(len.into()));
+                self.scrub_budget.take(size).await;
                 self.yield_to_programs().await;
                 let is_bad = matches!(self.replicator.read_device(id).await, Err(ReadError::Bad(_)));
                 self.scrub_read(id, u64::from(len), is_bad).await;
@@ -187,7 +189,8 @@ impl Maintainer {
                 let (id, mut len) = (ChunkId::payload(log_index), 0);
                 if let Ok(Some(bytes)) = &read {
                     len = bytes.len() as u64;
-                    self.scrub_budget.take(len).await;
+                    // The journal is small, so a price that is too high costs little time.
+                    self.scrub_budget.take(DecodedSize(len).if_raw()).await;
                 }
                 let is_bad = read.is_err() && !self.replicator.store.is_good(id);
                 self.scrub_read(id, len, is_bad).await;

@@ -55,6 +55,9 @@ impl Maintainer {
                 _ => SHORT_SURVEY_PAUSE_FACTOR,
             };
             let counted = async {
+                if !self.has_counted.load(Ordering::Relaxed) {
+                    self.count_dead().await?;
+                }
                 if needs_walk {
                     self.count_all(&mut open).await?;
                 }
@@ -71,17 +74,21 @@ impl Maintainer {
             let counted = counted.await;
             needs_walk = counted.is_err();
             // The first survey has no pause before it.
-            self.has_counted_live.fetch_or(counted.is_ok(), Ordering::Relaxed);
+            self.has_counted.fetch_or(counted.is_ok(), Ordering::Relaxed);
             if let Err(error) = counted {
                 tracing::warn!(%error, "cannot count the garbage in chunks");
                 tokio::time::sleep(self.options.retry_after).await;
             }
-            if compared_at.elapsed() >= self.options.dead_grace {
+            if compared_at.elapsed() >= self.grace() {
                 // No event reports a chunk that never got a reference, and its writer may propose nothing more.
                 if !earlier_unsettled.is_disjoint(&open.unsettled) {
                     self.replicator.floor_needed.notify_one();
                 }
                 (earlier_unsettled, compared_at) = (open.unsettled.clone(), Instant::now());
+            }
+            if store.is_garbage_note_outdated() {
+                let store = Arc::clone(store);
+                let _ = tokio::task::spawn_blocking(move || store.save_garbage_note()).await;
             }
             task::next_round(ROOM_CHECK_INTERVAL).await;
         }
@@ -93,6 +100,7 @@ impl Maintainer {
         let mut open = OpenCounts::default();
         self.count_all(&mut open).await.expect("count");
         self.survey(&mut open).await.expect("survey");
+        self.measure_all().await.expect("measure");
     }
 
     /// Counts all live chunks. The walk of reclaiming finds the dead ones.

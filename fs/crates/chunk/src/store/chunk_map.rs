@@ -1,4 +1,4 @@
-//! An ordered map from chunks to their locations that takes about 15 bytes for each. A `BTreeMap` takes over 50.
+//! An ordered map from chunks to their locations that takes about 17 bytes for each. A `BTreeMap` takes over 50.
 
 use std::collections::BTreeMap;
 

@@ -61,7 +61,7 @@ impl ChunkStore {
                     break;
                 };
                 match self.move_chunk(id, location).await {
-                    Ok(()) => step.copied_bytes += location.weighted_bytes(),
+                    Ok(()) => step.copied_bytes += location.weighted_size().0,
                     Err(MoveError::Damaged) => step.damaged.push(id),
                     Err(MoveError::Gone) => {}
                     Err(MoveError::Store(error)) => {

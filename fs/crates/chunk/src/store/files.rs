@@ -76,6 +76,13 @@ impl PackFiles {
         raftstore::disk::replace_through(&*self.disk, &draft, &self.dir.join(name), bytes, None)
     }
 
+    /// As [`PackFiles::replace_note`], for a note of a fixed length that a power cut may damage.
+    pub(super) fn overwrite_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.disk
+            .open(&self.dir.join(name), Open::Any)?
+            .write_all_at(bytes, 0)
+    }
+
     /// The first `bytes_max` bytes of a small file beside the packs; `None` if there is none.
     pub(super) fn note(&self, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
         let file = match self.disk.open(&self.dir.join(name), Open::Read) {

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftstore::compression::{DecodedSize, StoredSize};
+use raftstore::disk::Space;
 use raftstore::meta::ChunkId;
 use tokio::time::Instant;
 
@@ -74,22 +76,30 @@ impl ChunkStore {
     pub(crate) fn set_used_bytes(&self, id: ChunkId, used_bytes: u64) -> u64 {
         let mut index = self.shared.index();
         let Some(at) = index.get(id) else { return 0 };
-        let all = record_blocks(at.len());
-        let blocks = match (u64::from(at.len()).saturating_sub(used_bytes) / BLOCK_BYTES as u64) as u32 {
-            _ if used_bytes == 0 => all,
-            blocks if blocks < all / GARBAGE_PARTS_MAX => 0,
-            blocks => blocks,
+        let blocks = match used_bytes {
+            0 => record_blocks(at.len()),
+            _ => at.if_notable((u64::from(at.len()).saturating_sub(used_bytes) / BLOCK_BYTES as u64) as u32),
         };
         index.set_unused_blocks(id, blocks);
         let garbage_blocks = index.get(id).map_or(0, Location::garbage_blocks);
         at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
     }
 
-    /// The bytes on the device for `decoded_bytes` of a chunk, by the chunk's mean; `None` if it is not here.
+    /// The bytes on the device for a part of a chunk, by the chunk's mean; `None` if it is not here.
     #[must_use]
-    pub fn stored_bytes(&self, id: ChunkId, decoded_bytes: u64) -> Option<u64> {
+    pub fn stored_size(&self, id: ChunkId, part: DecodedSize) -> Option<StoredSize> {
         let size = self.shared.index().get(id)?.size();
-        Some(decoded_bytes * u64::from(size.blocks() - 1) / u64::from(body_blocks(size.len)))
+        Some(StoredSize(
+            part.0 * u64::from(size.blocks() - 1) / u64::from(body_blocks(size.len)),
+        ))
+    }
+
+    /// What a rate limit counts for a chunk of this length, which need not be here.
+    pub(crate) fn weighted_size(&self, id: ChunkId, len: DecodedSize) -> StoredSize {
+        self.shared
+            .index()
+            .get(id)
+            .map_or(len.if_raw(), Location::weighted_size)
     }
 
     /// The recorded number; `None` if the chunk is not here, or counts as dead.
@@ -156,6 +166,11 @@ impl ChunkStore {
     /// As [`ChunkStore::garbage_bytes`], but also if the cleaner has no room to work.
     #[must_use]
     pub fn counted_garbage_bytes(&self) -> u64 {
+        self.found_garbage_bytes().max(self.inherited_garbage_bytes())
+    }
+
+    /// The garbage whose place this daemon knows.
+    pub(crate) fn found_garbage_bytes(&self) -> u64 {
         self.shared
             .index()
             .packs()
@@ -163,10 +178,28 @@ impl ChunkStore {
             .sum()
     }
 
+    /// Says how much of the device's free space the node will take for other files.
+    pub fn set_planned_bytes(&self, bytes: u64) {
+        self.shared.planned_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The part of `device` that new chunks can have. It stays the same when the node prepares a file.
+    #[must_use]
+    pub fn steady_space(&self, device: Space) -> Space {
+        let available_bytes = device
+            .available_bytes
+            .saturating_add(self.shared.preallocated_bytes.load(Ordering::Relaxed))
+            .saturating_sub(self.shared.planned_bytes.load(Ordering::Relaxed));
+        Space {
+            available_bytes,
+            ..device
+        }
+    }
+
     #[must_use]
     pub fn room(&self) -> DeviceRoom {
         self.shared.options.room(
-            self.shared.space(),
+            self.steady_space(self.shared.space()),
             self.garbage_bytes(),
             self.shared.has_neighbours.load(Ordering::Relaxed),
         )
@@ -182,7 +215,7 @@ impl ChunkStore {
     pub fn spare_bytes(&self) -> u64 {
         self.shared
             .options
-            .room(self.shared.space(), 0, false)
+            .room(self.steady_space(self.shared.space()), 0, false)
             .spare_bytes
     }
 
@@ -244,7 +277,7 @@ impl ChunkStore {
         &self,
         shortage: Shortage,
         used_percent_max: u32,
-    ) -> impl Iterator<Item = Vec<(ChunkId, u64)>> {
+    ) -> impl Iterator<Item = Vec<(ChunkId, StoredSize)>> {
         let packs = self.victims(shortage, used_percent_max).into_iter();
         packs
             .filter(|(_, pack)| pack.may_have_sparse_chunks())
@@ -252,7 +285,7 @@ impl ChunkStore {
                 let chunks = self.in_use(number).into_iter();
                 chunks
                     .filter(|(_, at)| at.garbage_blocks() > 0 && !at.is_damaged())
-                    .filter_map(|(id, at)| Some((id, at.used_bytes()?)))
+                    .filter_map(|(id, at)| Some((id, StoredSize(at_block(at.stored_blocks_in_use()?)))))
                     .collect()
             })
     }

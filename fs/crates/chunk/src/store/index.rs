@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftstore::compression;
+use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 
 use super::chunk_map::ChunkMap;
@@ -15,14 +15,23 @@ const DAMAGED: u32 = 1 << 31;
 const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
 const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 
-/// Where a chunk's record is. It has only twelve bytes, since a store can have a million chunks.
+/// Where a chunk's record is. It has only 14 bytes, since a store can have a million chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C, packed(2))]
 pub struct Location {
     pub pack: u32,
     len: u32,
     block: u16,
     saved_blocks: u8,
     uneven_blocks: u8,
+    measured: MeasuredGarbage,
+}
+
+/// The last [measurement](super::measurement) of a chunk. Its garbage can only grow afterwards.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct MeasuredGarbage {
+    unused_blocks: u8,
+    garbage_blocks: u8,
 }
 
 impl Location {
@@ -36,6 +45,7 @@ impl Location {
             block: block as u16,
             saved_blocks: size.saved_blocks,
             uneven_blocks: size.uneven_blocks,
+            measured: MeasuredGarbage::default(),
         }
     }
 
@@ -62,9 +72,9 @@ impl Location {
 
     /// What a rate limit counts for a copy of the chunk.
     #[must_use]
-    pub fn weighted_bytes(self) -> u64 {
+    pub fn weighted_size(self) -> StoredSize {
         let len = u64::from(self.len());
-        compression::weighted_bytes(len - u64::from(self.saved_blocks) * BLOCK_BYTES as u64, len)
+        StoredSize(len - u64::from(self.saved_blocks) * BLOCK_BYTES as u64).weighted(DecodedSize(len))
     }
 
     /// Blocks that no file would use if the record were raw.
@@ -78,24 +88,47 @@ impl Location {
         body_blocks(self.len()).checked_sub(self.unused_blocks())
     }
 
+    /// The most blocks of the body that files use; `None` if no file refers to the chunk.
+    pub(super) fn stored_blocks_in_use(self) -> Option<u32> {
+        let size = self.size();
+        let measured = size.blocks() - 1 - u32::from(self.measured.garbage_blocks);
+        Some(size.blocks_of_part(self.used_blocks()?).min(measured))
+    }
+
+    /// `blocks` of this record, or 0 if they are not worth any work.
+    pub(super) fn if_notable(self, blocks: u32) -> u32 {
+        if blocks < self.size().blocks() / GARBAGE_PARTS_MAX {
+            0
+        } else {
+            blocks
+        }
+    }
+
     /// Blocks of the record that the cleaner can free, also if the unused part is the one that has shrunk most.
     #[must_use]
     pub fn garbage_blocks(self) -> u32 {
-        let size = self.size();
-        match self
-            .used_blocks()
-            .map(|used| size.blocks() - 1 - size.blocks_of_part(used))
-        {
-            None => size.blocks(),
-            Some(blocks) if blocks < size.blocks() / GARBAGE_PARTS_MAX => 0,
-            Some(blocks) => blocks,
+        let all = self.size().blocks();
+        self.stored_blocks_in_use()
+            .map_or(all, |used| self.if_notable(all - 1 - used))
+    }
+
+    /// The further garbage if the unused part is the one that has shrunk least.
+    pub(super) fn unmeasured_blocks(self) -> u32 {
+        let newly_unused = self
+            .unused_blocks()
+            .saturating_sub(self.measured.unused_blocks.into());
+        // If all frames shrink alike, the two bounds differ only by rounding.
+        if newly_unused == 0 || self.uneven_blocks == 0 || self.used_blocks().is_none() {
+            return 0;
         }
+        let most = u32::from(self.measured.garbage_blocks) + self.size().blocks_of_part(newly_unused);
+        self.if_notable(most.saturating_sub(self.garbage_blocks()))
     }
 
     /// Blocks that compression saves for the part that files use.
     fn saved_blocks_in_use(self) -> u64 {
-        let saved = |used| used - self.size().blocks_of_part(used);
-        self.used_blocks().map_or(0, saved).into()
+        let sizes = self.used_blocks().zip(self.stored_blocks_in_use());
+        sizes.map_or(0, |(decoded, stored)| decoded - stored).into()
     }
 
     /// Bytes of the chunk that files use; `None` if no file refers to it.
@@ -147,6 +180,8 @@ pub struct Index {
     empty: BTreeSet<u32>,
     /// Blocks that compression saves for the bytes that files use.
     saved_blocks: u64,
+    /// The sum of [`Location::unmeasured_blocks`].
+    unmeasured_blocks: u64,
     /// Number of chunks and packs that searches have visited.
     #[cfg(test)]
     pub visited: std::cell::Cell<usize>,
@@ -188,6 +223,11 @@ impl Index {
             .collect()
     }
 
+    /// The chunks after `after`, in order.
+    pub fn located_after(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, Location)> {
+        self.chunks.after(after)
+    }
+
     /// The chunks in the directory of `pack` whose current record is in that pack.
     #[must_use]
     pub fn in_directory(&self, pack: u32, directory: &[DirectoryEntry]) -> Vec<(ChunkId, Location)> {
@@ -223,22 +263,50 @@ impl Index {
         self.saved_blocks += location.saved_blocks_in_use();
         if let Some(old) = old {
             self.set_unused_blocks(id, old.unused_blocks());
+            if old.size() == location.size() && !old.is_damaged() {
+                self.recount(id, |at| at.measured = old.measured);
+            }
         }
     }
 
     pub fn set_unused_blocks(&mut self, id: ChunkId, blocks: u32) {
-        if let Some(at) = self.chunks.get_mut(&id)
-            && let Some(pack) = self.packs.get_mut(&at.pack)
-        {
+        self.recount(id, |at| {
             debug_assert!(
                 blocks <= body_blocks(at.len()) + 1,
                 "chunk {id} has more unused blocks than blocks"
             );
-            let old = *at;
             at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+            if blocks < at.measured.unused_blocks.into() {
+                at.measured = MeasuredGarbage::default();
+            }
+        });
+    }
+
+    /// `then` is the chunk's location at the start of the measurement.
+    pub fn set_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
+        self.recount(id, |at| {
+            if at.same_record(then) && at.unused_blocks() >= then.unused_blocks() {
+                // A compressed chunk in use has less than 256 blocks of each kind.
+                at.measured = MeasuredGarbage {
+                    unused_blocks: then.unused_blocks() as u8,
+                    garbage_blocks: (garbage_blocks as u8).max(at.measured.garbage_blocks),
+                };
+            }
+        });
+    }
+
+    /// Changes the counts of a chunk, and their sums.
+    fn recount(&mut self, id: ChunkId, change: impl FnOnce(&mut Location)) {
+        if let Some(at) = self.chunks.get_mut(&id)
+            && let Some(pack) = self.packs.get_mut(&{ at.pack })
+        {
+            let old = *at;
+            change(at);
             pack.inner_garbage_blocks =
                 pack.inner_garbage_blocks - old.garbage_blocks() + at.garbage_blocks();
             self.saved_blocks = self.saved_blocks - old.saved_blocks_in_use() + at.saved_blocks_in_use();
+            self.unmeasured_blocks -= u64::from(old.unmeasured_blocks());
+            self.unmeasured_blocks += u64::from(at.unmeasured_blocks());
         }
     }
 
@@ -248,15 +316,16 @@ impl Index {
             return false;
         };
         self.saved_blocks -= old.saved_blocks_in_use();
+        self.unmeasured_blocks -= u64::from(old.unmeasured_blocks());
         if old.is_damaged() {
             self.damaged.remove(&id);
         }
-        if let Some(pack) = self.packs.get_mut(&old.pack) {
+        if let Some(pack) = self.packs.get_mut(&{ old.pack }) {
             let blocks = old.size().blocks();
             assert!(
                 pack.live_blocks >= blocks,
                 "pack {} has not counted chunk {id}",
-                old.pack
+                { old.pack }
             );
             pack.live_blocks -= blocks;
             pack.inner_garbage_blocks -= old.garbage_blocks();
@@ -365,6 +434,11 @@ impl Index {
         self.saved_blocks * BLOCK_BYTES as u64
     }
 
+    #[must_use]
+    pub fn unmeasured_bytes(&self) -> u64 {
+        self.unmeasured_blocks * BLOCK_BYTES as u64
+    }
+
     /// All packs with their numbers, oldest first.
     pub fn packs(&self) -> impl DoubleEndedIterator<Item = (u32, Pack)> {
         self.packs.iter().map(|(number, pack)| (*number, *pack))
@@ -395,7 +469,7 @@ mod tests {
 
     #[test]
     fn a_location_is_small() {
-        assert_eq!(size_of::<Location>(), 12);
+        assert_eq!(size_of::<Location>(), 14);
     }
 
     #[test]

@@ -17,7 +17,10 @@ mod files;
 mod format;
 mod frames;
 mod garbage;
+mod garbage_note;
 mod index;
+mod intake;
+mod measurement;
 mod page_cache;
 mod record_read;
 mod recover;
@@ -44,7 +47,9 @@ use buffers::Buffers;
 pub use error::{ChunkStoreError, ReadError};
 use files::{PackFiles, at_block};
 pub use format::StoreIdentity;
+use garbage_note::GarbageNote;
 use index::{Index, Location};
+pub(crate) use measurement::UnmeasuredChunk;
 use record_read::BadBlocks;
 pub use room::{ChunkOrigin, DeviceRoom, Shortage};
 use writer::{Job, Purpose, Writer, WriterQueue};
@@ -115,6 +120,12 @@ struct StoreInner {
     index: Mutex<Index>,
     /// Locked before `index`.
     news: Mutex<garbage::GarbageNews>,
+    garbage_note: Mutex<GarbageNote>,
+    intake: Mutex<intake::Intake>,
+    /// The space of the active pack that no record uses yet.
+    preallocated_bytes: AtomicU64,
+    /// See [`ChunkStore::set_planned_bytes`].
+    planned_bytes: AtomicU64,
     queue: WriterQueue,
     poison: watch::Sender<Option<String>>,
     written_bytes: AtomicU64,
@@ -205,10 +216,14 @@ impl ChunkStore {
         let shared = Arc::new(StoreInner {
             identity,
             options,
+            garbage_note: Mutex::new(GarbageNote::load(&files).unwrap_or_default()),
             files,
             buffers: Buffers::default(),
             index: Mutex::new(recovered.index),
             news: Mutex::default(),
+            intake: Mutex::default(),
+            preallocated_bytes: AtomicU64::new(0),
+            planned_bytes: AtomicU64::new(0),
             queue: WriterQueue::default(),
             poison: watch::Sender::new(None),
             written_bytes: AtomicU64::new(0),
@@ -323,7 +338,7 @@ impl ChunkStore {
             if now.same_record(location) {
                 let is_new = self.shared.index().mark_damaged(id, location);
                 if is_new {
-                    tracing::warn!(chunk = %id, pack = location.pack, bad_blocks, "found damage in a chunk");
+                    tracing::warn!(chunk = %id, pack = { location.pack }, bad_blocks, "found damage in a chunk");
                     self.shared.bad_blocks.fetch_add(bad_blocks, Ordering::Relaxed);
                     self.shared.damage_changed.store(true, Ordering::Relaxed);
                 }

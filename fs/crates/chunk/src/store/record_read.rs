@@ -51,6 +51,11 @@ impl StoreInner {
 }
 
 impl OpenRecord<'_> {
+    /// `None` for a raw record.
+    pub(super) fn frames(&self) -> Option<&FrameTable> {
+        self.header.frames.as_ref()
+    }
+
     /// Where the pack stores these bytes of the chunk.
     pub(super) fn pack_range(&self, wanted: Range<u32>) -> Range<u64> {
         let stored = match &self.header.frames {

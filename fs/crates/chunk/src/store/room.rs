@@ -53,6 +53,8 @@ pub struct DeviceRoom {
     pub spare_bytes: u64,
     /// Bytes that programs can write in addition once all garbage is freed.
     pub garbage_bytes: u64,
+    /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
+    pub takes_small_files: bool,
     /// The spare bytes that garbage may take.
     slack_bytes: u64,
     pack_bytes: u64,
@@ -78,6 +80,8 @@ impl StoreOptions {
             capacity_bytes: spare(space.capacity_bytes),
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
+            takes_small_files: space.available_bytes.saturating_add(garbage_bytes)
+                >= self.kept_bytes(space, ChunkOrigin::Program) / 2,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use raftstore::clock::SystemClock;
 use raftstore::compression::Encoder;
 use raftstore::disk::DiskFile;
 use raftstore::meta::ChunkId;
@@ -201,11 +200,12 @@ impl Writer {
             next_pack,
             sealed: Vec::new(),
             cache_budget: CacheBudget::default(),
-            encoder: Encoder::new(Arc::new(SystemClock)),
+            encoder: Encoder::default(),
         }
     }
 
     pub(super) fn run(mut self) {
+        self.note_preallocation();
         while let Some((jobs, dead_packs, to_seal)) = self.shared.queue.next() {
             if self
                 .active
@@ -334,14 +334,19 @@ impl Writer {
     }
 
     fn compress(&mut self, job: &Job) -> Option<(Vec<u8>, FrameTable)> {
+        // Old bytes may fit only because they shrink, so a move must never expand them.
+        let is_move = job.purpose != Purpose::Store(ChunkOrigin::Program);
         let is_on = self.shared.compresses.load(Ordering::Relaxed);
-        let compress = |encoder: &mut Encoder| frames::compress(encoder, &job.data);
-        if job.purpose == Purpose::Store(ChunkOrigin::Program) {
-            return is_on.then(|| self.encoder.in_spare_time(compress))??;
-        }
-        // These bytes may fit only because they shrink, so a move must never expand them.
-        let must_shrink = is_on || self.shared.index().saved_bytes() > 0;
-        must_shrink.then(|| compress(&mut self.encoder))?
+        (is_on || (is_move && self.shared.index().saved_bytes() > 0))
+            .then(|| frames::compress(&mut self.encoder, &job.data))?
+    }
+
+    fn note_preallocation(&self) {
+        let bytes = self
+            .active
+            .as_ref()
+            .map_or(0, |active| active.file.bytes_reserved_ahead());
+        self.shared.preallocated_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn write(&mut self, job: &Job, batch: &mut Batch) -> JobOutcome {
@@ -351,6 +356,13 @@ impl Writer {
             None => (&job.data[..], None),
         };
         let blocks = record_blocks(body.len() as u32);
+        if matches!(job.purpose, Purpose::Store(_)) {
+            // Also if this device is full: the other ones lose that room.
+            self.shared
+                .intake
+                .lock()
+                .add(job.id, RecordSize::of_body(body.len() as u32, frames));
+        }
         if let Some(origin) = job.purpose.origin()
             && !self.shared.has_room_for(at_block(blocks), origin)
         {
@@ -361,6 +373,7 @@ impl Writer {
                 tracing::trace!(chunk = %job.id, origin = ?job.purpose.origin(), len = job.data.len(), blocks, "wrote a chunk");
                 batch.written.push((job.id, location, job.purpose));
                 batch.bytes += job.data.len();
+                self.note_preallocation();
                 if job.purpose.origin() == Some(ChunkOrigin::Program) {
                     self.write_back_slices(blocks);
                 }
@@ -501,6 +514,7 @@ impl Writer {
             .file
             .set_len(at_block(blocks))
             .map_err(AppendError::Broken)?;
+        self.note_preallocation();
         active.file.sync_data().map_err(AppendError::Broken)?;
         self.sealed.push(Sealed {
             pack: active.pack,

@@ -54,7 +54,7 @@ async fn deleted_chunks_go_on_every_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn garbage_counts_as_known_only_after_the_first_walk() {
+async fn a_start_counts_the_garbage_before_the_first_walk() {
     let cluster = ChunkCluster::new(3);
     let node = cluster.node(1);
     let options = crate::MaintenanceOptions {
@@ -62,10 +62,9 @@ async fn garbage_counts_as_known_only_after_the_first_walk() {
         ..maintenance_options()
     };
     let maintenance = ChunkMaintenance::start(node.replicator.clone(), node.watcher.clone(), options);
-    for (wait_s, is_known) in [(1, false), (30, true)] {
-        tokio::time::sleep(Duration::from_secs(wait_s)).await;
-        assert_eq!(maintenance.has_counted_garbage(), is_known);
-    }
+    assert!(!maintenance.has_counted_garbage());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(maintenance.has_counted_garbage());
 }
 
 #[tokio::test]

@@ -3,12 +3,12 @@
 //! The list comes from the events of `apply`. A scan of the orphans' table passes the deleted rows of all files that
 //! were freed lately, so only a new leader scans, or one whose list has overflowed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use raftstore::blocking;
 use raftstore::kv::KvError;
-use raftstore::meta::{Event, Ino, Observer, Reader};
+use raftstore::meta::{Event, Ino, Observer, Reader, SessionId};
 
 const LISTED_MAX: usize = 16_384;
 /// Orphans that a page takes from the list, and from a scan. One log entry frees a page.
@@ -20,22 +20,68 @@ pub struct OrphanList(Mutex<ListedOrphans>);
 #[derive(Default)]
 struct ListedOrphans {
     /// Some of them may be freed already.
-    listed: BTreeSet<Ino>,
+    listed: BTreeMap<Ino, LikelyUsers>,
     /// The next page begins here, so that open orphans do not hide the others.
     next_listed: Ino,
     /// The lowest orphan that the list may lack.
     missed: Option<Ino>,
     /// Where the running scan continues.
     next_scanned: Option<Ino>,
+    /// Those of all orphans that the list lacks.
+    missed_users: LikelyUsers,
+}
+
+/// The sessions for which an orphan stays while they cannot answer: the one that has removed it, and those that have
+/// last called it open. That covers the nameless temporary file of a database.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum LikelyUsers {
+    /// Only an earlier leader has asked.
+    #[default]
+    All,
+    These(Vec<SessionId>),
+}
+
+impl LikelyUsers {
+    pub(super) fn contains(&self, session: SessionId) -> bool {
+        match self {
+            Self::All => true,
+            Self::These(sessions) => sessions.contains(&session),
+        }
+    }
 }
 
 impl ListedOrphans {
-    fn add(&mut self, ino: Ino) {
+    fn is_complete(&self) -> bool {
+        self.missed.is_none() && self.next_scanned.is_none()
+    }
+
+    fn miss(&mut self, ino: Ino) {
+        self.missed = Some(self.missed.map_or(ino, |missed| missed.min(ino)));
+    }
+
+    fn add_scanned(&mut self, ino: Ino) {
         if self.listed.len() < LISTED_MAX {
-            self.listed.insert(ino);
+            self.listed
+                .entry(ino)
+                .or_insert_with(|| self.missed_users.clone());
         } else {
-            self.missed = Some(self.missed.map_or(ino, |missed| missed.min(ino)));
+            self.miss(ino);
         }
+    }
+
+    fn set_users(&mut self, ino: Ino, users: Vec<SessionId>) {
+        if self.listed.len() < LISTED_MAX || self.listed.contains_key(&ino) {
+            self.listed.insert(ino, LikelyUsers::These(users));
+            return;
+        }
+        if self.is_complete() {
+            self.missed_users = LikelyUsers::These(users);
+        } else if let LikelyUsers::These(known) = &mut self.missed_users {
+            known.extend(users);
+            known.sort_unstable();
+            known.dedup();
+        }
+        self.miss(ino);
     }
 }
 
@@ -50,7 +96,16 @@ impl OrphanList {
 
     pub(super) fn is_empty(&self) -> bool {
         let state = self.0.lock();
-        state.listed.is_empty() && state.missed.is_none() && state.next_scanned.is_none()
+        state.listed.is_empty() && state.is_complete()
+    }
+
+    pub(super) fn likely_users(&self, ino: Ino) -> LikelyUsers {
+        let state = self.0.lock();
+        state.listed.get(&ino).unwrap_or(&state.missed_users).clone()
+    }
+
+    pub(super) fn set_users(&self, ino: Ino, users: Vec<SessionId>) {
+        self.0.lock().set_users(ino, users);
     }
 
     /// The next orphans, in order. Each orphan returns in later pages until it is freed.
@@ -61,7 +116,7 @@ impl OrphanList {
                 .listed
                 .range(state.next_listed..)
                 .take(PAGE_ORPHANS)
-                .copied()
+                .map(|(ino, _)| *ino)
                 .collect();
             state.next_listed = next_after(&page).unwrap_or(0);
             state.next_scanned = state.next_scanned.or_else(|| state.missed.take());
@@ -72,7 +127,7 @@ impl OrphanList {
             let scanned = blocking::in_place(|| reader.orphans(from.saturating_sub(1), PAGE_ORPHANS))?;
             let mut state = self.0.lock();
             state.next_scanned = next_after(&scanned);
-            scanned.iter().for_each(|ino| state.add(*ino));
+            scanned.iter().for_each(|ino| state.add_scanned(*ino));
             page.extend(scanned);
             page.sort_unstable();
             page.dedup();
@@ -102,7 +157,7 @@ impl Observer for OrphanList {
     fn applied(&self, _index: u64, events: &[Event]) {
         for event in events {
             match event {
-                Event::Orphaned { ino } => self.0.lock().add(*ino),
+                Event::Orphaned { ino, by } => self.set_users(*ino, vec![*by]),
                 Event::Reset => self.reset(),
                 _ => {}
             }
@@ -147,6 +202,11 @@ mod tests {
         list.reset();
         make_orphans(&local, LISTED_MAX + 700);
         let all = || reader.orphans(0, usize::MAX).unwrap();
+        let remover = LikelyUsers::These(vec![SessionId::SYSTEM]);
+        assert_eq!(
+            [0, 700].map(|at| list.likely_users(all()[at])),
+            [LikelyUsers::All, remover]
+        );
         let free_all_but = |open: &[Ino]| {
             for _ in 0..4 * LISTED_MAX / PAGE_ORPHANS {
                 let mut inodes = list.next_page(&reader).unwrap();

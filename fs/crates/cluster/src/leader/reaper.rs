@@ -3,7 +3,7 @@
 //! It waits for the answers of other nodes, so it has its own task. A new node can answer only after the leader's
 //! periodic work has added it to Raft.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,15 +43,14 @@ impl Reaper {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut led = None;
+        self.orphans.reset();
         loop {
             task::next_round(ROUND_INTERVAL).await;
-            let term = raft::leading_term(&self.parts.raft).filter(|_| self.parts.leadership.is_ready());
-            let Some(term) = term else { continue };
-            if led.replace(term) != Some(term) {
+            if raft::leading_term(&self.parts.raft).is_none() {
                 self.orphans.reset();
-            }
-            if let Err(error) = self.reap().await {
+            } else if self.parts.leadership.is_ready()
+                && let Err(error) = self.reap().await
+            {
                 tracing::debug!(%error, "cannot free unlinked files now");
             }
         }
@@ -68,8 +67,8 @@ impl Reaper {
 
     /// Frees unlinked inodes that no node uses. The nodes are asked after the inodes were unlinked. A node opens none
     /// that it has called unused, so the answers stay true. A node without a session is asked too: it still
-    /// has its files open, and may be about to open another session. A silent node whose session has ended is
-    /// not asked. Returns the number of inodes in the proposal.
+    /// has its files open, and may be about to open another session. A silent node whose session is suspended or
+    /// has ended is not asked. Returns the number of inodes in the proposal.
     async fn reap_page(&self) -> Result<usize, RoundError> {
         let reader = self.parts.meta.reader();
         let orphans = self.orphans.next_page(&reader)?;
@@ -77,18 +76,34 @@ impl Reaper {
             return Ok(0);
         }
         let index = self.parts.meta.applied_state().index();
-        let mut open = BTreeSet::new();
-        let mut nodes: BTreeSet<NodeId> = reader
-            .sessions()?
-            .into_iter()
-            .map(|session| session.node)
-            .collect();
+        let sessions = reader.sessions()?;
+        let mut nodes = BTreeSet::from_iter(sessions.iter().map(|session| session.node));
         let registered = reader.nodes()?.into_iter().map(|node| node.id);
         nodes.extend(registered.filter(|node| self.parts.leadership.liveness().may_be_live(*node)));
+        let mut answers = BTreeMap::new();
         for node in nodes {
-            open.extend(self.open_on(node, index, &orphans).await?);
+            tokio::select! {
+                biased;
+                suspended = self.until_suspended(node) => suspended?,
+                open = self.open_on(node, index, &orphans) => drop(answers.insert(node, BTreeSet::from_iter(open?))),
+            }
         }
-        let mut free: Vec<Ino> = orphans.into_iter().filter(|ino| !open.contains(ino)).collect();
+        let mut free = Vec::new();
+        for ino in orphans {
+            let likely = self.orphans.likely_users(ino);
+            let users = sessions
+                .iter()
+                .filter(|session| match answers.get(&session.node) {
+                    Some(open) => open.contains(&ino),
+                    None => likely.contains(session.id),
+                });
+            let users = Vec::from_iter(users.map(|session| session.id));
+            if users.is_empty() && !answers.values().any(|open| open.contains(&ino)) {
+                free.push(ino);
+            } else {
+                self.orphans.set_users(ino, users);
+            }
+        }
         let count = free.len();
         if count > 0 {
             self.parts
@@ -98,6 +113,21 @@ impl Reaper {
             self.orphans.forget_freed(&reader, &mut free)?;
         }
         Ok(count)
+    }
+
+    /// Returns when another node is silent, and its newest session is suspended.
+    async fn until_suspended(&self, node: NodeId) -> Result<(), RoundError> {
+        let (reader, liveness) = (self.parts.meta.reader(), self.parts.leadership.liveness());
+        loop {
+            if node != self.parts.id
+                && !liveness.is_live(node)
+                && let Some(session) = reader.sessions()?.iter().rfind(|session| session.node == node)
+                && reader.suspension(session.id)?.is_some()
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        }
     }
 
     async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {

@@ -69,16 +69,17 @@ pub(crate) fn start(
         interval: housekeeping_interval,
     };
     tasks.spawn_boxed(housekeeping.run());
-    if store.config.compresses() {
-        let compression = CompressionStart {
-            layout: store.layout.clone(),
-            identity: store.identity.clone(),
-            meta: Arc::clone(&shared.meta),
-            journal: Arc::clone(&shared.journal),
-            chunks: Arc::clone(shared.chunks.store()),
-        };
-        tasks.spawn_boxed(compression.run());
-    }
+    let compression = CompressionStart {
+        layout: store.layout.clone(),
+        identity: store.identity.clone(),
+        meta: Arc::clone(&shared.meta),
+        journal: Arc::clone(&shared.journal),
+        chunks: store
+            .config
+            .compresses()
+            .then(|| Arc::clone(shared.chunks.store())),
+    };
+    tasks.spawn_boxed(compression.run());
     correct_device_speed(tasks, shared, store);
     let reserve = SpaceReserve::new(&store.layout);
     tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use bramble_backend::SpacePressure;
 use bramble_base::device::weight::DeviceWeight;
 use bramble_chunk::ChunkMaintenance;
 use bramble_chunk::store::ChunkStore;
@@ -40,26 +41,38 @@ fn overhead_bytes_max(capacity_bytes: u64) -> u64 {
     capacity_bytes / 18 + (capacity_bytes / 18).min(1 << 30)
 }
 
+impl ProcessStats {
+    /// False while garbage that this node has not found yet may save a snapshot.
+    fn knows_its_pressure(&self) -> bool {
+        let room = self.chunks.room();
+        let with =
+            |bytes| SpacePressure::of_device(room.capacity_bytes, room.free_bytes().saturating_add(bytes));
+        self.maintenance
+            .get()
+            .is_some_and(|maintenance| maintenance.has_counted_garbage())
+            && with(self.chunks.unmeasured_bytes()) == with(0)
+    }
+}
+
 impl StatsSource for ProcessStats {
     fn stats(&self) -> NodeStats {
+        let device = self.layout.device_space();
+        self.chunks.set_planned_bytes(self.journal.planned_bytes(device));
         let Space {
             capacity_bytes,
             available_bytes,
-        } = self.layout.device_space();
+        } = self.chunks.steady_space(device);
         let written_bytes = written_bytes(&self.journal, &self.chunks);
         self.rate.sample(self.clock.monotonic(), written_bytes);
         let sum = self.checksums.newest();
         let chunks = self.chunks.stats();
         let usable_bytes =
-            available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
+            device.available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
         let is_shared = capacity_bytes.saturating_sub(usable_bytes) > overhead_bytes_max(capacity_bytes);
         self.chunks.set_shared(is_shared);
         NodeStats {
             is_shared,
-            is_counting_garbage: !self
-                .maintenance
-                .get()
-                .is_some_and(|maintenance| maintenance.has_counted_garbage()),
+            is_counting_garbage: !self.knows_its_pressure(),
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,
             capacity_bytes,

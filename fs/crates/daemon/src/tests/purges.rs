@@ -1,6 +1,8 @@
 //! The log stays short while programs write.
 
 use raftstore::meta::{Data, WriteAt};
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 use super::*;
 
@@ -10,7 +12,6 @@ async fn write_until_purged(journal_entries_max: u64, housekeeping_interval: Dur
     lab.init();
     let mut store = Store::open(Arc::new(RealDisk), &lab.store(0)).unwrap();
     store.config.limits.journal_entries_max = journal_entries_max;
-    store.config.compression = Some(false);
     let listener = store.config.listen.listen().unwrap();
     let environment = Environment {
         housekeeping_interval,
@@ -44,5 +45,7 @@ async fn a_log_is_purged_although_it_outgrows_each_flush() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_growing_journal_does_not_wait_for_the_next_check() {
-    write_until_purged(200_000, Duration::from_secs(86_400), vec![1; 64 << 10].into()).await;
+    let mut photo = vec![0; 64 << 10];
+    StdRng::seed_from_u64(1).fill_bytes(&mut photo);
+    write_until_purged(200_000, Duration::from_secs(86_400), photo.into()).await;
 }

@@ -18,7 +18,8 @@ pub struct CompressionStart {
     pub identity: Identity,
     pub meta: Arc<MetaStore>,
     pub journal: Arc<Journal>,
-    pub chunks: Arc<ChunkStore>,
+    /// `None` if the administrator wants raw chunks.
+    pub chunks: Option<Arc<ChunkStore>>,
 }
 
 impl CompressionStart {
@@ -44,7 +45,10 @@ impl CompressionStart {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
         }
+        // The leader limits all journals by the size of its own, so they must shrink alike.
         self.journal.start_compression();
-        self.chunks.start_compression();
+        if let Some(chunks) = self.chunks {
+            chunks.start_compression();
+        }
     }
 }

@@ -55,6 +55,13 @@ impl SpaceReserve {
         }
     }
 
+    /// Must run before the node first reports its space. Otherwise `df` would fall later.
+    pub fn create(&self) {
+        if let Err(error) = self.fill() {
+            tracing::debug!(%error, "cannot reserve space for a full device");
+        }
+    }
+
     /// Creates the file if the device has plenty of space.
     fn fill(&self) -> io::Result<()> {
         let (disk, path) = (self.layout.disk(), self.layout.reserve());
@@ -86,8 +93,8 @@ impl SpaceReserve {
             let work = move || {
                 if lacks_space {
                     reserve.release();
-                } else if let Err(error) = reserve.fill() {
-                    tracing::debug!(%error, "cannot reserve space for a full device");
+                } else {
+                    reserve.create();
                 }
             };
             if lacks_space || checks == PLENTY_CHECKS {

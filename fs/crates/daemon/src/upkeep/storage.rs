@@ -90,7 +90,9 @@ impl Storage {
         chunk_options: StoreOptions,
     ) -> Result<Self, StorageError> {
         let mut warnings = Vec::new();
-        SpaceReserve::new(&store.layout).release_if_full();
+        let reserve = SpaceReserve::new(&store.layout);
+        reserve.release_if_full();
+        reserve.create();
         if let Some(why) = journal_check::outdated(&store.layout) {
             tracing::error!(
                 why,

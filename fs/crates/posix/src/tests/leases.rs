@@ -121,6 +121,7 @@ pub(super) fn leased_vfs(
 fn small_batches() -> WriteBehindOptions {
     WriteBehindOptions {
         inline_bytes_max: 256,
+        rescued_bytes_max: 256,
         chunk_bytes_max: 4096,
         background_bytes: 16 << 10,
         leases_max: 64,

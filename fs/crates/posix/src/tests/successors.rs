@@ -58,6 +58,7 @@ impl Node {
         let _context = tasks.enter();
         let options = WriteBehindOptions {
             inline_bytes_max: 256,
+            rescued_bytes_max: 256,
             chunk_bytes_max: 4096,
             background_bytes: 8 << 10,
             age_max: Duration::from_millis(2),

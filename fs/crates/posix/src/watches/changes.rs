@@ -263,7 +263,7 @@ impl Observer for RemoteChanges {
         queue.last_index = index;
         queue.record(events);
         for event in events {
-            if let Event::Orphaned { ino } = event {
+            if let Event::Orphaned { ino, .. } = event {
                 queue.add_eviction(*ino);
             }
         }

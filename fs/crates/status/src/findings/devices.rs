@@ -88,6 +88,13 @@ fn deletion_advice(node: &MemberStatus, snapshots: &[SnapshotUse]) -> String {
             .map(|snapshot| format!("{} ({})", snapshot.name, human_bytes(snapshot.saved_bytes)));
         advice += ". Snapshots keep deleted files. The largest: ";
         advice += &named.collect::<Vec<_>>().join(", ");
+        let compressed = node.device_parts().filter(|parts| parts.saved_bytes > 0);
+        if let Some(bytes) = compressed.and_then(|parts| parts.snapshots_bytes) {
+            advice += &format!(
+                ". After compression, all snapshots take {} of this device",
+                human_bytes(bytes)
+            );
+        }
     }
     advice
 }

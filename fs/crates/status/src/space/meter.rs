@@ -11,6 +11,7 @@ use bramble_posix::Vfs;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use raftstore::blocking;
+use raftstore::compression::DecodedSize;
 use raftstore::journal::Journal;
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, ChunkUse, MetaStore};
@@ -247,7 +248,8 @@ impl SpaceMeter {
         let page = self.sources.meta.reader().chunk_uses(after, PAGE_CHUNKS)?;
         let store = self.sources.chunks.store();
         let only_in_snapshots = |chunk: &ChunkUse| {
-            store.stored_bytes(chunk.id, chunk.only_in_snapshots(store.used_bytes(chunk.id)?))
+            let part = DecodedSize(chunk.only_in_snapshots(store.used_bytes(chunk.id)?));
+            Some(store.stored_size(chunk.id, part)?.0)
         };
         let bytes = page.iter().filter_map(only_in_snapshots).sum();
         Ok(page.last().map(|last| (bytes, last.id)))

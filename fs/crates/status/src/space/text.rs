@@ -17,6 +17,11 @@ impl SpaceReport {
     pub fn capacity_sentence(&self) -> String {
         let data = human_bytes(self.data_bytes);
         match self.free_bytes.map(human_bytes) {
+            Some(free) if self.compression_sentence().is_some() => {
+                format!(
+                    "The cluster holds {data}, and {free} more fit. Of data that shrinks, more than that fits."
+                )
+            }
             Some(free) => format!("The cluster holds {data}, and {free} more fit."),
             None => format!("The cluster holds {data}."),
         }

@@ -39,12 +39,16 @@ const OF_CLUSTER: &[Metric<Status>] = &[
     ("inodes", "Files and directories.", |status| {
         Some(status.cluster.inodes)
     }),
-    ("data_bytes", "File data, without replicas.", |status| {
-        Some(status.cluster.data_bytes)
-    }),
-    ("data_available_bytes", "File data that still fits.", |status| {
-        status.cluster.free_bytes
-    }),
+    (
+        "data_bytes",
+        "File data, without replicas and before compression.",
+        |status| Some(status.cluster.data_bytes),
+    ),
+    (
+        "data_available_bytes",
+        "File data that still fits, if it does not shrink.",
+        |status| status.cluster.free_bytes,
+    ),
     ("backups_on", "1 if nightly backups are switched on.", |status| {
         Some(status.backups.repository.is_some().into())
     }),

@@ -125,7 +125,11 @@ fn items_are_done_in_order_each_at_its_time() {
         })
         .collect();
     assert_eq!(names, [b"a", b"b", b"a", b"a"]);
-    assert!(events.contains(&Event::Orphaned { ino: first }));
+    assert!(
+        events
+            .iter()
+            .any(|event| matches!(event, Event::Orphaned { ino, .. } if *ino == first))
+    );
     bench.check();
 }
 

@@ -439,7 +439,7 @@ fn tells_what_happened() {
     let (_, events) = bench.listen(|| bench.unlink(ROOT_INO, "moved"));
     let last = [
         entry("moved", 4, true),
-        Event::Orphaned { ino: file },
+        Event::Orphaned { ino: file, by },
         root,
         Event::Attr { ino: file, by },
     ];

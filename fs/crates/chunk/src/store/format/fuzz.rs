@@ -1,8 +1,5 @@
 //! Fuzzes the decoders of packs. The checksums are made right, so that the decoders read the fields behind them.
 
-use std::sync::Arc;
-
-use raftstore::clock::SystemClock;
 use raftstore::compression::Encoder;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -25,7 +22,7 @@ fn directory_header(body: &[u8]) -> Vec<u8> {
 fn compressed_sample() -> (Vec<u8>, Vec<u8>) {
     let mut data = b"row of a table ".repeat(2500);
     StdRng::seed_from_u64(1).fill(&mut data[FRAME_BYTES..2 * FRAME_BYTES]);
-    let (body, frames) = compress(&mut Encoder::new(Arc::new(SystemClock)), &data).unwrap();
+    let (body, frames) = compress(&mut Encoder::default(), &data).unwrap();
     (encode_chunk_header(&AT, ID, &body, Some(&frames), 0), body)
 }
 

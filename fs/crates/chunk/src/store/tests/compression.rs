@@ -1,7 +1,7 @@
 //! Chunks that shrink, wholly or in part.
 
 use proptest::prelude::*;
-use raftstore::compression::Encoder;
+use raftstore::compression::{DecodedSize, Encoder, StoredSize};
 
 use super::super::format::{
     RecordPosition, body_blocks, decode_chunk_header, encode_chunk_header, pack_name,
@@ -22,7 +22,7 @@ fn pieces(kinds: &str, piece_bytes: usize) -> Bytes {
 }
 
 fn size_of_record(data: &[u8]) -> RecordSize {
-    match compress(&mut Encoder::new(Arc::new(raftstore::clock::SystemClock)), data) {
+    match compress(&mut Encoder::default(), data) {
         Some((body, frames)) => RecordSize::of_body(body.len() as u32, Some(&frames)),
         None => RecordSize::of_body(data.len() as u32, None),
     }
@@ -166,6 +166,64 @@ async fn only_room_that_the_cleaner_can_free_counts_as_garbage() {
             "the zeros may be the dead half"
         );
     }
+}
+
+#[tokio::test]
+async fn a_measurement_finds_the_room_that_a_move_would_free() {
+    for (kinds, piece_bytes) in [
+        ("tttr", 21_000),
+        ("rrrz", 21_000),
+        ("zzzr", 1 << 18),
+        ("zzzt", 50_000),
+    ] {
+        let (store, group_bytes) = (open(&SimDisk::new()).unwrap(), 4 * piece_bytes);
+        let data = pieces(&kinds.repeat(CHUNK_BYTES / group_bytes), piece_bytes);
+        let kept = Vec::from_iter(data.chunks(group_bytes).map(|group| &group[..3 * piece_bytes])).concat();
+        store.put(id(1), data.clone()).await.unwrap();
+        store.set_used_bytes(id(1), kept.len() as u64);
+        let mut chunk = store.unmeasured_chunks(None, 9).pop().expect(kinds);
+        for offset in (0..data.len()).step_by(group_bytes) {
+            chunk.add_use(offset as u32, 3 * piece_bytes as u64);
+        }
+        store.measure(&chunk, &mut Encoder::default());
+        let freed = u64::from(
+            size_of_record(&data)
+                .blocks()
+                .saturating_sub(size_of_record(&kept).blocks()),
+        );
+        let found = store.garbage_bytes() / BLOCK_BYTES as u64;
+        assert!(
+            found <= freed + 1 && found + 1 >= freed * 9 / 10,
+            "{kinds}: {found} of {freed} blocks"
+        );
+        assert_eq!(store.unmeasured_bytes(), 0);
+    }
+}
+
+#[tokio::test]
+async fn rates_count_the_room_that_text_takes() {
+    let (store, len) = (open(&SimDisk::new()).unwrap(), DecodedSize(CHUNK_BYTES as u64));
+    assert_eq!(store.expected_to_fill(len.if_raw()), len);
+    store.put(id(1), pieces("t", CHUNK_BYTES)).await.unwrap();
+    assert!(store.weighted_size(id(1), len) < StoredSize(len.0 / 2));
+    assert!(store.expected_to_fill(len.if_raw()) > DecodedSize(2 * len.0));
+}
+
+#[tokio::test]
+async fn the_next_daemon_knows_the_garbage_before_it_has_counted() {
+    let disk = SimDisk::new();
+    let store = open(&disk).unwrap();
+    store.put(id(1), pieces("r", CHUNK_BYTES)).await.unwrap();
+    let garbage_bytes = store.set_used_bytes(id(1), 0);
+    assert!(store.is_garbage_note_outdated());
+    store.save_garbage_note();
+    assert!(!store.is_garbage_note_outdated());
+    drop(store);
+
+    let store = open(&disk).unwrap();
+    assert_eq!(store.garbage_bytes(), garbage_bytes);
+    store.drop_inherited_garbage();
+    assert_eq!(store.garbage_bytes(), 0);
 }
 
 proptest! {

@@ -1,0 +1,92 @@
+//! Measures the garbage of a chunk whose parts shrink differently. The number of its unused bytes does not tell that.
+
+use raftstore::compression::Encoder;
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
+
+use super::ChunkStore;
+use super::format::body_blocks;
+use super::frames::FRAME_BYTES;
+use super::index::Location;
+
+const FRAME_SECTORS: usize = u32::BITS as usize;
+const SECTOR_BYTES: usize = FRAME_BYTES / FRAME_SECTORS;
+/// A search holds the lock of the index for this many chunks.
+const SEARCHED_CHUNKS_MAX: usize = 4096;
+
+/// A chunk that may have more garbage than the store has counted.
+pub(crate) struct UnmeasuredChunk {
+    pub(crate) id: ChunkId,
+    at: Location,
+    /// For each frame, one bit for each sector.
+    used: [u32; CHUNK_BYTES_MAX as usize / FRAME_BYTES],
+}
+
+impl UnmeasuredChunk {
+    /// Records that a file uses these bytes of the chunk.
+    pub(crate) fn add_use(&mut self, offset: u32, len: u64) {
+        let end = (u64::from(offset) + len).min(self.at.len().into()) as usize;
+        for sector in offset as usize / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) {
+            self.used[sector / FRAME_SECTORS] |= 1 << (sector % FRAME_SECTORS);
+        }
+    }
+}
+
+impl ChunkStore {
+    /// The most garbage that measurements can still find.
+    #[must_use]
+    pub fn unmeasured_bytes(&self) -> u64 {
+        self.shared.index().unmeasured_bytes()
+    }
+
+    /// Up to `chunks_max` chunks after `after`, in order.
+    pub(crate) fn unmeasured_chunks(
+        &self,
+        mut after: Option<ChunkId>,
+        chunks_max: usize,
+    ) -> Vec<UnmeasuredChunk> {
+        let pages = std::iter::from_fn(|| {
+            let page = Vec::from_iter(self.shared.index().located_after(after).take(SEARCHED_CHUNKS_MAX));
+            after = Some(page.last()?.0);
+            Some(page)
+        });
+        let unmeasured = pages.flatten().filter(|(_, at)| at.unmeasured_blocks() > 0);
+        let without_uses = |(id, at)| UnmeasuredChunk {
+            id,
+            at,
+            used: std::array::from_fn(|_| 0),
+        };
+        unmeasured.take(chunks_max).map(without_uses).collect()
+    }
+
+    /// `chunk` must have all its uses. Blocks.
+    pub(crate) fn measure(&self, chunk: &UnmeasuredChunk, encoder: &mut Encoder) {
+        let body = chunk.at.size().blocks() - 1;
+        // Scrubbing finds a record that cannot be read.
+        let used = self.stored_bytes_in_use(chunk, encoder).map_or(body, body_blocks);
+        self.shared
+            .index()
+            .set_measured(chunk.id, chunk.at, body.saturating_sub(used));
+    }
+
+    /// What the used bytes would take in a new chunk.
+    fn stored_bytes_in_use(&self, chunk: &UnmeasuredChunk, encoder: &mut Encoder) -> Option<u32> {
+        let record = self.shared.open_record(chunk.id, chunk.at).ok()?;
+        let frames = record.frames()?;
+        let (mut bytes, mut pieces) = (0, Vec::new());
+        for (number, (&stored_len, used)) in frames.stored_lens.iter().zip(chunk.used).enumerate() {
+            if used == u32::MAX {
+                bytes += usize::from(stored_len);
+            } else if used != 0 {
+                let frame = record.read(frames.decoded_range(&(number..number + 1))).ok()?;
+                let sectors = frame.chunks(SECTOR_BYTES).enumerate();
+                for (_, sector) in sectors.filter(|(bit, _)| used & (1 << bit) != 0) {
+                    pieces.extend_from_slice(sector);
+                }
+            }
+        }
+        for frame in pieces.chunks(FRAME_BYTES) {
+            bytes += encoder.shrink(frame).unwrap_or(frame).len();
+        }
+        Some(bytes as u32)
+    }
+}
