@@ -5,21 +5,24 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
+use bramble_base::tree::RoomShortage;
 use rustix::fs::{Advice, FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 
 use super::listing::FileStamp;
+use super::room::PassRoom;
 
 const READ_BYTES_MAX: usize = 1 << 20;
 /// The unit that is compared and written. A smaller one would split the copy into more extents.
 const PIECE_BYTES: usize = 64 << 10;
 static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
-/// Which of the two files has failed.
+/// Why a copy is not complete.
 #[derive(Debug)]
 pub(super) enum ContentsError {
     Original(io::Error),
     Copy(io::Error),
+    NoRoom(RoomShortage),
 }
 
 /// What [`update`] has done.
@@ -45,6 +48,7 @@ pub(super) fn update(
     original: &File,
     stamp: &FileStamp,
     copy: &File,
+    room: Option<&PassRoom<'_>>,
 ) -> Result<ContentsUpdate, ContentsError> {
     let size = stamp.size_bytes;
     let old_size = copy.metadata().map_err(ContentsError::Copy)?.len();
@@ -77,8 +81,13 @@ pub(super) fn update(
         beyond
             .chunks_mut(PIECE_BYTES)
             .for_each(|piece| piece.copy_from_slice(&ZEROS[..piece.len()]));
+        let written_before = done.written_bytes;
         done.write_differences(copy, offset, wanted, present)
             .map_err(ContentsError::Copy)?;
+        if let Some(room) = room.filter(|_| old_length < length) {
+            room.note_growth(done.written_bytes - written_before)
+                .map_err(ContentsError::NoRoom)?;
+        }
         done.read_bytes += length as u64;
         offset += length as u64;
     }

@@ -14,6 +14,7 @@ use super::contents::{self, ContentsError, ContentsUpdate};
 use super::error::{ImportError, ImportResult};
 use super::listing::{FileStamp, find_listed, open_for_reading};
 use super::plan::CopyJob;
+use super::room::PassRoom;
 use super::writers;
 
 /// What the copier has read from an original, and done to its copy.
@@ -27,6 +28,7 @@ pub(super) struct CopyOutcome {
 pub(super) struct FileCopier<'a> {
     pub(super) source: &'a OpenTree,
     pub(super) target: &'a OpenTree,
+    pub(super) room: Option<&'a PassRoom<'a>>,
 }
 
 impl FileCopier<'_> {
@@ -104,8 +106,14 @@ impl FileCopier<'_> {
             OFlags::RDWR | OFlags::CREATE | OFlags::EXCL
         };
         let copy = File::from(self.writing(path, self.target.open(path, flags))?);
-        outcome.contents = match contents::update(&original, &job.stamp, &copy) {
+        outcome.contents = match contents::update(&original, &job.stamp, &copy, self.room) {
             Ok(done) => done,
+            Err(ContentsError::NoRoom(shortage)) => {
+                return Err(ImportError::NearlyFull {
+                    shortage,
+                    target: self.target.name.clone(),
+                });
+            }
             Err(ContentsError::Original(error)) => return self.reading(path, Err(error)),
             Err(ContentsError::Copy(error)) => return self.writing(path, Err(error)),
         };

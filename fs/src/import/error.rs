@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::human_bytes;
+use bramble_base::tree::RoomShortage;
 use rustix::io::Errno;
 
 use super::listing::NAMES_MAX;
@@ -92,6 +93,11 @@ pub(crate) enum ImportError {
         needed_bytes: u64,
         free_bytes: u64,
     },
+    #[error(
+        "the import has stopped before the cluster is full: {shortage}.\nTo go on, delete files or snapshots, and repeat the \
+         command. With --no-space-check, the import may fill the cluster.\nTo give up, remove the copies in {target}"
+    )]
+    NearlyFull { shortage: RoomShortage, target: PathBuf },
     #[error("{0} differs from what the import has written. Repeat the command")]
     Mismatch(PathBuf),
     #[error("the stack has not stopped: {0}")]

@@ -15,6 +15,7 @@ mod pass;
 pub(crate) mod path_copier;
 mod plan;
 mod record;
+mod room;
 mod source;
 mod target;
 mod vanished;
@@ -89,6 +90,9 @@ pub(crate) struct ImportArgs {
     /// After the stop, compare every byte of every file. Use it if the clocks of the machines differ.
     #[arg(long)]
     read_all: bool,
+    /// Go on when the cluster is nearly full, also if the rest of the files may not fit.
+    #[arg(long)]
+    no_space_check: bool,
 }
 
 /// An empty command would succeed, and the import would finish while the stack still writes to the source.
@@ -205,7 +209,8 @@ impl<'a> RunningImport<'a> {
     fn pass(&mut self, view: Option<SourceView>, reread: Reread) -> ImportResult<PassReport> {
         let began_at = self.clock.monotonic();
         let view = view.map_or_else(|| self.source.view(), Ok)?;
-        let report = CopyPass::new(&view, &self.target, &mut self.record, self.clock).run(reread)?;
+        let report = CopyPass::new(&view, &self.target, &mut self.record, self.clock)
+            .run(reread, !self.args.no_space_check)?;
         self.passes += 1;
         say(&format!(
             "Pass {}: {} of {} names differed, read {}, wrote {}, {:.1} s",

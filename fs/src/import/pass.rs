@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bramble_base::human::progress::progress_text;
 use raftstore::clock::{Clock, Timestamp};
+use raftstore::compression::DecodedSize;
 
 use super::attributes::xattrs_digest;
 use super::copier::{CopyOutcome, FileCopier};
@@ -15,6 +16,7 @@ use super::listing::{list_tree, present_stamp};
 use super::output::say;
 use super::plan::{CopyJob, PassPlan, Planner, Reread};
 use super::record::{CopyState, ImportRecord};
+use super::room::{PassRoom, check_quota};
 use super::source::SourceView;
 use super::target::ImportTarget;
 use super::{parallel, writers};
@@ -55,6 +57,7 @@ pub(super) struct CopyPass<'a> {
     /// Inode numbers of files that a process of this machine can write through a mapping.
     mapped: BTreeSet<u64>,
     report: PassReport,
+    room: Option<PassRoom<'a>>,
 }
 
 impl<'a> CopyPass<'a> {
@@ -73,10 +76,11 @@ impl<'a> CopyPass<'a> {
             // A mapping that begins after this changes the ctime with its first write.
             mapped: writers::mapped_files().iter().map(|file| file.ino).collect(),
             report: PassReport::default(),
+            room: None,
         }
     }
 
-    pub(super) fn run(mut self, reread: Reread) -> ImportResult<PassReport> {
+    pub(super) fn run(mut self, reread: Reread, checks_space: bool) -> ImportResult<PassReport> {
         let (source, target, copies) = (&self.view.listing, self.target, &self.record.copies);
         target.check_names(source)?;
         let is_copied = |path: &Path| copies.contains_key(path) || source.contains_key(path);
@@ -91,8 +95,15 @@ impl<'a> CopyPass<'a> {
         let plan = planner
             .plan()
             .map_err(|conflict| conflict.into_error(|path| target.tree.show(path)))?;
-        self.check_room(&plan, plan.removals.iter().filter_map(|path| present.get(*path)))?;
+        let removed = plan.removals.iter().filter_map(|path| present.get(*path));
+        let removed_bytes = removed.map(|stamp| stamp.stored_bytes).sum();
+        let (growth, net_growth) = (
+            DecodedSize(plan.growth_bytes),
+            DecodedSize(plan.growth_bytes.saturating_sub(removed_bytes)),
+        );
+        check_quota(target, net_growth)?;
         self.remove(&plan)?;
+        self.room = (checks_space && net_growth.0 > 0).then(|| PassRoom::begin(target, growth));
         let directories: Vec<_> = plan
             .directories
             .iter()
@@ -109,10 +120,11 @@ impl<'a> CopyPass<'a> {
         Ok(self.report)
     }
 
-    fn copier(&self) -> FileCopier<'a> {
+    fn copier(&self) -> FileCopier<'_> {
         FileCopier {
             source: &self.view.tree,
             target: &self.target.tree,
+            room: self.room.as_ref(),
         }
     }
 
@@ -124,24 +136,6 @@ impl<'a> CopyPass<'a> {
             linked: Vec::new(),
             unlinked: Vec::new(),
         })
-    }
-
-    fn check_room<'s>(
-        &self,
-        plan: &PassPlan,
-        removed: impl Iterator<Item = &'s FileStamp>,
-    ) -> ImportResult<()> {
-        let needed_bytes = plan
-            .growth_bytes
-            .saturating_sub(removed.map(|stamp| stamp.stored_bytes).sum());
-        match self.target.free_bytes() {
-            Some(free_bytes) if free_bytes < needed_bytes => Err(ImportError::NoRoom {
-                target: self.target.tree.name.clone(),
-                needed_bytes,
-                free_bytes,
-            }),
-            _ => Ok(()),
-        }
     }
 
     fn remove(&mut self, plan: &PassPlan) -> ImportResult<()> {

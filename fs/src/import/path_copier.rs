@@ -76,6 +76,7 @@ impl PathCopier {
                 &FileCopier {
                     source: &source,
                     target: &draft,
+                    room: None,
                 },
                 &list(&source, name)?,
                 meter,

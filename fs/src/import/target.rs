@@ -77,12 +77,6 @@ impl ImportTarget {
             .sync()
             .map_err(|error| ImportError::io("sync", &self.tree.name, error))
     }
-
-    /// `None` if the filesystem does not say.
-    pub(super) fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::fstatvfs(&self.tree.root).ok()?;
-        Some(space.f_bavail.saturating_mul(space.f_frsize))
-    }
 }
 
 /// Returns the argument of `--to`, relative to the mount point.

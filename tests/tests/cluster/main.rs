@@ -66,6 +66,7 @@ mod release;
 mod repeats;
 mod replaced;
 mod replicas;
+mod room;
 mod same_times;
 mod schedules;
 mod security;

@@ -39,7 +39,7 @@ pub(super) struct RestoreArgs {
     /// Finish the restore without the files that cannot be read, and list them.
     #[arg(long)]
     partial: bool,
-    /// Begin even if the backup seems larger than the free space.
+    /// Go on when the cluster is nearly full, also if the rest of the backup may not fit.
     #[arg(long)]
     no_space_check: bool,
     /// Take the last backup up to the end of this day in UTC [default: the newest backup].
@@ -148,6 +148,7 @@ fn restore_one(
                 }
                 meter.update(progress.done_bytes, progress.total_bytes);
             }
+            DownloadEvent::MayNotFit(warning) => println!("{name}: {warning}"),
             DownloadEvent::Waiting(error) => {
                 meter.erase();
                 println!("{name}: waiting for the repository: {error}");

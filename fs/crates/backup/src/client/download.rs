@@ -15,14 +15,17 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bramble_base::tree::RoomGuard;
 use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::compression::DecodedSize;
 
 use super::catalog::StoredBackup;
 use super::description::SparseFile;
 use super::error::BackupError;
 use super::missing::PathSet;
+use super::preallocation::refuse_fallocate;
 use super::repository::ResticRepository;
-use super::restic::{ResticObserver, literal_pattern};
+use super::restic::{PausedRestic, ResticObserver, literal_pattern};
 use super::restore::VolumeRestorer;
 use super::survey::{TreeSurvey, leads_down, unless_vanished, visit_files};
 use crate::results::ByteProgress;
@@ -34,11 +37,14 @@ const RESUMING_VERSION: (u32, u32) = (0, 17);
 const ATTEMPTS_MAX: u32 = 100;
 const RECONNECT_PAUSE: Duration = Duration::from_secs(3);
 const BLOCK_BYTES: usize = 64 << 10;
+const REPORTED_BYTES: u64 = 1 << 20;
 
 pub enum DownloadEvent<'a> {
     Progress(ByteProgress),
     /// The repository cannot be reached, and the restore waits for it.
     Waiting(&'a BackupError),
+    /// The backup may not fit. The text has whole sentences.
+    MayNotFit(&'a str),
 }
 
 pub(super) struct BackupDownload<'a> {
@@ -47,6 +53,9 @@ pub(super) struct BackupDownload<'a> {
     pub(super) sparse_files: &'a [SparseFile],
     /// Paths in restic's snapshot that need no download.
     pub(super) unwanted: PathSet,
+    pub(super) unwanted_bytes: u64,
+    /// The shell command that removes this download.
+    pub(super) cleanup: String,
     /// Belongs to this backup alone.
     pub(super) directory: PathBuf,
 }
@@ -120,13 +129,22 @@ impl BackupDownload<'_> {
         let version = self.restorer.repository.version()?;
         self.restorer.tree.make_private(&self.directory)?;
         self.restorer.tree.make_directories(&self.top())?;
+        if let Some(warning) = self
+            .room_guard()
+            .and_then(|guard| guard.warning(self.missing_size().ok()?))
+        {
+            (self.restorer.on_event)(DownloadEvent::MayNotFit(&warning));
+        }
         let mut missing =
             fs::read(self.list()).map_or(PathSet::everything(), |lines| PathSet::from_lines(&lines));
         self.record(&missing)?;
         let mut attempts = 0;
         while !missing.0.is_empty() {
             attempts += 1;
-            let (failed, cause) = self.attempt(&missing, version)?;
+            let (failed, cause) = match self.attempt(&missing, version) {
+                Err(error @ BackupError::NoRoom(_)) => return Err(self.stopped_for_room(&error, version)),
+                attempt => attempt?,
+            };
             self.keep_whole(Path::new(""), &missing, &failed)?;
             let left = missing.intersection(&failed);
             // A connection can break and come back before anybody looks. So even a useless first attempt gets a second.
@@ -149,6 +167,25 @@ impl BackupDownload<'_> {
         Ok(None)
     }
 
+    fn room_guard(&self) -> Option<RoomGuard<'_>> {
+        self.restorer
+            .options
+            .checks_space
+            .then(|| self.restorer.tree.room_guard())
+    }
+
+    fn stopped_for_room(&self, error: &BackupError, version: (u32, u32)) -> BackupError {
+        if version < RESUMING_VERSION {
+            // The next attempt has no use for these files, and the sites need their room.
+            let _ = remove_tree(&self.target());
+        }
+        BackupError::Refused(format!(
+            "{error}.\nTo go on, delete files or snapshots, and repeat the command. With --no-space-check, the restore may \
+             fill the cluster.\nTo give up, run `{}`",
+            self.cleanup
+        ))
+    }
+
     fn record(&self, missing: &PathSet) -> Result<(), BackupError> {
         let new = self.list().with_extension("new");
         fs::write(&new, missing.to_lines()).map_err(BackupError::at(&new))?;
@@ -168,7 +205,7 @@ impl BackupDownload<'_> {
             remove_tree(&target)?;
         }
         self.restorer.tree.make_directories(&target)?;
-        let (mut failed, mut cause) = (PathSet::default(), None);
+        let (mut failed, mut cause, mut total) = (PathSet::default(), None, self.missing_size()?);
         let (mut asked, mut excluded) = (missing.clone(), self.unwanted.clone());
         for file in self
             .sparse_files
@@ -177,9 +214,13 @@ impl BackupDownload<'_> {
         {
             let path = Path::new(self.backup.top()).join(&file.path);
             if missing.covers(&path) && !self.unwanted.covers(&path) {
-                if let Err(error) = self.fetch_sparse(&path, file) {
-                    failed.0.insert(path.clone());
-                    cause = Some(error);
+                match self.fetch_sparse(&path, file, total) {
+                    Ok(written_bytes) => total.0 = total.0.saturating_sub(written_bytes),
+                    Err(error @ BackupError::NoRoom(_)) => return Err(error),
+                    Err(error) => {
+                        failed.0.insert(path.clone());
+                        cause = Some(error);
+                    }
                 }
                 asked.0.remove(&path);
                 excluded.0.insert(path);
@@ -198,7 +239,7 @@ impl BackupDownload<'_> {
                 .arg("--exclude")
                 .arg(literal_pattern(Path::new("/").join(path).as_os_str().as_bytes()));
         }
-        if let Some(failure) = self.run_restic(command)? {
+        if let Some(failure) = self.run_restic(command, total)? {
             failed.0.extend(failure.missing.0);
             cause = Some(failure.cause);
             self.add_hard_links(&mut failed)?;
@@ -213,37 +254,43 @@ impl BackupDownload<'_> {
         Ok((failed, cause))
     }
 
-    fn run_restic(&self, mut command: Command) -> Result<Option<DownloadFailure>, BackupError> {
+    fn run_restic(
+        &self,
+        mut command: Command,
+        total: DecodedSize,
+    ) -> Result<Option<DownloadFailure>, BackupError> {
         // The administrator waits, so restic may use all processors.
         command.env_remove("GOMAXPROCS");
-        let present_bytes = TreeSurvey::of(&self.files(), &BTreeSet::new())?.bytes;
-        let total_bytes = self.data_bytes().saturating_sub(present_bytes);
+        refuse_fallocate(&mut command);
         // A broken connection causes two errors for each file, which is too much for the memory.
         let path = self.directory.join("errors");
         let (errors, is_cut) = (
             File::create(&path).map_err(BackupError::at(&path))?,
             AtomicBool::new(false),
         );
-        let on_event = self.restorer.on_event;
+        let (on_event, guard) = (self.restorer.on_event, self.room_guard());
         let observer = ResticObserver {
             on_error: Some(&|line| {
                 is_cut.fetch_or((&errors).write_all(line).is_err(), Ordering::Relaxed);
             }),
-            on_written: Some(&|done_bytes| {
+            on_written: Some(&|done_bytes, restic| {
                 on_event(DownloadEvent::Progress(ByteProgress {
                     done_bytes,
-                    total_bytes,
-                }))
+                    total_bytes: total.0,
+                }));
+                check_room(guard, total, done_bytes, || PausedRestic::new(restic))
             }),
             ..ResticObserver::default()
         };
-        let Err(cause) = self
+        let cause = match self
             .restorer
             .repository
             .0
             .run_observed(command, &observer, |_| Ok(()))
-        else {
-            return Ok(None);
+        {
+            Ok(()) => return Ok(None),
+            Err(error @ BackupError::NoRoom(_)) => return Err(error),
+            Err(cause) => cause,
         };
         let named = File::open(&path)
             .and_then(|errors| PathSet::from_errors(&mut BufReader::new(errors), &self.target()));
@@ -256,32 +303,34 @@ impl BackupDownload<'_> {
         }))
     }
 
-    /// The size without the known holes.
-    pub(super) fn data_bytes(&self) -> u64 {
-        self.sparse_files.iter().fold(self.backup.bytes, |bytes, file| {
-            bytes.saturating_sub(file.hole_bytes)
-        })
+    /// The size of the wanted files that are not whole yet, without the known holes.
+    fn missing_size(&self) -> Result<DecodedSize, BackupError> {
+        let present_bytes = TreeSurvey::of(&self.files(), &BTreeSet::new())?.bytes;
+        let holes = self.sparse_files.iter().map(|file| file.hole_bytes);
+        let needless = holes.chain([present_bytes, self.unwanted_bytes]);
+        Ok(DecodedSize(needless.fold(self.backup.bytes, u64::saturating_sub)))
     }
 
-    fn fetch_sparse(&self, path: &Path, file: &SparseFile) -> Result<(), BackupError> {
+    /// Returns the number of written bytes.
+    fn fetch_sparse(&self, path: &Path, file: &SparseFile, total: DecodedSize) -> Result<u64, BackupError> {
         let (program, target) = (&self.restorer.repository.0, self.target().join(path));
         target
             .parent()
             .map_or(Ok(()), |parent| self.restorer.tree.make_directories(parent))?;
         let mut command = program.command(&["dump", "--no-lock", &self.backup.id]);
         command.arg(Path::new("/").join(path));
-        let on_bytes = |done_bytes| {
+        let on_bytes = |done_bytes, written_bytes| {
             (self.restorer.on_event)(DownloadEvent::Progress(ByteProgress {
                 done_bytes,
                 total_bytes: 0,
-            }))
+            }));
+            check_room(self.room_guard(), total, written_bytes, || ())
         };
-        program.run(command, |bytes| {
-            write_with_holes(bytes, &target, on_bytes).map_err(BackupError::at(&target))
-        })?;
+        let written_bytes = program.run(command, |bytes| write_with_holes(bytes, &target, on_bytes))?;
         self.restorer
             .tree
-            .set_attributes(&target, &(&file.attributes).into())
+            .set_attributes(&target, &(&file.attributes).into())?;
+        Ok(written_bytes)
     }
 
     /// restic reports only the first name of a damaged file.
@@ -332,20 +381,49 @@ impl BackupDownload<'_> {
     }
 }
 
+/// `written_bytes` of `total` have arrived. `pause` holds up further ones.
+fn check_room<P>(
+    guard: Option<RoomGuard<'_>>,
+    total: DecodedSize,
+    written_bytes: u64,
+    pause: impl FnOnce() -> P,
+) -> Result<(), BackupError> {
+    let rest = DecodedSize(total.0.saturating_sub(written_bytes));
+    guard.map_or(Ok(()), |guard| {
+        guard.check(rest, pause).map_err(BackupError::NoRoom)
+    })
+}
+
 pub(super) fn remove_tree(path: &Path) -> Result<(), BackupError> {
     unless_vanished(fs::remove_dir_all(path), path).map(drop)
 }
 
-fn write_with_holes(bytes: &mut impl Read, path: &Path, on_bytes: impl Fn(u64)) -> io::Result<()> {
-    let (file, zeros) = (File::create(path)?, vec![0; BLOCK_BYTES]);
-    let (mut block, mut offset) = (Vec::with_capacity(BLOCK_BYTES), 0);
-    while bytes.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+/// `on_bytes` gets the numbers of read and of written bytes. Returns the latter.
+fn write_with_holes(
+    bytes: &mut impl Read,
+    path: &Path,
+    on_bytes: impl Fn(u64, u64) -> Result<(), BackupError>,
+) -> Result<u64, BackupError> {
+    let failed = &BackupError::at::<io::Error>(path);
+    let (file, zeros) = (File::create(path).map_err(failed)?, vec![0; BLOCK_BYTES]);
+    let (mut block, mut offset, mut written_bytes) = (Vec::with_capacity(BLOCK_BYTES), 0, 0);
+    while bytes
+        .by_ref()
+        .take(BLOCK_BYTES as u64)
+        .read_to_end(&mut block)
+        .map_err(failed)?
+        > 0
+    {
         if !zeros.starts_with(&block) {
-            file.write_all_at(&block, offset)?;
+            file.write_all_at(&block, offset).map_err(failed)?;
+            written_bytes += block.len() as u64;
         }
         offset += block.len() as u64;
         block.clear();
-        on_bytes(offset);
+        if offset.is_multiple_of(REPORTED_BYTES) {
+            on_bytes(offset, written_bytes)?;
+        }
     }
-    file.set_len(offset)
+    file.set_len(offset).map_err(failed)?;
+    Ok(written_bytes)
 }

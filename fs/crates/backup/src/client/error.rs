@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::{human_bytes, human_time, printable};
+use bramble_base::tree::RoomShortage;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -26,6 +27,8 @@ pub enum BackupError {
     Stalled { timeout_s: u64, words: String },
     #[error("restic needs more than {} of memory: raise the limit with `bramble backup to --memory`", human_bytes(*.0))]
     Memory(u64),
+    #[error("the restore has stopped before the cluster is full: {0}")]
+    NoRoom(RoomShortage),
     #[error("the run was stopped")]
     Stopped,
     #[error("cannot understand the output of restic: {0}")]

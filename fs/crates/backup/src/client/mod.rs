@@ -8,6 +8,7 @@ mod error;
 mod error_lines;
 mod missing;
 mod mounted_tree;
+mod preallocation;
 mod repository;
 mod restic;
 mod restore;

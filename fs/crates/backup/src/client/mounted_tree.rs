@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::printable;
+use bramble_base::tree::RoomGuard;
 use bramble_base::tree::{FileAttributes, OpenTree, XattrSet};
 use rustix::fs::{AtFlags, FileType, OFlags};
 use rustix::io::Errno;
@@ -14,6 +15,10 @@ pub struct MountedTree(OpenTree);
 impl MountedTree {
     pub fn open(mount: &Path) -> Result<Self, BackupError> {
         OpenTree::at(mount).map(Self).map_err(BackupError::at(mount))
+    }
+
+    pub(super) fn room_guard(&self) -> RoomGuard<'_> {
+        RoomGuard(&self.0)
     }
 
     /// A path outside of the mount stays absolute, and the tree refuses it.

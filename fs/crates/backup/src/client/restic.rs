@@ -45,13 +45,30 @@ pub(super) struct ResticProgram {
 pub(super) struct ResticObserver<'a> {
     /// Gets each line of the error output.
     pub(super) on_error: Option<ErrorHandler<'a>>,
-    /// Gets the number of bytes that restic has written so far.
-    pub(super) on_written: Option<&'a (dyn Fn(u64) + Sync)>,
+    /// Gets the number of bytes that restic has written so far, and its process. An error ends restic.
+    pub(super) on_written: Option<WriteHandler<'a>>,
     /// The size of restic's lines about its progress. It also writes them while it is stuck.
     pub(super) status_bytes: AtomicU64,
 }
 
 type ErrorHandler<'a> = &'a (dyn Fn(&[u8]) + Sync);
+type WriteHandler<'a> = &'a (dyn Fn(u64, Pid) -> Result<(), BackupError> + Sync);
+
+/// restic stands still until this is dropped.
+pub(super) struct PausedRestic(Pid);
+
+impl PausedRestic {
+    pub(super) fn new(process: Pid) -> Self {
+        let _ = kill_process(process, Signal::STOP);
+        Self(process)
+    }
+}
+
+impl Drop for PausedRestic {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::CONT);
+    }
+}
 
 impl ResticProgram {
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
@@ -160,8 +177,9 @@ impl ResticProgram {
             let now = SystemClock.monotonic();
             if let Some(on_written) = observer.on_written
                 && let Some(bytes) = process_counters(child, "io", &["wchar:"])
+                && let Err(error) = on_written(bytes, Pid::from_child(child))
             {
-                on_written(bytes);
+                break error;
             }
             let status_bytes = observer.status_bytes.load(Ordering::Relaxed);
             match process_counters(child, "io", &["rchar:", "wchar:"])

@@ -153,13 +153,13 @@ impl VolumeRestorer<'_> {
             backup,
             sparse_files: &description.sparse_files,
             unwanted: PathSet::default(),
+            unwanted_bytes: 0,
+            cleanup: format!("bramble volume rm {scratch}"),
             // No file of the backup has a name that contains the backup's own id.
             directory: source.join(&backup.id),
         };
         if !download.list().exists() {
             self.create_scratch(&scratch, &source)?;
-            self.check_space(download.data_bytes())
-                .inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
         }
         let had_directory = directory.exists();
         self.fetch(&download, &mut notes)?;
@@ -315,21 +315,6 @@ impl VolumeRestorer<'_> {
             sparse_files: Vec::new(),
             ..other.unwrap_or_default()
         })
-    }
-
-    /// A full cluster would also stop the sites that still work.
-    pub(super) fn check_space(&self, needed_bytes: u64) -> Result<(), BackupError> {
-        let space = rustix::fs::statvfs(self.mount).map_err(BackupError::at(self.mount))?;
-        let available_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-        if self.options.checks_space && needed_bytes > available_bytes {
-            return Err(BackupError::Refused(format!(
-                "the backup has {}, and the cluster has room for {}: delete files or snapshots first. If the backup has \
-                 sparse files or hard links, add --no-space-check",
-                human_bytes(needed_bytes),
-                human_bytes(available_bytes)
-            )));
-        }
-        Ok(())
     }
 
     /// The caller must remove the list of the download before it takes any file out of it.

@@ -87,11 +87,12 @@ impl VolumeRestorer<'_> {
             backup,
             sparse_files: &description.sparse_files,
             unwanted,
+            unwanted_bytes,
+            cleanup: format!("rm -r {scratch:?}"),
             directory: scratch.join(format!("{hash:016x}")),
         };
         if !download.list().exists() {
             remove_tree(&scratch)?;
-            self.check_space(download.data_bytes().saturating_sub(unwanted_bytes))?;
         }
         self.fetch(&download, &mut notes)?;
         let occupied = self.place(&download, &mut notes)?;

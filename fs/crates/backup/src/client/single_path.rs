@@ -74,7 +74,10 @@ impl ResticRepository {
         tree.make_private(target)?;
         let command = self.restore_command(backup, &PathSet([path.clone()].into()), target, self.version()?);
         let observer = ResticObserver {
-            on_written: Some(on_written),
+            on_written: Some(&|bytes, _| {
+                on_written(bytes);
+                Ok(())
+            }),
             ..ResticObserver::default()
         };
         self.0.run_observed(command, &observer, |_| Ok(()))?;

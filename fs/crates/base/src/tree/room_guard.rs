@@ -1,0 +1,87 @@
+//! Stops a large copy before it fills the cluster, because that would also stop the sites that still work.
+//!
+//! The size of files does not tell how much room they take. So a copy begins in any case, and watches the free space.
+
+use std::fmt;
+
+use raftstore::compression::{DecodedSize, StoredSize};
+
+use super::OpenTree;
+use crate::human::human_bytes;
+
+/// A copy that may not fit leaves one part in this many of the cluster free.
+const LEFT_PARTS: u64 = 20;
+const LEFT_BYTES_MAX: u64 = 256 << 20;
+
+/// What `df` shows for a directory.
+#[derive(Debug, Clone, Copy)]
+pub struct TreeSpace {
+    pub capacity_bytes: u64,
+    pub free_bytes: u64,
+}
+
+impl OpenTree {
+    /// `None` if the filesystem does not say.
+    #[must_use]
+    pub fn space(&self) -> Option<TreeSpace> {
+        let space = rustix::fs::fstatvfs(&self.root).ok()?;
+        Some(TreeSpace {
+            capacity_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+            free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+        })
+    }
+}
+
+/// The rest of a copy fits only if it shrinks.
+#[derive(Debug, Clone, Copy)]
+pub struct RoomShortage {
+    rest: DecodedSize,
+    free: StoredSize,
+    is_nearly_full: bool,
+}
+
+impl fmt::Display for RoomShortage {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (rest, free) = (human_bytes(self.rest.0), human_bytes(self.free.0));
+        write!(
+            out,
+            "{rest} of files remain to be copied, and the cluster has room for {free}"
+        )
+    }
+}
+
+/// Watches the cluster whose root is this tree. `rest` is what the copy has not written yet.
+#[derive(Clone, Copy)]
+pub struct RoomGuard<'a>(pub &'a OpenTree);
+
+impl RoomGuard<'_> {
+    fn shortage(self, rest: DecodedSize) -> Option<RoomShortage> {
+        let space = self.0.space()?;
+        let free = StoredSize(space.free_bytes);
+        let is_nearly_full = space.free_bytes <= (space.capacity_bytes / LEFT_PARTS).min(LEFT_BYTES_MAX);
+        (rest.if_raw() > free).then_some(RoomShortage {
+            rest,
+            free,
+            is_nearly_full,
+        })
+    }
+
+    /// The sentences that the administrator should read before the copy.
+    #[must_use]
+    pub fn warning(self, rest: DecodedSize) -> Option<String> {
+        let shortage = self.shortage(rest)?;
+        Some(format!(
+            "WARNING: {shortage}. They fit only if they shrink. The copy stops before the cluster is full."
+        ))
+    }
+
+    /// Fails if the copy must stop. `pause` must hold the copy up until its result is dropped.
+    pub fn check<P>(self, rest: DecodedSize, pause: impl FnOnce() -> P) -> Result<(), RoomShortage> {
+        let urgent = || self.shortage(rest).filter(|shortage| shortage.is_nearly_full);
+        let Some(shortage) = urgent() else { return Ok(()) };
+        let _paused = pause();
+        // Unsynced bytes count as raw. If they are lost, no later sync says so again.
+        self.0.sync().map_err(|_| shortage)?;
+        urgent().map_or(Ok(()), Err)
+    }
+}

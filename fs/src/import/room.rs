@@ -1,0 +1,68 @@
+//! Keeps a pass from exceeding a quota, and from filling the cluster.
+
+use bramble_base::tree::{RoomGuard, RoomShortage};
+use parking_lot::Mutex;
+use raftstore::compression::DecodedSize;
+
+use super::error::{ImportError, ImportResult};
+use super::output::say;
+use super::target::ImportTarget;
+
+/// A pass looks at the free space each time it has written this much.
+const CHECKED_BYTES: u64 = 1 << 20;
+
+/// A quota counts the size of files, so it can refuse in advance.
+pub(super) fn check_quota(target: &ImportTarget, DecodedSize(needed_bytes): DecodedSize) -> ImportResult<()> {
+    let trees = [&target.filesystem, &target.tree, &target.filesystem];
+    let [Some(before), Some(own), Some(after)] = trees.map(|tree| tree.space()) else {
+        return Ok(());
+    };
+    let free_bytes = if [before.capacity_bytes, after.capacity_bytes].contains(&own.capacity_bytes) {
+        return Ok(());
+    } else if own.free_bytes < before.free_bytes.min(after.free_bytes) {
+        own.free_bytes
+    } else {
+        // statfs shows the free space of the cluster, because the quota has more left.
+        own.capacity_bytes
+    };
+    if free_bytes < needed_bytes {
+        return Err(ImportError::NoRoom {
+            target: target.tree.name.clone(),
+            needed_bytes,
+            free_bytes,
+        });
+    }
+    Ok(())
+}
+
+pub(super) struct PassRoom<'a> {
+    guard: RoomGuard<'a>,
+    /// Its lock holds all copying threads up during a check.
+    rest: Mutex<Result<DecodedSize, RoomShortage>>,
+}
+
+impl<'a> PassRoom<'a> {
+    /// Warns if `growth` may not fit.
+    pub(super) fn begin(target: &'a ImportTarget, growth: DecodedSize) -> Self {
+        let guard = RoomGuard(&target.filesystem);
+        if let Some(warning) = guard.warning(growth) {
+            say(&warning);
+        }
+        Self {
+            guard,
+            rest: Mutex::new(Ok(growth)),
+        }
+    }
+
+    /// Call this after a copy has grown. Fails if the pass must stop.
+    pub(super) fn note_growth(&self, bytes: u64) -> Result<(), RoomShortage> {
+        let mut rest = self.rest.lock();
+        let before = (*rest)?;
+        let after = DecodedSize(before.0.saturating_sub(bytes));
+        *rest = Ok(after);
+        if before.0 / CHECKED_BYTES != after.0 / CHECKED_BYTES {
+            *rest = self.guard.check(after, || ()).map(|()| after);
+        }
+        rest.map(drop)
+    }
+}

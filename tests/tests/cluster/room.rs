@@ -1,0 +1,252 @@
+//! Deleting makes room, `df` is steady, and what a cluster holds fits into an equal one.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bramble_tests::cluster::second;
+use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, sh, wait_for_ok};
+use rand::RngCore as _;
+
+use crate::backups::{admin, expect, switch_on};
+use crate::compression::{offered_bytes, wait_for_compression};
+use crate::limits::succeeds;
+
+const MIB: u64 = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(120);
+const PAGE_BYTES: usize = 98_000;
+const PHOTO_BYTES: usize = 21_000;
+
+/// The cluster offers about 70 MiB.
+fn small_devices() -> Options {
+    Options {
+        device_mib: Some(176),
+        limits: vec![
+            ("journal_bytes_max", 16 << 20),
+            ("journal_segment_bytes", 4 << 20),
+        ],
+        parents: true,
+        ..Options::default()
+    }
+}
+
+fn photo(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    Seed::new().fill_bytes(&mut bytes);
+    bytes
+}
+
+/// Shrinks to about a third.
+fn text(len: usize) -> Vec<u8> {
+    photo(len).into_iter().map(|byte| b'a' + byte % 5).collect()
+}
+
+/// Writes pages and photos that share chunks, until `df` offers `left_bytes`. Returns the number of photos.
+fn write_site(node: &Node, dir: &Path, left_bytes: u64) -> usize {
+    let (page, photo, mut pairs) = (text(PAGE_BYTES), photo(PHOTO_BYTES), 0);
+    while offered_bytes(node) > left_bytes {
+        for _ in 0..40 {
+            fs::write(dir.join(format!("{pairs}.html")), &page).unwrap();
+            fs::write(dir.join(format!("{pairs}.jpg")), &photo).unwrap();
+            pairs += 1;
+        }
+        sh(&node.mount, "sync .");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    pairs
+}
+
+fn wait_for_room(node: &Node, bytes: u64) {
+    wait_for_ok("the room of the deleted files", PATIENCE, || {
+        let offered = offered_bytes(node);
+        (offered >= bytes)
+            .then_some(())
+            .ok_or(format!("df offers {offered} of {bytes} bytes"))
+    });
+}
+
+/// Returns the largest fall of `df` during `work`.
+fn fall_during(node: &Node, work: impl FnOnce() + Send) -> u64 {
+    let (mut most_bytes, mut fall_bytes) = (offered_bytes(node), 0);
+    std::thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            let bytes = offered_bytes(node);
+            most_bytes = most_bytes.max(bytes);
+            fall_bytes = fall_bytes.max(most_bytes - bytes);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+    eprintln!("df fell by up to {} KiB", fall_bytes >> 10);
+    fall_bytes
+}
+
+fn restart_in_turn(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        node.restart();
+        node.wait_healthy();
+        std::thread::sleep(Duration::from_secs(2));
+    }
+}
+
+#[test]
+fn what_a_cluster_holds_returns_by_restore_and_by_import() {
+    let old = Cluster::own("full_site", small_devices());
+    let (source, new) = (old.node(0), second("empty", small_devices()));
+    old.nodes()
+        .iter()
+        .chain(new.nodes())
+        .for_each(wait_for_compression);
+    let repository = switch_on(&old, source);
+    admin(source, "volume create site", true);
+    let (site, empty_bytes) = (source.path("volumes/site"), offered_bytes(source));
+    // If restic allocated this file, nothing would be left for the others.
+    let (mut dump, piece) = (
+        fs::File::create(site.join("dump.sql")).unwrap(),
+        text(MIB as usize),
+    );
+    for _ in 0..empty_bytes * 9 / 10 / MIB {
+        dump.write_all(&piece).unwrap();
+        dump.sync_data().unwrap();
+    }
+    write_site(source, &site, empty_bytes / 5);
+    admin(source, "backup now", true);
+    let sums = |dir: &Path| sh(dir, "cksum * | cksum");
+    let (saved, node) = (sums(&site), new.node(0));
+    let restore = format!(
+        "backup restore site --from {0} --key-file {0}/../key",
+        repository.display()
+    );
+    let import = format!("import {} --volume imported --stopped", site.display());
+    drop(dump);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| new.node(1).restart());
+        expect(node, &restore, true, "only if they shrink");
+    });
+    assert_eq!(sums(&node.path("volumes/site")), saved);
+    eprintln!(
+        "of {} MiB, {} were left, and {} are left",
+        empty_bytes / MIB,
+        offered_bytes(source) / MIB,
+        offered_bytes(node) / MIB
+    );
+
+    // A second copy really does not fit.
+    new.node(1).wait_healthy();
+    new.node(2).kill9();
+    expect(
+        node,
+        &format!("{restore} --as copy"),
+        false,
+        "`bramble volume rm restoring-copy`",
+    );
+    admin(node, "volume rm restoring-copy", true);
+    expect(node, &import, false, "has stopped before the cluster is full");
+    assert!(offered_bytes(node) > 0);
+
+    admin(node, "volume rm site", true);
+    wait_for_room(node, empty_bytes * 3 / 4);
+    admin(node, &import, true);
+    assert_eq!(sums(&node.path("volumes/imported")), saved);
+    let unchecked = import.replace("imported", "more --no-space-check");
+    expect(node, &unchecked, false, "No space left");
+}
+
+#[test]
+fn photos_between_text_give_their_room_back() {
+    let cluster = Cluster::own("photos", small_devices());
+    cluster.nodes().iter().for_each(wait_for_compression);
+    let node = cluster.node(0);
+    let deleted_bytes = (write_site(node, &node.mount, 20 * MIB) * PHOTO_BYTES) as u64;
+    std::thread::sleep(Duration::from_secs(3));
+    let (left_bytes, begun) = (offered_bytes(node), Instant::now());
+    let usable_bytes = left_bytes + deleted_bytes * 9 / 10;
+    sh(&node.mount, "rm *.jpg");
+    wait_for_room(node, usable_bytes);
+    let time = begun.elapsed();
+    assert!(fall_during(node, || restart_in_turn(&cluster)) < 2 * MIB);
+    eprintln!(
+        "nine tenths returned in {time:.1?}, and then {} of {deleted_bytes} bytes",
+        offered_bytes(node) - left_bytes
+    );
+    let begun = Instant::now();
+    sh(
+        &node.mount,
+        &format!("head -c {usable_bytes} /dev/urandom >film; sync film"),
+    );
+    eprintln!("a write into all that room took {:.1?}", begun.elapsed());
+    assert_in_time!(time < Duration::from_secs(60), "{time:?}");
+}
+
+#[test]
+fn df_is_steady_in_a_new_cluster_and_during_an_update() {
+    let options = Options {
+        device_mib: Some(512),
+        parents: true,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("steady_df", options);
+    let node = cluster.node(0);
+    let pause = |seconds| std::thread::sleep(Duration::from_secs(seconds));
+    let new_fall_bytes = fall_during(node, || pause(12));
+    sh(
+        &node.mount,
+        "for n in $(seq 60); do dd if=/dev/urandom of=$((n % 3)).$n bs=1M count=1 conv=fsync status=none; done; rm 0.*; sync .",
+    );
+    pause(4);
+    let update_fall_bytes = fall_during(node, || restart_in_turn(&cluster));
+    assert!(new_fall_bytes.max(update_fall_bytes) < 3 * MIB);
+}
+
+#[test]
+fn a_recorder_deletes_only_what_it_needs_beside_a_dead_node() {
+    let cluster = Cluster::own("recorder", small_devices());
+    let (node, dead) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    sh(
+        &node.mount,
+        "for n in $(seq 20); do head -c 3M /dev/urandom >$n; sync $n; done; sleep 3",
+    );
+    let needed_bytes = offered_bytes(node) + 8 * MIB;
+    dead.kill9();
+    let mut removed = 0;
+    while removed < 20 && offered_bytes(node) < needed_bytes {
+        removed += 1;
+        fs::remove_file(node.path(removed.to_string())).unwrap();
+    }
+    eprintln!("the recorder has removed {removed} of 20 films");
+    assert!(removed <= 4);
+    sh(&node.mount, "head -c 8M /dev/urandom >new; sync new");
+}
+
+#[test]
+fn a_program_saves_its_settings_on_a_full_cluster() {
+    let cluster = Cluster::own("settings", small_devices());
+    let (dir, other) = (&cluster.node(0).mount, cluster.node(1));
+    let is_refused = |script| succeeds(dir, script).unwrap_err().contains("No space left");
+    sh(dir, "seq 700 >settings; sync settings");
+    for _ in 0..2 {
+        assert!(is_refused("head -c 200M /dev/urandom >>upload"));
+        sh(dir, "sleep 2");
+    }
+    sh(
+        dir,
+        "seq 701 >settings; head -c 200K /dev/urandom >new; mv new certificates; sync settings certificates",
+    );
+    assert_eq!(fs::read(other.path("certificates")).unwrap().len(), 200 << 10);
+
+    // Many small files meet the limit, too. Even then, a file can get back what it has given up.
+    assert!(is_refused(
+        "for n in $(seq 200); do head -c 64K /dev/urandom >small$n || exit; done"
+    ));
+    assert!(is_refused(
+        "for n in $(seq 200); do head -c 1K /dev/urandom >>small1 || exit; done"
+    ));
+    sh(
+        dir,
+        "for n in 1 2 3 4; do seq 700 >settings; done; sync settings small*",
+    );
+    sh(&other.mount, "seq 700 | cmp - settings");
+    sh(dir, "rm upload; head -c 20M /dev/urandom >again; sync again");
+}
