@@ -106,6 +106,16 @@ impl Device {
         Ok(group.limit(janitor, &number, limits)?)
     }
 
+    /// Replaces the limits of a device that has some.
+    pub fn change_limits(&self, janitor: &JanitorProcess, limits: Limits) -> Result<()> {
+        let root = IoGroup::root();
+        let group = root
+            .as_ref()
+            .or(self.own_group.as_ref())
+            .ok_or_else(|| Error::Usage("the device has no limits".into()))?;
+        Ok(group.limit(janitor, &self.number()?, limits)?)
+    }
+
     fn sysfs(&self, file: &str) -> PathBuf {
         let name = self.path.trim_start_matches("/dev/");
         Path::new("/sys/block").join(name).join(file)

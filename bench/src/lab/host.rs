@@ -12,7 +12,7 @@ use bramble_hosts::janitor::JanitorProcess;
 use bramble_hosts::network::{add_host, add_netns, add_switch, enter_netns};
 
 use super::command::{run, run_line};
-use super::device::{Device, DeviceKind};
+use super::device::{Device, DeviceKind, Limits};
 use super::fuse_requests::FuseRequests;
 use super::link::{Traffic, traffic};
 use super::processor::cpu_seconds;
@@ -278,6 +278,10 @@ impl Host {
     /// The part of [`Host::used`] that the device counts. It is much cheaper to read.
     pub fn device_counters(&self) -> Result<HostUse> {
         self.device.counters()
+    }
+
+    pub fn limit_device(&self, janitor: &JanitorProcess, limits: Limits) -> Result<()> {
+        self.device.change_limits(janitor, limits)
     }
 
     /// Drops the cached pages of all files on the host's device. Other labs on the machine keep theirs.

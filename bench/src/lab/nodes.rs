@@ -105,6 +105,18 @@ impl Nodes {
         self.status(host)?["raft"]["applied_index"].as_u64()
     }
 
+    /// The names of the findings that `bramble status` shows on `host`.
+    pub fn findings(&self, host: &Host) -> Option<Vec<String>> {
+        let status = self.status(host)?;
+        Some(
+            status["findings"]
+                .as_array()?
+                .iter()
+                .map(|finding| finding["name"].to_string())
+                .collect(),
+        )
+    }
+
     fn status(&self, host: &Host) -> Option<Value> {
         // A node with a warning exits with an error, but it prints its status.
         let printed = output(&mut self.command(host, &["status", "--json"])).ok()?;

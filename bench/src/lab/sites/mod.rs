@@ -4,17 +4,24 @@
     reason = "these rows measure the calls that programs make"
 )]
 
+mod empty_fuse;
 mod neighbours;
 mod pages;
 mod readers;
 mod replicas;
+mod stalls;
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 use super::device::DeviceKind;
 use super::figures::{Figures, side_by_side};
-use super::host::{Hardware, Hosts};
+use super::host::{Hardware, Host, Hosts};
 use super::meter::Meter;
 use super::nodes::Nodes;
 use super::system::System;
@@ -29,7 +36,7 @@ const WRITE_BEHIND_TIME: Duration = Duration::from_secs(6);
 #[derive(Debug, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(readers::READER_ROWS.map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -49,7 +56,7 @@ pub struct SitesOptions {
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
     /// Seconds of each row.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=60))]
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
     /// Number of runs of each row. The table shows medians.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -57,6 +64,16 @@ pub struct SitesOptions {
     /// Directory for the files that hold the devices' data.
     #[arg(long, default_value = "/var/tmp")]
     images: PathBuf,
+}
+
+/// Measures a row in a directory, of which it gets the path on each host.
+type SingleRow = fn(&SiteLab, &[PathBuf], &mut dyn FnMut(&str, f64)) -> Result<()>;
+
+fn single_rows() -> impl Iterator<Item = (&'static str, SingleRow)> {
+    readers::READER_ROWS
+        .into_iter()
+        .chain(stalls::STALL_ROWS)
+        .chain([neighbours::TEXT_ROW])
 }
 
 fn default_rows() -> impl Iterator<Item = &'static str> {
@@ -111,6 +128,18 @@ impl<'a> SiteLab<'a> {
         Ok(paths)
     }
 
+    /// One of three hosts, and its own path of a directory from [`SiteLab::make_directory`]. SQLite would resolve the
+    /// link in a path through /proc, and miss the host's mount.
+    fn on_host(&self, host: usize, paths: &[PathBuf]) -> (&Host, PathBuf) {
+        let host = &self.hosts.all()[host % self.hosts.all().len()];
+        (
+            host,
+            self.system
+                .mount(host)
+                .join(paths[0].file_name().unwrap_or_default()),
+        )
+    }
+
     /// Waits until the devices have finished all earlier work.
     fn settle(&self) -> Result<()> {
         SystemClock.sleep(WRITE_BEHIND_TIME);
@@ -141,7 +170,7 @@ impl<'a> SiteLab<'a> {
                 replicas::measure(self, &paths, *call, &mut add)?;
             } else if let Some((_, bulk)) = neighbours::BULK_ROWS.iter().find(|(name, _)| *name == row) {
                 neighbours::measure(self, &paths, *bulk, &mut add)?;
-            } else if let Some((_, measure)) = readers::READER_ROWS.iter().find(|(name, _)| *name == row) {
+            } else if let Some((_, measure)) = single_rows().find(|(name, _)| *name == row) {
                 measure(self, &paths, &mut add)?;
             } else {
                 add("longest, ms", replicas::quiet_creates_ms(&paths)?);
@@ -149,6 +178,23 @@ impl<'a> SiteLab<'a> {
         }
         Ok(())
     }
+}
+
+/// Bytes that do not shrink.
+fn random_bytes(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    StdRng::seed_from_u64(0).fill_bytes(&mut bytes);
+    bytes
+}
+
+/// Makes a file with these bytes, and syncs it. Returns it open for reading and writing.
+fn synced_file(path: &Path, bytes: &[u8]) -> Result<File> {
+    let make = || {
+        let mut file = File::create_new(path)?;
+        file.write_all(bytes)?;
+        file.sync_all().map(|()| file)
+    };
+    make().map_err(Error::io("make", path))
 }
 
 /// Returns the duration of the call.

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
-use super::{SiteLab, timed_ms};
+use super::{SingleRow, SiteLab, random_bytes, synced_file, timed_ms};
 use crate::clock::{Clock as _, SystemClock};
 use crate::lab::aged::join;
 use crate::lab::figures::{mib, percentile};
@@ -51,6 +51,26 @@ pub(super) const BULK_ROWS: [(&str, BulkWriter); 4] = [
         },
     ),
 ];
+/// Copies 256 MiB of words, which shrink to about a third.
+pub(super) const TEXT_ROW: (&str, SingleRow) = ("text_copy", |lab, paths, add| {
+    let word = |byte| format!("{:x} ", u32::from(byte).pow(3)).into_bytes();
+    let text = Vec::from_iter(random_bytes(1 << 20).into_iter().flat_map(word).take(1 << 20)).repeat(256);
+    let used_bytes = || lab.hosts.first()?.device_used_bytes();
+    lab.settle()?;
+    let (before, start) = (used_bytes()?, SystemClock.now());
+    synced_file(&paths[0].join("text"), &text)?;
+    add(
+        "MiB/s",
+        mib(text.len() as u64) / (SystemClock.now() - start).as_secs_f64(),
+    );
+    lab.settle()?;
+    add(
+        "stored for a byte",
+        used_bytes()?.saturating_sub(before) as f64 / text.len() as f64,
+    );
+    Ok(())
+});
+
 /// A filesystem that only fills the page cache would take minutes to write more.
 const BULK_BYTES_PER_S_MAX: u64 = 16 << 20;
 
@@ -58,8 +78,7 @@ impl BulkWriter {
     /// Returns MiB per second, including a last sync.
     fn write(self, directory: &Path, end: Duration) -> io::Result<f64> {
         fs::create_dir(directory)?;
-        let mut block = vec![0; if self.makes_files { 12_000 } else { 1 << 20 }];
-        StdRng::seed_from_u64(0).fill_bytes(&mut block);
+        let block = random_bytes(if self.makes_files { 12_000 } else { 1 << 20 });
         let (start, mut bytes, mut file) = (SystemClock.now(), 0, File::create(directory.join("first"))?);
         while SystemClock.now() < end && bytes < BULK_BYTES_PER_S_MAX * ((end - start).as_secs() + 1) {
             if self.makes_files {

@@ -2,21 +2,24 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 
-use super::{SiteLab, timed_ms};
+use super::{SingleRow, SiteLab, empty_fuse, random_bytes, synced_file, timed_ms};
 use crate::clock::{Clock as _, SystemClock};
-use crate::lab::aged::in_parallel;
+use crate::lab::aged::{in_parallel, join};
+use crate::lab::command::run;
 use crate::lab::figures::percentile;
+use crate::lab::host::Host;
 use crate::{Result, files};
 
-pub(super) type ReaderRow = fn(&SiteLab, &[PathBuf], &mut dyn FnMut(&str, f64)) -> Result<()>;
-
-pub(super) const READER_ROWS: [(&str, ReaderRow); 4] = [
+pub(super) const READER_ROWS: [(&str, SingleRow); 5] = [
+    ("read_beside_writer", read_beside_writer),
     ("sqlite_readers", sqlite_readers),
     ("warm_sqlite", warm_sqlite),
     ("flock_writer", |lab, paths, add| {
@@ -36,12 +39,7 @@ const READERS_PER_HOST: usize = 4;
 
 /// Runs a script in the row's directory on one of three hosts. Returns its duration in milliseconds.
 fn script_ms(lab: &SiteLab, paths: &[PathBuf], host: usize, script: &str) -> Result<f64> {
-    let host = &lab.hosts.all()[host % lab.hosts.all().len()];
-    // SQLite would resolve the link in the path through /proc, and miss the host's mount.
-    let directory = lab
-        .system
-        .mount(host)
-        .join(paths[0].file_name().unwrap_or_default());
+    let (host, directory) = lab.on_host(host, paths);
     let start = SystemClock.now();
     host.sh(&format!("cd '{}' && {script}", directory.display()))?;
     Ok((SystemClock.now() - start).as_secs_f64() * 1000.0)
@@ -80,9 +78,43 @@ fn warm_sqlite(lab: &SiteLab, paths: &[PathBuf], add: &mut dyn FnMut(&str, f64))
         let time_ms = script_ms(lab, paths, 0, &repeated(SEARCH, SEARCHES, database))?;
         add(name, time_ms / f64::from(SEARCHES));
     }
+    let empty_ms = empty_fuse::serve(lab, &paths[0].join("db"), |path| {
+        let (script, start) = (
+            repeated(SEARCH, SEARCHES, &path.to_string_lossy()),
+            SystemClock.now(),
+        );
+        run(Command::new("sh").args(["-c", &script]))?;
+        Ok((SystemClock.now() - start).as_secs_f64() * 1000.0)
+    })?;
+    add(
+        "search on an empty FUSE filesystem, ms",
+        empty_ms / f64::from(SEARCHES),
+    );
     let update = "update t set x = hex(randomblob(96)) where rowid = (select abs(random()) % 100000);";
     let time_ms = script_ms(lab, paths, 0, &repeated(update, QUERIES, "db"))?;
     add("updates/s", f64::from(QUERIES) * 1000.0 / time_ms);
+    Ok(())
+}
+
+/// Host 2 reads 32 MiB. The second time, host 1 changes a page of that file 100 times a second.
+fn read_beside_writer(lab: &SiteLab, paths: &[PathBuf], add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    let bytes = random_bytes(32 << 20);
+    synced_file(&paths[0].join("quiet"), &bytes)?;
+    let busy = synced_file(&paths[0].join("busy"), &bytes)?;
+    lab.settle()?;
+    lab.hosts.all().iter().try_for_each(Host::drop_cache)?;
+    let (quiet_ms, mut waits_ms) = (script_ms(lab, paths, 1, "md5sum quiet")?, Vec::new());
+    let busy_ms = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| script_ms(lab, paths, 1, "md5sum busy"));
+        while !reader.is_finished() {
+            waits_ms.push(timed_ms(|| busy.write_all_at(&bytes[..4096], 0))?);
+            SystemClock.sleep(Duration::from_millis(10));
+        }
+        join(reader)
+    })?;
+    add("quiet file, ms", quiet_ms);
+    add("busy file against the quiet one", busy_ms / quiet_ms);
+    add("longest write, ms", percentile(waits_ms, 100));
     Ok(())
 }
 
