@@ -12,6 +12,7 @@ mod administrator;
 mod aging;
 mod audit;
 mod belongings;
+mod card_stalls;
 mod cluster;
 mod contents;
 mod damage;

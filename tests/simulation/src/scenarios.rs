@@ -19,7 +19,7 @@ use crate::node::{Node, STORE_PATH};
 use crate::report::Report;
 use crate::store_files::StoreFile;
 use crate::synced_file::SyncedFile;
-use crate::{admin, late_leader, os, progress, room, trace};
+use crate::{admin, card_stalls, late_leader, os, progress, room, trace};
 
 /// Five minutes on the fastest clock, less the time since the last keep-alive.
 pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
@@ -48,13 +48,15 @@ pub enum Scenario {
     RefusedStart,
     /// Programs fill the devices with text and photos, delete, and write again. A node is dead, or daemons restart
     Room,
+    /// Each card in turn stalls for 0.3 to 7 seconds, beside a database on each node
+    CardStalls,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
-            Self::LateLeader | Self::FullStart | Self::RefusedStart | Self::Room => (3, 0),
+            Self::LateLeader | Self::FullStart | Self::RefusedStart | Self::Room | Self::CardStalls => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
@@ -83,6 +85,7 @@ impl Scenario {
             Self::ReplacedHome => run.replaced_home(),
             Self::FullStart => start_on_full_device(&run.order[0], cluster),
             Self::RefusedStart => refuse_starts(&run.order[0], cluster),
+            Self::CardStalls => card_stalls::play(cluster, report),
             Self::Room => room::play(cluster, &run.order),
             Self::LateLeader => late_leader::play(cluster, report),
         }

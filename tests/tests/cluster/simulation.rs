@@ -101,6 +101,11 @@ fn deleting_makes_room_for_text_and_photos() {
 }
 
 #[test]
+fn no_sync_waits_for_one_card() {
+    play_scenario("card-stalls", "CardStalls");
+}
+
+#[test]
 #[ignore = "simulates seven nodes for over ten minutes"]
 fn writes_go_on_after_three_of_seven_nodes_have_died_in_turn() {
     play_scenario("three-dead-voters", " 2 votes moved");

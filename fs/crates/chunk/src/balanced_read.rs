@@ -79,7 +79,7 @@ impl ChunkReplicator {
         urgency: Urgency,
         is_here: bool,
     ) -> Result<Option<Bytes>, BackendError> {
-        let patience = self.options.read_hedge_after;
+        let patience = self.hedge_after(self.node, len);
         let is_scan = urgency == Urgency::Now && self.scans.note(id, offset, len);
         if is_scan || self.local_reads.is_hanging(patience) {
             return Ok(None);
@@ -93,7 +93,7 @@ impl ChunkReplicator {
         };
         let choice = self.balancer.choose(&among, len, urgency, || self.view.applied());
         // The queue of a node that hangs gets no room.
-        let Ok(queued) = timeout(patience, choice).await else {
+        let Ok(queued) = timeout(self.options.read_hedge_after, choice).await else {
             return Ok(None);
         };
         let bytes = if queued.node == self.node {

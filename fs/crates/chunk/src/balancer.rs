@@ -32,6 +32,12 @@ const PROBE_SPACING: u32 = 20;
 /// How long a node gets no reads after one has failed. The pause doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A read is late after this many times its usual duration, and after `LATE_AFTER_MIN` in addition.
+const LATE_FACTOR: u32 = 3;
+/// A card can take this long for one write, and so can a busy processor.
+const LATE_AFTER_MIN: Duration = Duration::from_millis(120);
+/// The rate of a node that no read has measured yet.
+const PRESUMED_BYTES_PER_S: u64 = 10 << 20;
 const NODES_MAX: usize = 256;
 
 /// Whether a program waits for a read.
@@ -208,6 +214,18 @@ impl Balancer {
     /// Whether recent local reads were so slow that other nodes can help.
     pub(super) fn is_local_slow(&self) -> bool {
         self.state.lock().local.is_slow
+    }
+
+    /// After this time, a new read from `node` is unusually late.
+    pub(super) fn late_after(&self, node: NodeId, len: u32) -> Duration {
+        let mut state = self.state.lock();
+        let queue = state.queue(node, Instant::now());
+        let (time, bytes) = match queue.sample_bytes {
+            0 => (Duration::from_secs(1), PRESUMED_BYTES_PER_S),
+            bytes => (queue.sample_time, bytes),
+        };
+        let share = queue.queued_bytes.max(work_bytes(len)) as f64 / bytes as f64;
+        LATE_AFTER_MIN + time.mul_f64(share) * LATE_FACTOR
     }
 
     pub(super) fn count_cache_hit(&self, len: u32) {

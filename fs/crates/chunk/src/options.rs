@@ -23,7 +23,7 @@ pub struct ReplicatorOptions {
     pub backoff_min: Duration,
     /// Longest wait before a write or read is tried again.
     pub backoff_max: Duration,
-    /// After this time without an answer the next node is asked too.
+    /// After this time without an answer, a read asks the next node too. It asks earlier if the node is usually fast.
     pub read_hedge_after: Duration,
     /// A read that went to another node only to be faster returns to the nearest copy after this time.
     pub balanced_read_timeout: Duration,

@@ -31,7 +31,7 @@ impl ChunkReplicator {
         let _foreground = self.foreground();
         let here = self.read_here(id, offset, len);
         tokio::pin!(here);
-        let hedge_after = self.options.read_hedge_after;
+        let hedge_after = self.hedge_after(self.node, len);
         let patience = if self.local_reads.is_hanging(hedge_after) {
             Duration::ZERO
         } else {
@@ -59,6 +59,18 @@ impl ChunkReplicator {
             self.read_and_restore(id, offset, len).await
         } else {
             self.read_elsewhere(id, offset, len).await
+        }
+    }
+
+    /// When a read from `node` asks another copy too.
+    pub(super) fn hedge_after(&self, node: NodeId, len: u32) -> Duration {
+        match len {
+            // Only repairs read to the end.
+            0 => self.options.read_hedge_after,
+            _ => self
+                .balancer
+                .late_after(node, len)
+                .min(self.options.read_hedge_after),
         }
     }
 
@@ -213,7 +225,7 @@ impl ChunkReplicator {
             } else if asked.is_empty() {
                 return Err(lacking);
             }
-            let hedge = tokio::time::sleep(self.options.read_hedge_after);
+            let hedge = tokio::time::sleep(next.map_or(Duration::ZERO, |node| self.hedge_after(node, len)));
             tokio::pin!(hedge);
             loop {
                 let answer = tokio::select! {

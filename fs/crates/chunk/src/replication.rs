@@ -64,6 +64,8 @@ pub(super) struct Replication<'a> {
     /// The time of the first copy on another node. Only slower ones are late: under load all copies take long, and
     /// stand-ins would add to that load.
     pace: Option<Duration>,
+    /// The time of this node's own copy.
+    own_time: Option<Duration>,
     /// Dropping this cancels the copies.
     copies: JoinSet<Copied>,
 }
@@ -90,6 +92,7 @@ impl<'a> Replication<'a> {
             skipped: BTreeSet::new(),
             expected: BTreeMap::new(),
             pace: None,
+            own_time: None,
             copies: JoinSet::new(),
         }
     }
@@ -111,9 +114,7 @@ impl<'a> Replication<'a> {
         while self.missing(targets) > 0 {
             self.check_room(targets)?;
             self.ask_more(targets);
-            let late = self
-                .next_late()
-                .filter(|(at, _)| *at < end && targets.has_stand_ins());
+            let late = self.next_late().filter(|(at, _)| *at < end);
             tokio::select! {
                 biased;
                 copied = self.copies.join_next() => match copied {
@@ -277,7 +278,9 @@ impl<'a> Replication<'a> {
 
     /// When the oldest request will be late, and its node.
     fn next_late(&self) -> Option<(Instant, NodeId)> {
-        let patience = self.pace? + self.replicator.options.stand_in_after;
+        // The first node of the chain may be the late one. The own copy alone is no measure, because it crosses no link.
+        let usual = || Some(self.own_time?.max(*self.replicator.copy_time.lock()));
+        let patience = self.pace.or_else(usual)? + self.replicator.options.stand_in_after;
         self.expected
             .iter()
             .map(|(node, expected)| (expected.since + patience, *node))
@@ -290,11 +293,24 @@ impl<'a> Replication<'a> {
         let expected = self.expected.remove(&node);
         match result {
             Ok(nodes) => {
-                if let Some(expected) = expected.filter(|_| node != self.replicator.node) {
-                    self.pace.get_or_insert(expected.since.elapsed());
+                if node == self.replicator.node {
+                    self.own_time = Some(self.begun.elapsed());
+                } else if self.pace.is_none() {
+                    self.set_pace(
+                        expected
+                            .as_ref()
+                            .map_or(self.begun, |expected| expected.since)
+                            .elapsed(),
+                    );
+                }
+                if let Some(expected) = expected {
                     // The nodes behind the first missing one may not have got the data.
                     self.skipped
                         .extend(expected.nodes.iter().find(|node| !nodes.contains(node)));
+                }
+                if !nodes.contains(&node) {
+                    // A node further down the chain was faster. The writer may still need this one's copy.
+                    self.tried.remove(&node);
                 }
                 nodes.iter().for_each(|node| silent.remove(*node));
                 self.durable.extend(nodes);
@@ -314,6 +330,14 @@ impl<'a> Replication<'a> {
                 silent.add(node);
             }
         }
+    }
+
+    fn set_pace(&mut self, time: Duration) {
+        self.pace = Some(time);
+        let mut usual = self.replicator.copy_time.lock();
+        *usual = time
+            .max(*usual * 7 / 8)
+            .min(self.replicator.options.put_hedge_after);
     }
 
     fn note_silence(&mut self) {

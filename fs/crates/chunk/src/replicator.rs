@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -87,6 +88,8 @@ pub struct ChunkReplicator {
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) arriving: Arriving,
     pub(super) silent: SilentNodes,
+    /// About the longest time that recent chunks have needed for their first copy on another node.
+    pub(super) copy_time: Mutex<Duration>,
     pub(super) foreign: Arc<ForeignChunks>,
     pub(super) promises: Promises,
     /// Notified when a chunk without references is not below the floor of its session.
@@ -122,6 +125,7 @@ impl ChunkReplicator {
             fetching: Mutex::default(),
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
+            copy_time: Mutex::default(),
             foreign: Arc::default(),
             promises: Promises::new(options.promise_time),
             floor_needed: Notify::new(),

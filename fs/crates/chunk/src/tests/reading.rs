@@ -256,11 +256,12 @@ fn a_read_does_not_wait_for_a_device_that_hangs() {
         // More than may read the device at a time.
         for _ in 0..40 {
             let read = node.replicator.read(id, 5000, 100);
-            let bytes = tokio::time::timeout(Duration::from_secs(20), read).await;
+            let bytes = tokio::time::timeout(node.replicator.options.read_hedge_after, read).await;
             let bytes = bytes.expect("the read waits for the device").expect("read");
             assert_eq!(bytes, data.slice(5000..5100));
         }
         // Nor do the other nodes wait for it.
+        tokio::time::sleep(node.replicator.options.read_hedge_after).await;
         assert!(node.replicator.serve_get(id, 0, 0).await.is_err());
     };
     runtime.block_on(reads);

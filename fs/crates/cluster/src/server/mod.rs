@@ -1,6 +1,7 @@
 //! Answers the other nodes.
 
 pub(crate) mod accept;
+mod append_pipeline;
 pub mod auth;
 mod buffered_socket;
 mod caller_places;

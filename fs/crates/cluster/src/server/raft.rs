@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::append_pipeline::in_sections;
 use crate::ClusterParts;
 use crate::client::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use crate::client::snapshot_frames;
@@ -79,19 +80,22 @@ impl RaftService {
             let request = input.next().await?;
             Some((request, input))
         });
-        let answers = self.raft.stream_append(requests).map(move |result| {
-            // Answers come in the order of the requests.
-            permits.release();
-            let answer = result.map_err(|error| WireError::Stopped(error.to_string()))?;
-            if let Ok(Some(last)) = &answer {
-                tracing::trace!(
-                    promise = "entries",
-                    term = last.leader_id.term,
-                    index = last.index
-                );
-            }
-            Ok(answer.map_err(Into::into))
-        });
+        let raft = self.raft.clone();
+        let append = move |section| raft.stream_append(section).boxed();
+        let answers =
+            in_sections(requests.boxed(), append, |result| matches!(result, Ok(Ok(_)))).map(move |result| {
+                // Answers come in the order of the requests.
+                permits.release();
+                let answer = result.map_err(|error| WireError::Stopped(error.to_string()))?;
+                if let Ok(Some(last)) = &answer {
+                    tracing::trace!(
+                        promise = "entries",
+                        term = last.leader_id.term,
+                        index = last.index
+                    );
+                }
+                Ok(answer.map_err(Into::into))
+            });
         answers.boxed()
     }
 

@@ -13,8 +13,8 @@
 //! journal. But Raft stands still on this node once the journal accepts no more entries. So a leader also gives
 //! leadership away if half of what may wait for its journal is waiting.
 //!
-//! A follower gets no more entries to apply once its journal stands still, because the leader limits what it
-//! sends without an acknowledgement. So for a follower the journal alone counts, too, also if it waits for space.
+//! A follower gets no more entries to apply once the queue of its journal is full, and it cannot tell how
+//! far behind it is then. So for a follower the journal alone counts, too, also if it waits for space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
