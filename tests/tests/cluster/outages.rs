@@ -266,3 +266,16 @@ fn writes_continue_soon_after_a_short_outage() {
     assert!(gaps[0] > outage / 2, "the links were not cut");
     assert_in_time!(gaps[0] < 2 * outage, "writes waited {gaps:?}");
 }
+
+#[test]
+fn uploads_are_whole_if_their_node_dies_a_second_after_the_close() {
+    let cluster = Cluster::own("uploads", Options::default());
+    let (web, other) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    sh(
+        &web.mount,
+        "mkdir photos; sync .; for n in $(seq 10); do head -c 30000 /dev/urandom >photos/$n; done; sleep 1",
+    );
+    web.kill9();
+    let whole = sh(&other.mount, "find photos -size 30000c").lines().count();
+    assert_in_time!(whole == 10, "{whole} of 10 uploads are whole");
+}

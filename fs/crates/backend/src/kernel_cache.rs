@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use raftstore::meta::{Event, Ino, SessionId};
+use std::time::Duration;
 
 use super::ReadSet;
 
@@ -106,6 +107,8 @@ pub trait KernelCache: Send + Sync + 'static {
     /// Whether programs may read such pages without a call to this node: the inode is open, so it may be
     /// mapped.
     fn may_be_mapped(&self, ino: Ino) -> bool;
+    /// The time since the last request of a program that is reading through this file; `None` without such a program.
+    fn reader_idle_time(&self, ino: Ino) -> Option<Duration>;
     /// Whether a program may change this file without reading it again: it has the file open for writing.
     fn has_writer(&self, ino: Ino) -> bool;
     /// Makes the kernel drop all pages of this inode.

@@ -16,6 +16,7 @@ pub mod load;
 mod lock;
 mod lock_directories;
 mod lock_table;
+mod long_reads;
 mod mapped_pages;
 mod name_search;
 mod namespace;

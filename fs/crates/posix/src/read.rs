@@ -64,6 +64,7 @@ impl Vfs {
         if offset >= end {
             return Ok(Some(Bytes::new()));
         }
+        let _running = (end < before.size).then(|| self.long_reads.begin(ino, len));
         let length = usize::try_from(end - offset).unwrap_or(usize::MAX);
         // Read these after the inode, or bytes that its size includes could be missing. Read them before the
         // extents, or bytes that are committed in between would be in neither.

@@ -1,4 +1,5 @@
-//! Fetches the next extents of a sequential reader early, so that it keeps several devices busy.
+//! Fetches the next extents of a sequential reader early, so that it keeps several devices busy. Small reads then need no
+//! other thread, and do not decode a frame several times.
 //!
 //! Chunks never change, and a read takes bytes from here only for an extent that the file still has. So nothing needs
 //! to be invalidated.
@@ -28,6 +29,8 @@ const SPANS_MAX: usize = 12;
 /// A reader is sequential after this many bytes. Its window is as large as what it has read, up to the maximum.
 const WINDOW_BYTES_MIN: u64 = 512 << 10;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
+/// Up to this size, the work for a read is much more than that for its bytes. So it gains on a fast device, too.
+const SMALL_READ_BYTES_MAX: u64 = 16 << 10;
 const STREAMS_MAX: usize = 16;
 /// A reader that pauses for this long loses its spans.
 const IDLE_MAX: Duration = Duration::from_secs(3);
@@ -101,8 +104,11 @@ impl ReadStreams {
     /// Finds the stream that a read continues. The kernel's requests can overtake each other.
     fn find(&mut self, ino: Ino, read: &Range<u64>) -> Option<(&u64, &mut ReadStream)> {
         let slack = 2 * (read.end - read.start);
-        let mut all = self.by_number.iter_mut();
-        all.find(|(_, stream)| stream.ino == ino && stream.passed.end.abs_diff(read.start) <= slack)
+        let all = self.by_number.iter_mut();
+        let near =
+            all.filter(|(_, stream)| stream.ino == ino && stream.passed.end.abs_diff(read.start) <= slack);
+        // A scan passes the places of single reads, such as the inner pages of a tree. It must keep its own spans.
+        near.max_by_key(|(_, stream)| stream.passed.end - stream.passed.start)
     }
 
     fn begin(&mut self, ino: Ino, offset: u64) {
@@ -142,7 +148,8 @@ impl Default for ReadAhead {
 impl ReadAhead {
     /// Notes a read, and fetches what probably follows it.
     pub(super) fn advance(&self, backend: &Arc<dyn Backend>, file: &Inode, read: Range<u64>) -> EarlyBytes {
-        let is_wanted = read.end < file.size && backend.wants_read_ahead();
+        let is_wanted = read.end < file.size
+            && (read.end - read.start <= SMALL_READ_BYTES_MAX || backend.wants_read_ahead());
         let mut streams = self.streams.lock();
         let Some((&number, stream)) = streams.find(file.ino, &read) else {
             if is_wanted {

@@ -26,6 +26,7 @@ use super::listings::Listings;
 use super::load::LoadMeter;
 use super::lock_directories::DirectoryLocks;
 use super::lock_table::{LockTable, PID_FILE_HANDLE};
+use super::long_reads::LongReads;
 use super::mapped_pages::MappedPages;
 use super::open_handles::{FIRST_REQUEST_HANDLE, OpenHandle, handle_of_request};
 use super::path_walks::PathWalks;
@@ -136,6 +137,7 @@ pub struct Vfs {
     /// One permit for each write that waits until the kernel has dropped its pages.
     pub(super) page_waits: Semaphore,
     pub(super) read_ahead: ReadAhead,
+    pub(super) long_reads: LongReads,
     pub(super) listings: Listings,
     pub(super) orphans: KernelOrphans,
     pub(super) replay: ReplayState,
@@ -167,6 +169,7 @@ impl Vfs {
             mapped_pages: MappedPages::default(),
             page_waits: Semaphore::new(usize::from(BACKGROUND_REQUESTS_MAX) - 1),
             read_ahead: ReadAhead::default(),
+            long_reads: LongReads::default(),
             listings: Listings::default(),
             orphans: KernelOrphans::default(),
             replay: ReplayState::default(),
@@ -543,6 +546,10 @@ impl KernelCache for Vfs {
 
     fn may_be_mapped(&self, ino: Ino) -> bool {
         self.invalidations.is_cached(ino) && self.open.is_open(ino)
+    }
+
+    fn reader_idle_time(&self, ino: Ino) -> Option<Duration> {
+        self.long_reads.idle_time(ino).filter(|_| self.open.is_open(ino))
     }
 
     fn has_writer(&self, ino: Ino) -> bool {

@@ -724,7 +724,9 @@ impl Backend for LeasedBackend {
 
     fn note_close(&self, ino: Ino) {
         let state = &mut *self.shared.state();
-        state.closed.note_close(ino, &state.pending);
+        // A shell closes a copy of the descriptor before the first write.
+        let is_new = state.pending.is_active(ino) && state.leases.take_first_close(ino);
+        state.closed.note_close(ino, is_new, &state.pending);
     }
 
     fn forget_unreadable(&self, ino: Ino, is_open: &dyn Fn() -> bool) {

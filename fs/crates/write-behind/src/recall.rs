@@ -23,6 +23,11 @@ const DEADLOCK_INTERVAL: Duration = Duration::from_secs(2);
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
 const HOLD_PAUSE: Duration = Duration::from_millis(2);
+/// The same two times for a reader. It loses its cached pages with the lease, and the daemon does not see it use them.
+const READER_HOLD_TIME_MAX: Duration = Duration::from_millis(250);
+const READER_HOLD_PAUSE: Duration = Duration::from_millis(20);
+/// A reader whose last request is younger than this may only have waited for the lease.
+const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Handles the leader's messages for a [`LeasedBackend`].
 pub struct WriteBehindHolder(Arc<LeasedBackend>);
@@ -189,20 +194,35 @@ enum RecallStep {
 }
 
 impl WriteBehindShared {
-    /// A hand-over costs a commit. So programs that keep changing the inode get about as much time, and one commit
-    /// carries many changes.
+    /// A hand-over costs a commit. So programs that keep changing or reading the inode get a turn, and one commit pays
+    /// for many calls.
     async fn hold_while_busy(&self, ino: Ino) {
         let last_write = || self.state().leases.last_write(ino, self.now());
-        let Some((since, _)) = last_write() else { return };
+        let idle_time = || {
+            self.kernel_cache()?
+                .reader_idle_time(ino)
+                .filter(|time| *time < READER_WAIT_MAX)
+        };
+        let Some(since) = self.state().leases.granted_at(ino) else {
+            return;
+        };
+        let writes = last_write().is_some();
+        if !writes && idle_time().is_none() {
+            return;
+        }
         // The recall can arrive together with the grant. After a failure, no program can use the lease.
         let _ = tokio::time::timeout(HOLD_TIME_MAX, self.wait_applied(since)).await;
-        let end = self.now() + self.state().commit_time.min(HOLD_TIME_MAX);
-        while let Some((_, written_at)) = last_write() {
-            let time = end.min(written_at + HOLD_PAUSE).saturating_sub(self.now());
-            if time.is_zero() {
-                break;
-            }
-            tokio::time::sleep(time).await;
+        let (begun, commit_time) = (self.now(), self.state().commit_time);
+        let busy_until = || {
+            Some(if writes {
+                (last_write()? + HOLD_PAUSE).min(begun + commit_time.min(HOLD_TIME_MAX))
+            } else {
+                let read_at = self.now().saturating_sub(idle_time()?).max(begun);
+                (read_at + READER_HOLD_PAUSE).min(begun + READER_HOLD_TIME_MAX)
+            })
+        };
+        while let Some(end) = busy_until().filter(|end| *end > self.now()) {
+            tokio::time::sleep(end.saturating_sub(self.now())).await;
         }
     }
 

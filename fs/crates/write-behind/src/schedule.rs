@@ -71,6 +71,10 @@ impl WriteBehindState {
             self.due = self.pending.dirty_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
+            self.closed.forget_new(now);
+        } else if self.due.is_empty() && !self.queue_is_due() && self.closed.make_new_due(now, &self.pending)
+        {
+            self.queue_due = self.pending.number();
         }
         let large_bytes = self.budget.large_bytes(&self.options);
         if !running.storing_names {
@@ -103,6 +107,7 @@ impl WriteBehindState {
         let Some(batch) = self.pending.next_batch(&selection.small, inline_bytes_max)? else {
             return Ok(FlushPlan::Idle);
         };
+        self.closed.are_due = false;
         let pending = &self.pending;
         self.due.retain(|ino| pending.is_active(*ino));
         self.flush_requests.mark_batched();
@@ -180,12 +185,14 @@ impl WriteBehindState {
             // Many small files fill a chunk. Fewer of them wait for the next batch.
             selection.large.extend(overflow);
         }
-        if self.flush_requests.iter().next().is_some() {
+        if self.closed.are_due || self.flush_requests.iter().next().is_some() {
             let mut carried = self.closed.carried(&self.pending);
             // Their own flushes wait for these files' chunks.
             for ino in &selection.large {
                 carried.remove(ino);
             }
+            self.closed.are_due &= !carried.is_empty();
+            selection.needs_batch |= self.closed.are_due;
             selection.small.append(&mut carried);
         }
         selection.large.extend(self.closed.left_behind(&self.pending));

@@ -51,6 +51,8 @@ struct HeldLease {
     kernel: KernelUse,
     /// This node has created the inode.
     is_created_here: bool,
+    /// See [`LeaseCache::take_first_close`].
+    was_closed: bool,
 }
 
 /// Until when the kernel uses answers that rely on a lease, on the monotonic clock.
@@ -278,13 +280,27 @@ impl LeaseCache {
         }
     }
 
-    /// For an exclusive lease: the log index from which on it can be used, and when a call has last used it for a change.
-    pub fn last_write(&self, ino: Ino, now: Duration) -> Option<(u64, Duration)> {
+    /// The log index that this node must have applied before it uses the lease.
+    #[must_use]
+    pub fn granted_at(&self, ino: Ino) -> Option<u64> {
+        Some(self.held.get(&ino)?.since)
+    }
+
+    /// When a call has last used the lease for a change; `None` unless it is exclusive.
+    #[must_use]
+    pub fn last_write(&self, ino: Ino, now: Duration) -> Option<Duration> {
         let held = self
             .held
             .get(&ino)
             .filter(|held| held.mode == LeaseMode::Exclusive)?;
-        Some((held.since, if held.pins > 0 { now } else { held.changed_at }))
+        Some(if held.pins > 0 { now } else { held.changed_at })
+    }
+
+    /// True once for a file that this node has created.
+    pub fn take_first_close(&mut self, ino: Ino) -> bool {
+        self.held
+            .get_mut(&ino)
+            .is_some_and(|held| held.is_created_here && !std::mem::replace(&mut held.was_closed, true))
     }
 
     /// Another node has taken this lease.
@@ -489,6 +505,7 @@ impl LeaseCache {
                     uncontended_since: now,
                     kernel: KernelUse::default(),
                     is_created_here: false,
+                    was_closed: false,
                 };
                 self.held.insert(lease.ino, held);
             }

@@ -142,3 +142,30 @@ async fn the_log_carries_more_of_synced_bytes_that_shrink() {
     );
     assert!(!rides(COMPRESSION_LEVEL - 1, 0, 200).await);
 }
+
+#[tokio::test]
+async fn only_the_first_close_of_a_new_file_commits_it() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let options = WriteBehindOptions {
+        age_max: Duration::MAX,
+        ..WriteBehindOptions::default()
+    };
+    let (_, vfs) = leased_node(&cluster, &leader, small_limits(), options);
+    let (ino, handle) = opened(&vfs, "upload").await;
+    vfs.sync(ino, None).await.unwrap();
+    vfs.close_descriptor(ino, handle, 1).await.unwrap();
+    write(&vfs, ino, 0, b"new").await;
+    vfs.close_descriptor(ino, handle, 1).await.unwrap();
+    let is_committed = async {
+        while committed(&cluster, ino).0 == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, is_committed).await.unwrap();
+
+    write(&vfs, ino, 0, b"a session").await;
+    vfs.close_descriptor(ino, handle, 1).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(1200)).await;
+    assert_eq!(committed(&cluster, ino).0, 3);
+}

@@ -1,0 +1,60 @@
+//! Knows which files programs are reading through. Their leases stay for a moment when another node wants them.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftstore::meta::Ino;
+use tokio::time::Instant;
+
+/// The kernel reads this much ahead for a sequential reader. Databases read less.
+const LONG_READ_BYTES_MIN: u32 = 64 << 10;
+const READ_FILES_MAX: usize = 16;
+
+struct ReadFile {
+    ino: Ino,
+    running_reads: u32,
+    ended_at: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct LongReads(Mutex<Vec<ReadFile>>);
+
+/// The read counts as running until this is dropped.
+pub(super) struct LongRead<'a>(&'a LongReads, Ino);
+
+impl LongReads {
+    /// For a read that ends before the end of its file.
+    pub(super) fn begin(&self, ino: Ino, len: u32) -> Option<LongRead<'_>> {
+        let mut files = (len >= LONG_READ_BYTES_MIN).then(|| self.0.lock())?;
+        let known = files.iter().position(|file| file.ino == ino);
+        let running_reads = 1 + known.map_or(0, |at| files.remove(at).running_reads);
+        files.truncate(READ_FILES_MAX - 1);
+        files.insert(
+            0,
+            ReadFile {
+                ino,
+                running_reads,
+                ended_at: Instant::now(),
+            },
+        );
+        Some(LongRead(self, ino))
+    }
+
+    pub(super) fn idle_time(&self, ino: Ino) -> Option<Duration> {
+        let files = self.0.lock();
+        let file = files.iter().find(|file| file.ino == ino)?;
+        Some(if file.running_reads > 0 {
+            Duration::ZERO
+        } else {
+            file.ended_at.elapsed()
+        })
+    }
+}
+
+impl Drop for LongRead<'_> {
+    fn drop(&mut self) {
+        if let Some(file) = self.0.0.lock().iter_mut().find(|file| file.ino == self.1) {
+            (file.running_reads, file.ended_at) = (file.running_reads.saturating_sub(1), Instant::now());
+        }
+    }
+}
