@@ -51,7 +51,7 @@ pub(super) const BULK_ROWS: [(&str, BulkWriter); 4] = [
         },
     ),
 ];
-/// Copies 256 MiB of words, which shrink to about a third.
+/// Copies 256 MiB of words on host 1.
 pub(super) const TEXT_ROW: (&str, SingleRow) = ("text_copy", |lab, paths, add| {
     let word = |byte| format!("{:x} ", u32::from(byte).pow(3)).into_bytes();
     let text = Vec::from_iter(random_bytes(1 << 20).into_iter().flat_map(word).take(1 << 20)).repeat(256);

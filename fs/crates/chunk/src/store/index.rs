@@ -286,6 +286,8 @@ impl Index {
     pub fn set_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
         self.recount(id, |at| {
             if at.same_record(then) && at.unused_blocks() >= then.unused_blocks() {
+                // A search can miss extents that move into a snapshot meanwhile.
+                let garbage_blocks = garbage_blocks.min(at.size().blocks_of_part(at.unused_blocks()) + 1);
                 // A compressed chunk in use has less than 256 blocks of each kind.
                 at.measured = MeasuredGarbage {
                     unused_blocks: then.unused_blocks() as u8,
