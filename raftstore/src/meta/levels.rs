@@ -20,6 +20,9 @@ pub const RELEASES: [(&str, u32); 6] = [
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.
 pub const LISTED_ANSWERS_LEVEL: u32 = 13;
 
+/// From this feature level on, an orphan shows that the leader has begun to free it.
+pub(super) const PARTLY_FREED_LEVEL: u32 = 13;
+
 /// From this feature level on, shared locks of all kinds need only a shared lease.
 pub const SHARED_LOCKS_LEVEL: u32 = 12;
 

@@ -156,6 +156,12 @@ impl Inode {
     pub fn awaits_name(&self) -> bool {
         self.next_cookie == 0
     }
+
+    /// Whether the leader has begun to free this orphan. A node that was silent can still have it open.
+    #[must_use]
+    pub fn is_partly_freed(&self) -> bool {
+        self.next_cookie == PARTLY_FREED_COOKIE
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +175,8 @@ pub struct Dirent {
 
 /// The first cookie of a named entry. 1 is `.` and 2 is `..`.
 pub const FIRST_COOKIE: u64 = 3;
+/// See [`Inode::is_partly_freed`].
+pub(crate) const PARTLY_FREED_COOKIE: u64 = 1;
 
 /// Where the bytes of an extent are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -607,7 +607,10 @@ fn remaining_op(op: Op, reached: u64) -> Op {
 
 /// Returns the inode. ESTALE if it is gone.
 pub(super) fn present(reader: &Reader, ino: Ino) -> Result<Inode, FsError> {
-    reader.inode(ino)?.ok_or_else(|| Refusal::Stale.into())
+    reader
+        .inode(ino)?
+        .filter(|inode| !inode.is_partly_freed())
+        .ok_or_else(|| Refusal::Stale.into())
 }
 
 /// Returns the inode of a directory. ESTALE if it is gone, ENOTDIR if it is not a directory.

@@ -1,6 +1,7 @@
 //! Frees unlinked inodes.
 
 use crate::kv::prefix_range;
+use crate::meta::levels::PARTLY_FREED_LEVEL;
 use crate::meta::types::*;
 use crate::meta::{Reply, keys, tables};
 
@@ -28,6 +29,9 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
             }
             step.txn.delete(keys::orphan(*ino).into());
             step.remove_inode(*ino)?;
+        } else if step.context.level >= PARTLY_FREED_LEVEL {
+            // Otherwise a program would read zeros in place of the freed bytes.
+            step.edit(*ino)?.next_cookie = PARTLY_FREED_COOKIE;
         }
     }
     Ok(Reply::Done)

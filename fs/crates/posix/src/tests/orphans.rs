@@ -117,3 +117,20 @@ async fn a_new_file_is_open_as_soon_as_it_exists() {
     one.release(made.inode.ino, made.handle).await.unwrap();
     assert_eq!(reap(&cluster, &[&one, &other]), [made.inode.ino]);
 }
+
+#[tokio::test]
+async fn a_node_that_was_not_asked_reads_no_zeros_from_a_partly_freed_file() {
+    let (cluster, silent, other) = two_nodes();
+    let ino = file(&silent, "f").await;
+    // More extents than one log entry frees.
+    for number in 0..4200 {
+        write(&silent, ino, 2 * number, b"x").await;
+    }
+    silent.sync(ino, None).await.unwrap();
+    silent.open(ino, READ).await.unwrap();
+    other.unlink(ROOT_INO, b"f").await.unwrap();
+    commit_all(&other).await;
+    assert_eq!(reap(&cluster, &[&other]), [ino]);
+    assert!(cluster.reader().is_orphan(ino).unwrap());
+    refused(silent.read(ino, 0, 1).await, libc::ESTALE);
+}
