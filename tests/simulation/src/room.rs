@@ -23,8 +23,10 @@ const KEPT_BYTES: usize = 90_000;
 const DELETED_BYTES: usize = 50_000;
 /// More than a log entry carries.
 const PAIRS_PER_SYNC: usize = 7;
-/// The cleaner's new chunks count before the garbage that they leave.
+/// A full node fetches the chunks that it lacks as soon as it has room.
 const FALL_BYTES_MAX: u64 = 3 << 20;
+/// A figure counts if it lasts this long. The cleaner's new chunks show in `df` before the garbage that they leave.
+const LASTING_S: usize = 8;
 /// A schedule gives snapshots up after three minutes of pressure.
 const PRESSURE_TIME: Duration = Duration::from_secs(200);
 const WRITE_TIME_MAX: Duration = Duration::from_secs(300);
@@ -97,7 +99,7 @@ impl Album<'_> {
 
 /// Watches `df` for a minute without writes. The daemons of `restarted` crash in turn.
 fn watch_df(node: &Node, restarted: &[Arc<Node>]) {
-    let (mut most_bytes, mut recent) = (0, [0; 3]);
+    let (mut most_bytes, mut recent) = (0, [0; LASTING_S]);
     for second in 0..60 {
         if let Some(node) = restarted.get(second / 15).filter(|_| second % 15 == 14) {
             os::kill(node.daemon().unwrap());
@@ -105,12 +107,11 @@ fn watch_df(node: &Node, restarted: &[Arc<Node>]) {
         sleep(Duration::from_secs(1));
         let bytes = free_bytes(node, "");
         trace::line(Some(node.host), format_args!("df offers {} KiB", bytes >> 10));
+        recent[second % LASTING_S] = bytes;
         assert!(
-            bytes + FALL_BYTES_MAX >= most_bytes,
+            recent.iter().any(|bytes| bytes + FALL_BYTES_MAX >= most_bytes),
             "df has fallen from {most_bytes} to {bytes} without a write"
         );
-        // Until the next reports, a node without compression overestimates what the others have freed.
-        recent[second % 3] = bytes;
         most_bytes = most_bytes.max(recent.into_iter().min().unwrap());
     }
 }

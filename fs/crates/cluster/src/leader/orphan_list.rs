@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use bramble_base::timing::SESSION_TIMEOUT;
 use parking_lot::Mutex;
 use raftstore::blocking;
 use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, Observer, Reader, SessionId};
+use tokio::time::Instant;
 
 const LISTED_MAX: usize = 16_384;
 /// Orphans that a page takes from the list, and from a scan. One log entry frees a page.
@@ -19,8 +21,8 @@ pub struct OrphanList(Mutex<ListedOrphans>);
 
 #[derive(Default)]
 struct ListedOrphans {
-    /// Some of them may be freed already.
-    listed: BTreeMap<Ino, LikelyUsers>,
+    /// Each with the time at which this node has learned its users. Some of them may be freed already.
+    listed: BTreeMap<Ino, (LikelyUsers, Instant)>,
     /// The next page begins here, so that open orphans do not hide the others.
     next_listed: Ino,
     /// The lowest orphan that the list may lack.
@@ -63,7 +65,7 @@ impl ListedOrphans {
         if self.listed.len() < LISTED_MAX {
             self.listed
                 .entry(ino)
-                .or_insert_with(|| self.missed_users.clone());
+                .or_insert_with(|| (self.missed_users.clone(), Instant::now()));
         } else {
             self.miss(ino);
         }
@@ -71,7 +73,8 @@ impl ListedOrphans {
 
     fn set_users(&mut self, ino: Ino, users: Vec<SessionId>) {
         if self.listed.len() < LISTED_MAX || self.listed.contains_key(&ino) {
-            self.listed.insert(ino, LikelyUsers::These(users));
+            self.listed
+                .insert(ino, (LikelyUsers::These(users), Instant::now()));
             return;
         }
         if self.is_complete() {
@@ -86,9 +89,13 @@ impl ListedOrphans {
 }
 
 impl OrphanList {
-    /// Begins with a scan of all orphans.
+    /// Begins with a scan of all orphans. Keeps the newest ones, about which a leader that has just died may not have asked.
     pub(super) fn reset(&self) {
-        *self.0.lock() = ListedOrphans {
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut listed = std::mem::take(&mut state.listed);
+        listed.retain(|_, (_, at)| now - *at < SESSION_TIMEOUT);
+        *state = ListedOrphans {
+            listed,
             missed: Some(0),
             ..ListedOrphans::default()
         };
@@ -101,7 +108,11 @@ impl OrphanList {
 
     pub(super) fn likely_users(&self, ino: Ino) -> LikelyUsers {
         let state = self.0.lock();
-        state.listed.get(&ino).unwrap_or(&state.missed_users).clone()
+        state
+            .listed
+            .get(&ino)
+            .map_or(&state.missed_users, |(users, _)| users)
+            .clone()
     }
 
     pub(super) fn set_users(&self, ino: Ino, users: Vec<SessionId>) {
