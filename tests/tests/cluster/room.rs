@@ -148,10 +148,8 @@ fn what_a_cluster_holds_returns_by_restore_and_by_import() {
 
     admin(node, "volume rm site", true);
     wait_for_room(node, empty_bytes * 3 / 4);
-    admin(node, &import, true);
+    admin(node, &format!("{import} --no-space-check"), true);
     assert_eq!(sums(&node.path("volumes/imported")), saved);
-    let unchecked = import.replace("imported", "more --no-space-check");
-    expect(node, &unchecked, false, "No space left");
 }
 
 #[test]

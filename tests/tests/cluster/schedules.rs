@@ -114,9 +114,10 @@ fn a_device_that_others_fill_costs_no_empty_snapshot() {
             .parse()
             .unwrap()
     };
+    // This leaves 5 MiB beside the reserve. The mount's figure lacks the segments that the journal has only planned.
     sh(
         &node.store,
-        &format!("fallocate -l {}M ../images", free_mib() - 5),
+        "fallocate -l $(($(df -m --output=avail . | tail -1) - 69))M ../images",
     );
     wait_for("a full device", LIMIT, || (free_mib() < 15).then_some(()));
     let _ = node.cli_ok(&["volume", "set", "web", "--snapshots", "daily:7,weekly:4"]);
