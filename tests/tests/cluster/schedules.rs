@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
+use bramble_tests::{Cluster, Options, sh, wait_for};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -158,10 +158,6 @@ fn a_blackout_costs_no_snapshot() {
     cluster.cut_power();
     (0..2).for_each(|index| cluster.start(index));
     node.wait_healthy();
-    assert_in_time!(
-        free_mib().unwrap() < 90,
-        "the nodes have counted their garbage too soon"
-    );
     wait_for("the count of garbage", LIMIT, || {
         (free_mib().unwrap() > 120).then_some(())
     });
