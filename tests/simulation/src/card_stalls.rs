@@ -3,13 +3,10 @@
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use bramble_tests::consistency::mount::OpenFile as _;
-use rustix::fs::OFlags;
-
 use crate::cluster::Cluster;
 use crate::contents::Contents;
 use crate::injector::pick;
-use crate::node::Node;
+use crate::progress::sync_until;
 use crate::report::Report;
 use crate::{os, trace};
 
@@ -22,44 +19,24 @@ const LOAD_TIME: Duration = Duration::from_secs(9);
 /// The other two cards may be slow sticks, and each node writes to them.
 const WAIT_MAX: Duration = Duration::from_millis(1500);
 
-/// Returns the longest wait.
-fn sync_for_a_while(node: &Node, (name, bytes, pause): (&str, usize, Duration)) -> Duration {
-    let file = node
-        .open(
-            &format!("{name}-{}", node.name()),
-            OFlags::CREATE | OFlags::WRONLY,
-        )
-        .unwrap();
-    let (end, data, mut longest) = (
-        os::now() + LOAD_TIME,
-        Contents::Random.bytes(0, bytes),
-        Duration::ZERO,
-    );
-    while os::now() < end {
-        let begun = os::now();
-        file.write_at(&data, 0).and_then(|_| file.sync()).unwrap();
-        longest = longest.max(os::now() - begun);
-        sleep(pause);
-    }
-    longest
-}
-
 pub fn play(cluster: &Cluster, report: &mut Report) {
     let leader = cluster.leader();
-    for load in LOADS {
+    for (name, bytes, pause) in LOADS {
+        let data = &Contents::Random.bytes(0, bytes);
         for stalled in &cluster.nodes {
             let time = Duration::from_millis(pick(300..7000).max(pick(300..7000)));
+            let end = os::now() + LOAD_TIME;
             let waits = scope(|scope| {
                 let programs = Vec::from_iter(
                     cluster
                         .nodes
                         .iter()
-                        .map(|node| scope.spawn(move || sync_for_a_while(node, load))),
+                        .map(|node| scope.spawn(move || sync_until(node, name, data, end, || pause))),
                 );
                 sleep(Duration::from_millis(1450));
                 trace::line(
                     Some(stalled.host),
-                    format_args!("its card stalls for {time:?} beside {}", load.0),
+                    format_args!("its card stalls for {time:?} beside {name}"),
                 );
                 stalled.device.set_stalled(true);
                 sleep(time);
@@ -71,8 +48,7 @@ pub fn play(cluster: &Cluster, report: &mut Report) {
             report.note_wait("CardStall".into(), longest);
             assert!(
                 longest <= WAIT_MAX,
-                "invariant 2: {} have waited {waits:.1?} for the card of {}",
-                load.0,
+                "invariant 2: {name} have waited {waits:.1?} for the card of {}",
                 stalled.name()
             );
             // The card catches up.

@@ -3,13 +3,10 @@
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use bramble_tests::consistency::mount::OpenFile as _;
-use rustix::fs::OFlags;
-
 use crate::cluster::{Cluster, JOIN_TIME_MAX};
 use crate::injector::pick;
-use crate::node::Node;
 use crate::os::{self, Link};
+use crate::progress::sync_until;
 use crate::report::Report;
 use crate::trace;
 
@@ -17,21 +14,6 @@ const ROUND_TRIPS_MS: [u64; 9] = [400, 480, 600, 800, 1000, 1500, 2000, 3000, 50
 const FAULT_TIME: Duration = Duration::from_secs(40);
 /// More than after a death: the leader needs one round trip to notice, and its last heartbeat needs half of one more.
 const WAIT_MAX: Duration = Duration::from_secs(8);
-
-/// Syncs a file until `end`. Returns the longest wait.
-fn sync_until(node: &Node, end: Duration) -> Duration {
-    let file = node
-        .open(&format!("late-{}", node.name()), OFlags::CREATE | OFlags::WRONLY)
-        .unwrap();
-    let mut longest = Duration::ZERO;
-    while os::now() < end {
-        let begun = os::now();
-        file.write_at(b"row", 0).and_then(|_| file.sync()).unwrap();
-        longest = longest.max(os::now() - begun);
-        sleep(Duration::from_millis(pick(0..400)));
-    }
-    longest
-}
 
 /// Gives the leader this link to all other nodes. Returns their longest wait.
 fn wait_behind(cluster: &Cluster, link: Link) -> Duration {
@@ -44,8 +26,11 @@ fn wait_behind(cluster: &Cluster, link: Link) -> Duration {
             .sum()
     };
     let end = os::now() + FAULT_TIME;
+    let pause = || Duration::from_millis(pick(0..400));
     let longest = scope(|scope| {
-        let programs = Vec::from_iter(others().map(|node| scope.spawn(move || sync_until(node, end))));
+        let programs = Vec::from_iter(
+            others().map(|node| scope.spawn(move || sync_until(node, "late", b"row", end, pause))),
+        );
         sleep(Duration::from_millis(pick(3000..4000)));
         trace::line(None, format_args!("begins: {link:?} for node{leader}"));
         set_links(link);

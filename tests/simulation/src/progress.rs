@@ -112,6 +112,30 @@ pub fn check_offered_room(node: &Node, dir: &str) -> bool {
     bytes > 0
 }
 
+/// Overwrites and syncs this node's file of that `name` until `end`. Returns the longest wait.
+pub fn sync_until(
+    node: &Node,
+    name: &str,
+    data: &[u8],
+    end: Duration,
+    pause: impl Fn() -> Duration,
+) -> Duration {
+    let file = node
+        .open(
+            &format!("{name}-{}", node.name()),
+            OFlags::CREATE | OFlags::WRONLY,
+        )
+        .unwrap();
+    let mut longest = Duration::ZERO;
+    while os::now() < end {
+        let begun = os::now();
+        file.write_at(data, 0).and_then(|_| file.sync()).unwrap();
+        longest = longest.max(os::now() - begun);
+        sleep(pause());
+    }
+    longest
+}
+
 /// Appends without fsync, as a shell script does.
 pub fn append_to_log(node: &Node) -> io::Result<()> {
     let log = node.open(
