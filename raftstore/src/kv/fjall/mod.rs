@@ -6,9 +6,9 @@
 //! A flush starts between two batches, so a power cut never leaves half a batch.
 
 mod leftovers;
+mod parts;
 mod read_points;
 mod table_list;
-mod table_writes;
 mod workers;
 
 use std::path::Path;
@@ -19,112 +19,41 @@ use lsm_tree::config::{
     BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy,
     PinningPolicy, RestartIntervalPolicy,
 };
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard, SequenceNumberCounter,
-};
-use parking_lot::{Mutex, MutexGuard};
+use lsm_tree::{Cache, CompressionType, Config, DescriptorTable, SequenceNumberCounter};
 
-use self::read_points::{ReadPoint, ReadPoints};
+use self::read_points::ReadPoints;
 use self::workers::Workers;
 use super::contain::contain;
-use super::{Batch, Engine, EngineOptions, KeyRange, KvError, Read, Scan, is_empty_range};
+use super::{Batch, Engine, EngineOptions, KeyRange, KvError, Read, Scan};
 
 /// Maximum number of open table files.
 const OPEN_FILES_MAX: usize = 64;
 
-/// The memtable is flushed once this many times its maximum size was written to it, even if later changes
-/// have replaced most of it. This limits the replay after a crash.
-const REPLAYED_MEMTABLES_MAX: u64 = 4;
-
 /// A tree, with the threads that flush and merge it.
 pub(super) struct FjallEngine {
-    tree: AnyTree,
     read_points: Arc<ReadPoints>,
     workers: Workers,
     cache: Arc<Cache>,
-    write_buffer_bytes_max: u64,
-    /// Locked while a batch is written, and while the memtable is replaced by an empty one.
-    memtable_stats: Mutex<MemtableStats>,
-}
-
-/// Statistics of the current memtable.
-#[derive(Default)]
-struct MemtableStats {
-    /// Number of changes that were written to it, including those that later ones have replaced.
-    changes: usize,
 }
 
 impl FjallEngine {
     /// Opens or creates a tree in `dir`.
     pub(super) fn open(dir: &Path, options: &EngineOptions) -> Result<Self, KvError> {
         table_list::verify(dir)?;
-        let numbers = SequenceNumberCounter::default();
         let cache = Arc::new(Cache::with_capacity_bytes(options.cache_bytes_max));
-        let open = || config(dir, &numbers, &cache).open();
+        let open = || config(dir, &cache).open();
         let tree = contain(open).map_err(KvError::Damaged)?.map_err(to_kv)?;
-        let next = tree.get_highest_seqno().map_or(0, |highest| highest + 1);
-        let read_points = Arc::new(ReadPoints::new(numbers, next));
+        let read_points = Arc::new(ReadPoints::new(&tree));
         Ok(Self {
-            workers: Workers::start(dir.to_owned(), tree.clone(), Arc::clone(&read_points))?,
-            tree,
+            workers: Workers::start(
+                dir.to_owned(),
+                tree,
+                Arc::clone(&read_points),
+                options.write_buffer_bytes_max,
+            )?,
             read_points,
             cache,
-            write_buffer_bytes_max: options.write_buffer_bytes_max,
-            memtable_stats: Mutex::default(),
         })
-    }
-
-    /// The state after the last complete batch.
-    fn view(&self) -> FjallSnapshot {
-        FjallSnapshot {
-            read_point: self.read_points.newest(),
-            tree: self.tree.clone(),
-        }
-    }
-
-    fn write_batch(&self, batch: Batch) -> Result<(), KvError> {
-        self.workers.wait_for_room()?;
-        let batch = in_one_allocation(batch);
-        let mut stats = self.memtable_stats();
-        stats.changes += batch.changes.len();
-        {
-            let writing = self.read_points.begin_batch();
-            // If a key occurs twice, the later change replaces the other one.
-            for (key, value) in batch.changes {
-                match value {
-                    Some(value) => self.tree.insert(key, value, writing.seqno),
-                    None => self.tree.remove(key, writing.seqno),
-                };
-            }
-        }
-        if self.is_full(&stats) {
-            self.rotate(&mut stats);
-            self.workers.request_flush();
-        }
-        Ok(())
-    }
-
-    fn memtable_stats(&self) -> MutexGuard<'_, MemtableStats> {
-        self.memtable_stats.lock()
-    }
-
-    /// Seals the memtable, so that the next flush writes it, and starts an empty one.
-    fn rotate(&self, stats: &mut MemtableStats) {
-        self.tree.rotate_memtable();
-        self.read_points.skip_seqno();
-        *stats = MemtableStats::default();
-    }
-
-    /// Whether the memtable needs too much memory, or a start after a crash would have to replay too many
-    /// changes.
-    fn is_full(&self, stats: &MemtableStats) -> bool {
-        let memtable = self.tree.active_memtable();
-        let changed_bytes = memtable.size();
-        let left = memtable.len() as u64;
-        // `changed_bytes` includes changes that later ones have replaced.
-        let held_bytes = changed_bytes / (stats.changes as u64).max(1) * left;
-        held_bytes > self.write_buffer_bytes_max
-            || changed_bytes > REPLAYED_MEMTABLES_MAX * self.write_buffer_bytes_max
     }
 }
 
@@ -148,52 +77,53 @@ fn in_one_allocation(mut batch: Batch) -> Batch {
 /// fjall's configuration with two differences. All levels are compressed. And from the second level on,
 /// filters and indexes are partitioned: an unpartitioned filter is read as a whole for each access to a file,
 /// and takes much of the cache.
-fn config(dir: &Path, numbers: &SequenceNumberCounter, cache: &Arc<Cache>) -> Config {
+fn config(dir: &Path, cache: &Arc<Cache>) -> Config {
     let seldom_wrong = FilterPolicyEntry::Bloom(BloomConstructionPolicy::FalsePositiveRate(0.0001));
     let small = FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(10.0));
     let in_parts = PartitioningPolicy::new([false, true]);
-    Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
-        .use_cache(Arc::clone(cache))
-        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES_MAX))))
-        .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-        .data_block_restart_interval_policy(RestartIntervalPolicy::new([10, 16]))
-        .filter_policy(FilterPolicy::new([seldom_wrong, small]))
-        .filter_block_pinning_policy(PinningPolicy::new([true, false]))
-        .index_block_pinning_policy(PinningPolicy::new([true, true, false]))
-        .filter_block_partitioning_policy(in_parts.clone())
-        .index_block_partitioning_policy(in_parts)
+    Config::new(
+        dir,
+        SequenceNumberCounter::default(),
+        SequenceNumberCounter::default(),
+    )
+    .use_cache(Arc::clone(cache))
+    .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES_MAX))))
+    .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+    .data_block_restart_interval_policy(RestartIntervalPolicy::new([10, 16]))
+    .filter_policy(FilterPolicy::new([seldom_wrong, small]))
+    .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+    .index_block_pinning_policy(PinningPolicy::new([true, true, false]))
+    .filter_block_partitioning_policy(in_parts.clone())
+    .index_block_partitioning_policy(in_parts)
 }
 
 impl Read for FjallEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        self.view().get(key)
+        self.read_points.newest().get(key)
     }
 
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
-        pairs(&self.tree, &self.read_points.newest(), range, reverse)
+        self.read_points.newest().pairs(range, reverse)
     }
 
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
-        pairs(&self.tree, &self.read_points.newest(), range, reverse)
+        self.read_points.newest().pairs(range, reverse)
     }
 }
 
 impl Engine for FjallEngine {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
-        self.read_points.table_writes.pass(|| self.write_batch(batch))
+        self.workers.wait_for_room()?;
+        self.read_points.write(in_one_allocation(batch));
+        self.workers.flush_if_full();
+        Ok(())
     }
 
     fn snapshot(&self) -> Result<Arc<dyn Read>, KvError> {
-        Ok(Arc::new(self.view()))
+        Ok(Arc::new(self.read_points.newest()))
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        // Each attempt on a full device would add a small sealed memtable, and writes wait if there are
-        // several.
-        if let Some(full) = self.workers.full() {
-            return Err(full);
-        }
-        self.rotate(&mut self.memtable_stats());
         self.workers.flush()
     }
 
@@ -202,54 +132,11 @@ impl Engine for FjallEngine {
     }
 
     fn must_wait(&self) -> bool {
-        self.read_points.table_writes.is_any() || !self.workers.has_room()
+        !self.workers.has_room()
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.read_points.table_writes.pass(|| {
-            let sealed = self.tree.sealed_memtable_count() as u64;
-            self.cache.size() + self.tree.active_memtable().size() + sealed * self.write_buffer_bytes_max
-        })
-    }
-}
-
-struct FjallSnapshot {
-    read_point: ReadPoint,
-    tree: AnyTree,
-}
-
-impl Read for FjallSnapshot {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        let get = || self.tree.get(key, self.read_point.seqno);
-        let value = self.read_point.points.table_writes.pass(get).map_err(to_kv)?;
-        Ok(value.map(Bytes::from))
-    }
-
-    fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
-        pairs(&self.tree, &self.read_point, range, reverse)
-    }
-
-    fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
-        pairs(&self.tree, &self.read_point, range, reverse)
-    }
-}
-
-fn pairs(tree: &AnyTree, read_point: &ReadPoint, range: KeyRange, reverse: bool) -> Scan<'static> {
-    if is_empty_range(&range) {
-        return Box::new(std::iter::empty());
-    }
-    let start = || tree.range(range, read_point.seqno, None);
-    let pairs = read_point.points.table_writes.pass(start);
-    let running = read_point.scan.clone();
-    let pair = move |guard: lsm_tree::IterGuardImpl| {
-        let _running = &running;
-        let (key, value) = guard.into_inner().map_err(to_kv)?;
-        Ok((key.into(), value.into()))
-    };
-    if reverse {
-        Box::new(pairs.rev().map(pair))
-    } else {
-        Box::new(pairs.map(pair))
+        self.cache.size() + self.read_points.active_bytes() + self.read_points.sealed_bytes()
     }
 }
 
@@ -269,6 +156,8 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
+    use lsm_tree::AbstractTree as _;
+
     use super::*;
 
     fn put(engine: &FjallEngine, key: &'static str, value: u32) {
@@ -287,23 +176,23 @@ mod tests {
         for value in 0..1000 {
             put(&engine, "lock", value);
         }
-        assert_eq!(engine.tree.active_memtable().len(), 1);
+        assert_eq!(engine.workers.tree().active_memtable().len(), 1);
         let snapshot = engine.snapshot().unwrap();
         for value in 1000..2000 {
             put(&engine, "lock", value);
         }
         assert_eq!(
-            engine.tree.active_memtable().len(),
+            engine.workers.tree().active_memtable().len(),
             2,
             "one for the snapshot, and the newest"
         );
         assert_eq!(snapshot.get(b"lock").unwrap().as_deref(), Some(&b"999"[..]));
         assert_eq!(engine.get(b"lock").unwrap().as_deref(), Some(&b"1999"[..]));
         drop(snapshot);
-        let kept = engine.tree.active_memtable().len();
+        let kept = engine.workers.tree().active_memtable().len();
         put(&engine, "lock", 2000);
         put(&engine, "lock", 2001);
-        assert_eq!(engine.tree.active_memtable().len(), kept);
+        assert_eq!(engine.workers.tree().active_memtable().len(), kept);
         // The key is in a file and in the memtable, with different sequence numbers.
         engine.flush().unwrap();
         put(&engine, "lock", 2002);
@@ -341,7 +230,7 @@ mod tests {
         };
         let engine = FjallEngine::open(dir.path(), &options).unwrap();
         let mut changes = 0;
-        while engine.tree.table_count() == 0 {
+        while engine.workers.tree().table_count() == 0 {
             put(&engine, "lock", changes);
             changes += 1;
             std::thread::yield_now();
@@ -351,34 +240,72 @@ mod tests {
     }
 
     #[test]
-    fn only_tasks_that_read_wait_while_tables_are_written() {
+    fn no_read_or_batch_waits_while_the_tree_saves_its_list_of_tables() {
         let dir = crate::kv::test_dir();
-        let engine = Arc::new(FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap());
-        put(&engine, "key", 1);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .build()
-            .unwrap();
-        let (begin, has_begun) = mpsc::channel();
-        let (go_on, goes_on) = mpsc::channel();
-        let writer = {
-            let engine = Arc::clone(&engine);
-            thread::spawn(move || {
-                engine.read_points.table_writes.count(|| {
-                    // A batch that waits for the tree.
-                    let _batch = engine.read_points.begin_batch();
-                    begin.send(()).unwrap();
-                    goes_on.recv_timeout(Duration::from_secs(20))
-                })
-            })
+        let options = EngineOptions {
+            write_buffer_bytes_max: 8 << 10,
+            ..EngineOptions::default()
         };
-        has_begun.recv().unwrap();
-        assert!(engine.must_wait());
-        let reading = runtime.spawn(async move { engine.get(b"key") });
-        runtime.spawn(async move { go_on.send(()) });
-        let value = runtime.block_on(reading).unwrap().unwrap();
-        assert_eq!(value.as_deref(), Some(&b"1"[..]));
-        writer.join().unwrap().expect("no other task ran");
+        let engine = FjallEngine::open(dir.path(), &options).unwrap();
+        put(&engine, "in a table", 1);
+        engine.flush().unwrap();
+        let (done, is_done) = mpsc::channel();
+        thread::scope(|scope| {
+            let _saving = engine.workers.tree().get_version_history_lock();
+            scope.spawn(|| {
+                while engine.read_points.active_bytes() < 2 * options.write_buffer_bytes_max {
+                    put(&engine, "in memory", 2);
+                }
+                assert!(!engine.must_wait());
+                assert_eq!(engine.get(b"in a table").unwrap().unwrap(), "1");
+                done.send(engine.scan(crate::kv::prefix_range(b""), false).count())
+            });
+            assert_eq!(is_done.recv_timeout(Duration::from_secs(20)), Ok(2));
+        });
+    }
+
+    #[test]
+    fn readers_and_tables_get_whole_batches_during_flushes_and_merges() {
+        let dir = crate::kv::test_dir();
+        let options = EngineOptions {
+            write_buffer_bytes_max: 4 << 10,
+            ..EngineOptions::default()
+        };
+        let engine = FjallEngine::open(dir.path(), &options).unwrap();
+        let number = |number: u32| Bytes::from(format!("{number:05}"));
+        // Batch N adds the rows 2N and 2N + 1, removes the row 2N - 1, and sets "last".
+        let check = |state: &dyn Read| {
+            let last = state.get(b"last").unwrap()?;
+            let last: u32 = str::from_utf8(&last).unwrap().parse().unwrap();
+            assert_eq!(
+                state.scan(crate::kv::prefix_range(b""), false).count() as u32,
+                last + 2
+            );
+            for row in (2..2 * last).rev().take(200) {
+                assert_eq!(
+                    state.get(&number(row)).unwrap().is_some(),
+                    row % 2 == 0,
+                    "{row} after {last}"
+                );
+            }
+            Some(last)
+        };
+        thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for batch in 1..=1500 {
+                    let added = [number(2 * batch), number(2 * batch + 1), "last".into()];
+                    let mut changes = Vec::from(added.map(|key| (key, Some(number(batch)))));
+                    changes.push((number(2 * batch - 1), None));
+                    engine.write(Batch { changes }).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                check(&*engine.snapshot().unwrap());
+            }
+        });
+        assert_eq!(check(&engine), Some(1500));
+        drop(engine);
+        assert!(check(&FjallEngine::open(dir.path(), &options).unwrap()) > Some(1000));
     }
 
     #[test]
@@ -396,14 +323,14 @@ mod tests {
         for round in 1..=20 {
             put(&engine, "in a table", round);
             put(&engine, "in memory", round);
-            memtables.push(Arc::downgrade(&engine.tree.active_memtable()));
+            memtables.push(Arc::downgrade(&engine.workers.tree().active_memtable()));
             engine.flush().unwrap();
         }
         let kept = memtables
             .iter()
             .filter(|memtable| memtable.strong_count() > 0)
             .count();
-        assert!(kept < 10, "{kept} of 20 flushed memtables are in memory");
+        assert!(kept < 3, "{kept} of 20 flushed memtables are in memory");
         let values: Vec<_> = scan.map(|pair| pair.unwrap().1).collect();
         assert_eq!(values, ["0", "0"]);
     }

@@ -1,190 +1,172 @@
-//! Tracks the states of the tree that readers use, by sequence number.
+//! Writes batches into the memtable, and gives readers the state after the last complete one.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use lsm_tree::{SeqNo, SequenceNumberCounter};
-use parking_lot::{Mutex, MutexGuard};
+use bytes::Bytes;
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, Memtable, SeqNo, ValueType};
+use parking_lot::Mutex;
 
-use super::table_writes::TableWrites;
+use super::parts::TreeParts;
+use crate::kv::{Batch, KeyRange, KvError, Read, Scan, is_empty_range};
 
-/// The newest state, which is the one after the last complete batch, and older ones with readers.
+/// A change that a later one has replaced takes no memory, but a start after a crash replays it. So it counts with one
+/// part in this many.
+const REPLACED_CHANGE_PARTS: u64 = 4;
+
+/// A state of the tree, which later batches do not change. It keeps only its own memtables and tables.
+#[derive(Clone)]
+pub(super) struct ReadPoint(Arc<NumberedParts>);
+
+struct NumberedParts {
+    /// The state contains all changes with lower sequence numbers.
+    seqno: SeqNo,
+    parts: Arc<TreeParts>,
+}
+
+impl ReadPoint {
+    fn new(seqno: SeqNo, parts: Arc<TreeParts>) -> Self {
+        Self(Arc::new(NumberedParts { seqno, parts }))
+    }
+
+    pub(super) fn pairs(self, range: KeyRange, reverse: bool) -> Scan<'static> {
+        if is_empty_range(&range) {
+            return Box::new(std::iter::empty());
+        }
+        let pairs = self.0.parts.scan(range, self.0.seqno, reverse);
+        // The scan is a reader until it is dropped.
+        Box::new(pairs.inspect(move |_| {
+            let _reader = &self;
+        }))
+    }
+}
+
+impl Read for ReadPoint {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
+        self.0.parts.get(key, self.0.seqno)
+    }
+
+    fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
+        self.clone().pairs(range, reverse)
+    }
+
+    fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
+        Self::clone(&self).pairs(range, reverse)
+    }
+}
+
+#[derive(Default)]
+struct BatchHistory {
+    /// Changes of the active memtable, including those that later ones have replaced.
+    changes: u64,
+    /// The last batch wrote into the present parts. So only the newest read point can see its sequence number.
+    has_same_parts: bool,
+}
+
+/// The locks are taken in the order of the fields. Only the first one is held during a call of the tree.
 pub(super) struct ReadPoints {
-    /// The tree takes sequence numbers for its own operations from the same counter.
-    seqnos: SequenceNumberCounter,
-    states: Mutex<ReadStates>,
-    pub(super) table_writes: TableWrites,
+    sealed: Mutex<Option<Arc<Memtable>>>,
+    batches: Mutex<BatchHistory>,
+    newest: Mutex<ReadPoint>,
+    active_bytes: AtomicU64,
+    sealed_bytes: AtomicU64,
 }
-
-struct ReadStates {
-    /// The newest state contains all changes with lower sequence numbers.
-    newest: SeqNo,
-    /// Number of readers of each state.
-    readers: BTreeMap<SeqNo, usize>,
-    /// Each read point and each running scan of the newest state has a clone.
-    scans: RunningScan,
-}
-
-/// Keeps batches from changing the state that a scan reads. A scan has its own references to memtables and tables. A
-/// [`ReadPoint`] would also keep all later memtables in memory, and a scan of the whole state takes minutes.
-#[derive(Clone, Default)]
-pub(super) struct RunningScan(Arc<()>);
 
 impl ReadPoints {
-    /// `next` must be higher than all sequence numbers in the tree.
-    pub(super) fn new(seqnos: SequenceNumberCounter, next: SeqNo) -> Self {
-        seqnos.fetch_max(next);
-        let points = Self {
-            seqnos,
-            states: Mutex::new(ReadStates {
-                newest: next,
-                readers: BTreeMap::new(),
-                scans: RunningScan::default(),
-            }),
-            table_writes: TableWrites::default(),
-        };
-        points.skip_seqno();
-        points
+    pub(super) fn new(tree: &AnyTree) -> Self {
+        let seqno = tree.get_highest_seqno().map_or(0, |highest| highest + 1);
+        Self {
+            sealed: Mutex::default(),
+            batches: Mutex::default(),
+            newest: Mutex::new(ReadPoint::new(seqno, Arc::new(TreeParts::of(tree, None)))),
+            active_bytes: AtomicU64::new(0),
+            sealed_bytes: AtomicU64::new(0),
+        }
     }
 
-    fn lock(&self) -> MutexGuard<'_, ReadStates> {
-        // A batch that waits for the tree keeps it locked.
-        self.table_writes.pass(|| self.states.lock())
+    pub(super) fn newest(&self) -> ReadPoint {
+        self.newest.lock().clone()
     }
 
-    /// Makes the next batch use a new sequence number. Must be called when the memtable is sealed. Otherwise
-    /// the sealed and the new one could contain the same key with the same sequence number.
-    pub(super) fn skip_seqno(&self) {
-        let _ = self.seqnos.next();
+    /// The size of the memtable that takes the batches.
+    pub(super) fn active_bytes(&self) -> u64 {
+        self.active_bytes.load(Ordering::Relaxed)
     }
 
-    /// Starts a batch. Readers see its changes once the returned value is dropped. Only one batch may be
-    /// written at a time.
-    ///
-    /// A write to a key replaces the previous one in the memtable unless a reader has seen it. For that, the
-    /// batch reuses the last one's sequence number if the newest state has no reader, and blocks new readers
-    /// until it is complete. Otherwise the memtable would keep all changes, and every scan would have to pass
-    /// them. A database that takes and releases a lock a thousand times a second would make each later check
-    /// of that file's locks slower.
-    pub(super) fn begin_batch(&self) -> BatchInProgress<'_> {
-        let states = self.lock();
-        let newest_is_read = Arc::strong_count(&states.scans.0) > 1;
-        if !newest_is_read && self.seqnos.get() == states.newest {
-            BatchInProgress {
-                seqno: states.newest.saturating_sub(1),
-                points: self,
-                blocked_readers: Some(states),
-            }
+    /// The size of the memtable that waits for its flush.
+    pub(super) fn sealed_bytes(&self) -> u64 {
+        self.sealed_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn write(&self, batch: Batch) {
+        let mut batches = self.batches.lock();
+        batches.changes += batch.changes.len() as u64;
+        let mut newest = self.newest.lock();
+        let (seqno, parts) = (newest.0.seqno, Arc::clone(&newest.0.parts));
+        if batches.has_same_parts && Arc::get_mut(&mut newest.0).is_some() {
+            // With the last batch's number, a change replaces the row's previous one. Otherwise each scan would pass
+            // all changes of a lock that a database takes a thousand times a second. New readers wait meanwhile.
+            insert_batch(&parts.active, batch, seqno - 1);
         } else {
-            drop(states);
-            BatchInProgress {
-                seqno: self.seqnos.next(),
-                points: self,
-                blocked_readers: None,
-            }
+            drop(newest);
+            insert_batch(&parts.active, batch, seqno);
+            *self.newest.lock() = ReadPoint::new(seqno + 1, Arc::clone(&parts));
+            batches.has_same_parts = true;
         }
+        let changed_bytes = parts.active.size();
+        let held_bytes = changed_bytes / batches.changes.max(1) * parts.active.len() as u64;
+        self.active_bytes.store(
+            held_bytes.max(changed_bytes / REPLACED_CHANGE_PARTS),
+            Ordering::Relaxed,
+        );
     }
 
-    /// Returns the newest state. The tree keeps it until the returned value is dropped.
-    pub(super) fn newest(self: &Arc<Self>) -> ReadPoint {
-        let mut states = self.lock();
-        let seqno = states.newest;
-        *states.readers.entry(seqno).or_default() += 1;
-        ReadPoint {
-            seqno,
-            points: Arc::clone(self),
-            scan: states.scans.clone(),
+    /// Begins a new memtable, so that the next flush writes all earlier batches. Returns false, and does nothing, if the
+    /// last flush has failed. Only the thread that flushes may call this: batches still write into the old memtable
+    /// until this returns.
+    pub(super) fn seal(&self, tree: &AnyTree) -> bool {
+        let mut sealed = self.sealed.lock();
+        if sealed.is_some() {
+            return false;
         }
+        *sealed = tree.rotate_memtable();
+        self.publish(TreeParts::of(tree, sealed.clone()));
+        true
     }
 
-    /// The oldest state that has a reader or can get one.
-    pub(super) fn oldest(&self) -> SeqNo {
-        let states = self.lock();
-        states
-            .readers
-            .first_key_value()
-            .map_or(states.newest, |(seqno, _)| *seqno)
+    pub(super) fn note_flush(&self, tree: &AnyTree) {
+        let mut sealed = self.sealed.lock();
+        *sealed = None;
+        self.publish(TreeParts::of(tree, None));
+        self.sealed_bytes.store(0, Ordering::Relaxed);
     }
-}
 
-/// A batch that is being written.
-pub(super) struct BatchInProgress<'a> {
-    /// The sequence number of all its changes.
-    pub(super) seqno: SeqNo,
-    points: &'a ReadPoints,
-    /// Blocks new readers if the batch reuses a sequence number.
-    blocked_readers: Option<MutexGuard<'a, ReadStates>>,
-}
+    pub(super) fn note_merge(&self, tree: &AnyTree) {
+        let sealed = self.sealed.lock();
+        self.publish(TreeParts::of(tree, sealed.clone()));
+    }
 
-impl Drop for BatchInProgress<'_> {
-    fn drop(&mut self) {
-        if self.blocked_readers.is_none() {
-            let mut states = self.points.lock();
-            (states.newest, states.scans) = (self.seqno + 1, RunningScan::default());
+    fn publish(&self, parts: TreeParts) {
+        let mut batches = self.batches.lock();
+        let old = self.newest();
+        if !Arc::ptr_eq(&parts.active, &old.0.parts.active) {
+            batches.changes = 0;
+            self.sealed_bytes
+                .store(self.active_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         }
+        batches.has_same_parts = false;
+        *self.newest.lock() = ReadPoint::new(old.0.seqno, Arc::new(parts));
+        // The end of `old` can delete files, and no batch may wait for that.
+        drop(batches);
     }
 }
 
-/// A state of the tree, which the tree keeps until this is dropped.
-pub(super) struct ReadPoint {
-    pub(super) seqno: SeqNo,
-    pub(super) points: Arc<ReadPoints>,
-    pub(super) scan: RunningScan,
-}
-
-impl Drop for ReadPoint {
-    fn drop(&mut self) {
-        let mut states = self.points.lock();
-        if let Some(readers) = states.readers.get_mut(&self.seqno) {
-            *readers -= 1;
-            if *readers == 0 {
-                states.readers.remove(&self.seqno);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn write(points: &ReadPoints) -> SeqNo {
-        points.begin_batch().seqno
-    }
-
-    #[test]
-    fn what_somebody_reads_is_kept() {
-        let points = Arc::new(ReadPoints::new(SequenceNumberCounter::default(), 5));
-        assert_eq!(points.newest().seqno, 5);
-        let first = points.newest();
-        assert_eq!(write(&points), 6);
-        let (second, third) = (points.newest(), points.newest());
-        assert_eq!((first.seqno, second.seqno, third.seqno), (5, 7, 7));
-        assert_eq!(points.oldest(), 5);
-        drop((first, second));
-        assert_eq!(write(&points), 7);
-        assert_eq!(points.oldest(), 7, "one still reads it");
-        drop(third);
-        assert_eq!(points.oldest(), 8);
-    }
-
-    #[test]
-    fn a_number_is_used_again_only_if_nobody_has_seen_it_and_its_buffer_is_the_same() {
-        let seqnos = SequenceNumberCounter::default();
-        let points = Arc::new(ReadPoints::new(seqnos.clone(), 5));
-        let first = write(&points);
-        assert!(first >= 5, "older changes are in files");
-        assert_eq!(write(&points), first);
-        let reader = points.newest();
-        let second = write(&points);
-        assert!(second >= reader.seqno);
-        drop(reader);
-        assert_eq!(write(&points), second);
-        points.skip_seqno();
-        let third = write(&points);
-        assert!(third > second);
-        // A flush.
-        let _ = seqnos.next();
-        assert!(write(&points) > third);
+/// If a key occurs twice, the later change replaces the other one.
+fn insert_batch(memtable: &Memtable, batch: Batch, seqno: SeqNo) {
+    for (key, value) in batch.changes {
+        memtable.insert(match value {
+            Some(value) => InternalValue::from_components(key, value, seqno, ValueType::Value),
+            None => InternalValue::new_tombstone(key, seqno),
+        });
     }
 }

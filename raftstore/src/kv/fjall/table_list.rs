@@ -63,7 +63,7 @@ mod tests {
                 .unwrap();
             engine.flush().unwrap();
         }
-        assert!(engine.tree.table_count() > 1);
+        assert!(engine.workers.tree().table_count() > 1);
         let expected = rows(engine).unwrap();
         let current = dir.path().join(CURRENT_VERSION_FILE);
         let (version, _) = version_and_checksum(&std::fs::read(&current).unwrap()).unwrap();

@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree, AnyTree};
+use lsm_tree::{AbstractTree, AnyTree, SeqNo};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::leftovers::Leftovers;
@@ -18,8 +18,10 @@ use crate::kv::written;
 
 /// Size of a table file. Small tables keep merges short, and limit the space that they need.
 const TABLE_BYTES: u64 = 8 << 20;
-/// Writes wait while this many sealed memtables are not flushed.
-const SEALED_MAX: usize = 3;
+/// Writes wait while the memtables hold this many write buffers.
+const BUFFERS_MAX: u64 = 3;
+/// A new table needs only the newest change of each row, because earlier readers keep their own tables.
+const OLDEST_NEEDED: SeqNo = SeqNo::MAX;
 /// Maximum number of merges after a flush. The rest follows after the next flush.
 const MERGES_MAX: usize = 8;
 /// Minimum number of merges that are tried after a flush. One merge may make the next one worthwhile.
@@ -38,6 +40,7 @@ pub(super) struct Workers {
 struct WorkerShared {
     tree: AnyTree,
     read_points: Arc<ReadPoints>,
+    write_buffer_bytes_max: u64,
     leftovers: Leftovers,
     work: Mutex<Work>,
     changed: Condvar,
@@ -85,23 +88,28 @@ impl WorkerShared {
         self.changed.notify_all();
     }
 
-    /// Waits for a request, and flushes the sealed memtables. Returns false once the thread must end.
+    fn is_buffer_full(&self) -> bool {
+        self.read_points.active_bytes() > self.write_buffer_bytes_max
+    }
+
+    /// Waits for a request or a full buffer, and flushes the memtable. Returns false once the thread must end.
     fn flush(&self) -> Result<bool, KvError> {
         let requested = {
             let work = self.wait(self.work(), |work| {
-                work.flushes_requested == work.flushes_done && !work.stop
+                work.flushes_requested == work.flushes_done
+                    && work.full.is_none()
+                    && !self.is_buffer_full()
+                    && !work.stop
             });
             if work.stop || work.failed.is_some() {
                 return Ok(false);
             }
             work.flushes_requested
         };
-        let flush = || {
-            self.tree
-                .flush(&self.tree.get_flush_lock(), self.read_points.oldest())
-        };
+        let has_all_batches = self.read_points.seal(&self.tree);
+        let flush = || self.tree.flush(&self.tree.get_flush_lock(), OLDEST_NEEDED);
         match self.write_tables(flush) {
-            Ok(_) => {}
+            Ok(_) => self.read_points.note_flush(&self.tree),
             Err(error @ KvError::Full(_)) => {
                 self.wait_for_space(error);
                 return Ok(true);
@@ -112,7 +120,9 @@ impl WorkerShared {
         if work.full.take().is_some() {
             tracing::info!("the device has space for the metadata again");
         }
-        work.flushes_done = requested;
+        if has_all_batches {
+            work.flushes_done = requested;
+        }
         work.merge = true;
         self.changed.notify_all();
         Ok(true)
@@ -121,8 +131,7 @@ impl WorkerShared {
     /// Runs `write`, which writes tables. Removes incomplete ones if it fails.
     fn write_tables<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, KvError> {
         self.leftovers.begin(&self.tree);
-        let table_writes = &self.read_points.table_writes;
-        let written = table_writes.count(|| written::count_during(write)).map_err(to_kv);
+        let written = written::count_during(write).map_err(to_kv);
         self.leftovers.end(&self.tree, written.is_ok());
         written
     }
@@ -154,8 +163,8 @@ impl WorkerShared {
                 break;
             }
             let strategy = strategy.clone();
-            match self.write_tables(|| self.tree.compact(strategy, self.read_points.oldest())) {
-                Ok(()) => {}
+            match self.write_tables(|| self.tree.compact(strategy, OLDEST_NEEDED)) {
+                Ok(()) => self.read_points.note_merge(&self.tree),
                 // The next flush requests merges again.
                 Err(KvError::Full(_)) => break,
                 Err(error) => return Err(error),
@@ -167,10 +176,16 @@ impl WorkerShared {
 
 impl Workers {
     /// Starts the threads. Merges that an earlier run has left come first.
-    pub(super) fn start(dir: PathBuf, tree: AnyTree, read_points: Arc<ReadPoints>) -> Result<Self, KvError> {
+    pub(super) fn start(
+        dir: PathBuf,
+        tree: AnyTree,
+        read_points: Arc<ReadPoints>,
+        write_buffer_bytes_max: u64,
+    ) -> Result<Self, KvError> {
         let shared = Arc::new(WorkerShared {
             tree,
             read_points,
+            write_buffer_bytes_max,
             leftovers: Leftovers::new(dir),
             work: Mutex::new(Work {
                 merge: true,
@@ -197,7 +212,13 @@ impl Workers {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.shared.tree.sealed_memtable_count() < SEALED_MAX
+        let points = &self.shared.read_points;
+        points.active_bytes() + points.sealed_bytes() <= BUFFERS_MAX * self.shared.write_buffer_bytes_max
+    }
+
+    #[cfg(test)]
+    pub(super) fn tree(&self) -> &AnyTree {
+        &self.shared.tree
     }
 
     /// Waits until there is room in memory for changes. Fails if the full device prevents that.
@@ -220,21 +241,26 @@ impl Workers {
         self.shared.work().full.clone()
     }
 
-    /// Requests a flush of the sealed memtables, and returns the request's number.
-    pub(super) fn request_flush(&self) -> u64 {
-        let mut work = self.shared.work();
-        work.flushes_requested += 1;
-        self.shared.changed.notify_all();
-        work.flushes_requested
+    pub(super) fn flush_if_full(&self) {
+        // After a flush, the thread looks at the buffer by itself.
+        if self.shared.is_buffer_full() {
+            let _work = self.shared.work();
+            if self.shared.read_points.sealed_bytes() == 0 {
+                self.shared.changed.notify_all();
+            }
+        }
     }
 
-    /// Flushes the sealed memtables, and returns once they are durable. Fails if the device is full.
+    /// Returns once all earlier batches are durable. Fails if the device is full.
     pub(super) fn flush(&self) -> Result<(), KvError> {
-        let requested = self.request_flush();
+        let mut work = self.shared.work();
+        work.flushes_requested += 1;
+        let requested = work.flushes_requested;
+        self.shared.changed.notify_all();
         let is_pending = |work: &Work| work.flushes_done < requested;
         let work = self
             .shared
-            .wait(self.shared.work(), |work| is_pending(work) && work.full.is_none());
+            .wait(work, |work| is_pending(work) && work.full.is_none());
         work.outcome()?;
         match &work.full {
             Some(full) if is_pending(&work) => Err(full.clone()),

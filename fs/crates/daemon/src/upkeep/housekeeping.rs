@@ -21,7 +21,7 @@ use bramble_data_dir::layout::Layout;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use raftstore::TypeConfig;
-use raftstore::journal::{Journal, JournalStats};
+use raftstore::journal::{Journal, JournalStats, SpaceCondition};
 use raftstore::kv::KvError;
 use raftstore::meta::MetaStore;
 
@@ -32,6 +32,10 @@ use super::leftovers::bytes_of;
 pub const INTERVAL: Duration = Duration::from_secs(2);
 /// Purging fewer entries is not worth a flush of the engine.
 const PURGE_ENTRIES_MIN: u64 = 64;
+
+/// Voters begin the flush for a purge this long after each other.
+const FLUSH_TURN: Duration = Duration::from_secs(2);
+const FLUSH_TURNS: usize = 3;
 
 pub struct Housekeeping {
     pub raft: Raft,
@@ -113,10 +117,10 @@ impl Housekeeping {
         let Some(wanted) = purge_target(&stats, &self.limits) else {
             return Ok(());
         };
+        let wanted = wanted.min(floor.saturating_sub(1));
+        self.await_flush_turn(wanted).await;
         let held = self.transfers.purge_limit();
-        let target = wanted
-            .min(floor.saturating_sub(1))
-            .min(transfer_limit(held, &stats, &self.limits));
+        let target = wanted.min(transfer_limit(held, &stats, &self.limits));
         let purged = self
             .raft
             .metrics()
@@ -131,6 +135,28 @@ impl Housekeeping {
             }
         }
         Ok(())
+    }
+
+    /// All journals are due together. A node waits only for its own clock, and only while its journal has room.
+    async fn await_flush_turn(&self, target: u64) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let turn = metrics
+            .membership_config
+            .voter_ids()
+            .position(|id| id == metrics.id)
+            .unwrap_or(0)
+            % FLUSH_TURNS;
+        let has_room = |stats: JournalStats| {
+            stats.space == SpaceCondition::Ok && stats.weighted_bytes() < self.limits.journal_bytes_max
+        };
+        if turn > 0 && metrics.snapshot.map_or(0, |id| id.index) < target {
+            let until_full = async {
+                while has_room(self.journal.stats()) {
+                    self.journal.grown().await;
+                }
+            };
+            let _ = tokio::time::timeout(FLUSH_TURN * turn as u32, until_full).await;
+        }
     }
 
     /// Purges the log up to `target`, or as far as the engine has its changes on the device. Returns the last such entry.
@@ -221,7 +247,6 @@ pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftstore::journal::SpaceCondition;
 
     fn stats(first: u64, last: u64, live_bytes: u64) -> JournalStats {
         JournalStats {

@@ -27,6 +27,9 @@ use super::failed_writes;
 use super::repairs::{RepairError, Repairs};
 use super::reserve::SpaceReserve;
 
+/// The engine's write buffer has one of this many sizes, from two thirds of its limit on.
+const BUFFER_SIZES: u64 = 8;
+
 /// How long a node asks the others for help with a repair.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two attempts.
@@ -218,13 +221,18 @@ pub fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
     }
 }
 
+/// All nodes apply the same changes. With buffers of different sizes, they seldom flush together, so a majority stays fast.
+fn own_meta_options(store: &Store) -> MetaOptions {
+    let mut options = meta_options(&store.config, store.layout.meta());
+    // Ids that follow each other get sizes far apart.
+    let steps = store.identity.node_id.wrapping_sub(1) % BUFFER_SIZES * 3 % BUFFER_SIZES;
+    options.engine.write_buffer_bytes_max -=
+        options.engine.write_buffer_bytes_max / (3 * BUFFER_SIZES) * steps;
+    options
+}
+
 fn open_meta(store: &Store, purged: u64) -> Result<OpenedStore, StorageError> {
-    let open = || {
-        MetaStore::open_or_damaged(
-            Arc::clone(store.layout.disk()),
-            meta_options(&store.config, store.layout.meta()),
-        )
-    };
+    let open = || MetaStore::open_or_damaged(Arc::clone(store.layout.disk()), own_meta_options(store));
     let opened = match open() {
         // The store's directory itself is damaged.
         Err(error @ KvError::Damaged(_)) => {
@@ -249,7 +257,7 @@ async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Resu
         set_aside(store, &[store.layout.meta()])?;
         return Ok(MetaStore::open(
             Arc::clone(store.layout.disk()),
-            meta_options(&store.config, store.layout.meta()),
+            own_meta_options(store),
         )?);
     }
     let (peers, others) = other_members(store)?;
