@@ -115,6 +115,11 @@ impl Reader {
         tables::extents(self.kv.as_ref(), ino, offset, end, extents_max)
     }
 
+    /// Whether a file outside of snapshots has exactly this extent. Unlike a search, this uses the cache of rows.
+    pub fn has_extent(&self, ino: Ino, extent: &Extent) -> Result<bool, KvError> {
+        tables::has_extent(self.kv(), ino, extent)
+    }
+
     /// The locks on an inode, for searches. They usually come from memory.
     pub fn file_locks(&self, ino: Ino) -> Result<FileLocks, KvError> {
         lock_index::read(self.kv(), self.locks.as_deref(), ino)

@@ -175,6 +175,12 @@ pub(crate) fn xattr_names(kv: &dyn Read, ino: Ino) -> Result<Vec<Bytes>, KvError
         .collect()
 }
 
+pub(super) fn has_extent(kv: &dyn Read, ino: Ino, wanted: &Extent) -> Result<bool, KvError> {
+    let key = keys::extent(ino, wanted.end());
+    kv.get(&key)?
+        .map_or(Ok(false), |coded| Ok(extent(&key, &coded)? == *wanted))
+}
+
 pub(super) fn extent(key: &[u8], coded: &[u8]) -> Result<Extent, KvError> {
     let ExtentValue { len, source } = value::decode("an extent", coded)?;
     let end = number("an extent", key, 9)?;

@@ -111,10 +111,11 @@ impl Vfs {
         self.wait_for_removals(RemovalWait::STATFS).await?;
         let mut space = self.measure_space().await?;
         for _ in 0..REPORT_WAITS_MAX {
-            if space.devices.is_presumed {
-                tokio::time::sleep(REPORT_WAIT).await;
-                space = self.measure_space().await?;
+            if !space.devices.is_presumed {
+                break;
             }
+            tokio::time::sleep(REPORT_WAIT).await;
+            space = self.measure_space().await?;
         }
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;

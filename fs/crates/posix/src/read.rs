@@ -75,6 +75,15 @@ impl Vfs {
             unflushed.committed_end(end)
         };
         let early = self.read_ahead.advance(&self.backend, &before, offset..end);
+        // One row proves all bytes of such a read, so it needs neither a search nor a second look at the inode.
+        if unflushed.is_empty()
+            && committed_end == offset.saturating_add(u64::from(len))
+            && let Some(extent) = early.extent_around(offset..end)
+            && reader.has_extent(ino, extent)?
+            && let Some(bytes) = early.bytes(extent, offset, len).await
+        {
+            return Ok(Some(bytes));
+        }
         let fetcher = Fetcher::new(&*self.backend, self.limits.chunk_reads_max);
         let mut data = BytesMut::new();
         let mut from = offset;

@@ -75,6 +75,13 @@ impl Span {
 pub(super) struct EarlyBytes(Vec<Arc<Span>>);
 
 impl EarlyBytes {
+    /// The extent that had all of `range` when its span was fetched.
+    pub(super) fn extent_around(&self, range: Range<u64>) -> Option<&Extent> {
+        let extents = &self.0.first()?.extents;
+        let extent = extents.get(extents.partition_point(|extent| extent.end() < range.end))?;
+        (extent.offset <= range.start).then_some(extent)
+    }
+
     /// The bytes of `extent` at `offset` in the file. `None` if no span has this extent, or if its read has failed.
     pub(super) async fn bytes(&self, extent: &Extent, offset: u64, len: u32) -> Option<Bytes> {
         let span = self.0.iter().find(|span| span.has(extent))?;

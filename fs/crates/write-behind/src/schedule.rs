@@ -64,16 +64,13 @@ impl WriteBehindState {
             self.due.clear();
             return Ok(FlushPlan::Idle);
         };
-        if self.due.is_empty()
-            && !self.queue_is_due()
-            && (self.is_due(now) || self.is_quota_flush_due(now)?)
-        {
+        let is_idle = self.due.is_empty() && !self.queue_is_due();
+        if is_idle && (self.is_due(now) || self.is_quota_flush_due(now)?) {
             self.due = self.pending.dirty_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
             self.closed.forget_new(now);
-        } else if self.due.is_empty() && !self.queue_is_due() && self.closed.make_new_due(now, &self.pending)
-        {
+        } else if is_idle && self.closed.make_new_due(now, &self.pending) {
             self.queue_due = self.pending.number();
         }
         let large_bytes = self.budget.large_bytes(&self.options);
