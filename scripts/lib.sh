@@ -1,9 +1,6 @@
 # Functions for the scripts in this directory, which source this file.
 # shellcheck shell=sh
 
-# The oldest Rust that builds Bramble (Cargo.toml, rust-version).
-RUST_MIN=1.90
-
 say() { printf '== %s\n' "$*"; }
 die() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
@@ -56,10 +53,13 @@ unpack_debian() {
     mv "$1.new" "$1"
 }
 
+# The oldest Rust that builds Bramble. A script that does not enter the checkout has its path in $here.
+rust_min() { sed -n 's/^rust-version = "\(.*\)"$/\1/p' "${here:-.}/Cargo.toml"; }
+
 rust_version() { cargo --version 2>/dev/null | cut -d' ' -f2; }
 
 # recent_rust VERSION: whether this version can build Bramble.
-recent_rust() { [ -n "$1" ] && [ "$(printf '%s\n' "$RUST_MIN" "$1" | sort -V | head -n1)" = "$RUST_MIN" ]; }
+recent_rust() { [ -n "$1" ] && [ "$(printf '%s\n' "$(rust_min)" "$1" | sort -V | head -n1)" = "$(rust_min)" ]; }
 
 # Finds Rust, or installs Debian's packages. Never changes a toolchain of rustup, because the user has chosen
 # it.
@@ -68,7 +68,7 @@ need_rust() {
     find_rustup
     have=$(rust_version)
     if recent_rust "$have"; then return; fi
-    lacking="Rust $RUST_MIN or newer is needed, and this machine has ${have:-none}"
+    lacking="Rust $(rust_min) or newer is needed, and this machine has ${have:-none}"
     if command -v rustup >/dev/null; then die "$lacking: run 'rustup default stable && rustup update', then try again"; fi
     by_hand="install it with rustup (https://rustup.rs), then try again"
     suffix=$(debian_rust) || die "$lacking: $by_hand"
@@ -77,7 +77,7 @@ need_rust() {
     if [ -n "$have" ]; then die "$lacking: run 'apt install rustc$suffix cargo$suffix', which replaces it, or $by_hand"; fi
     say "$lacking: installing Debian's packages"
     need_packages "rustc$suffix" "cargo$suffix"
-    recent_rust "$(rust_version)" || die "cargo$suffix is older than Rust $RUST_MIN: $by_hand"
+    recent_rust "$(rust_version)" || die "cargo$suffix is older than Rust $(rust_min): $by_hand"
 }
 
 # Adds rustup's toolchain to PATH. rustup installs into the user's home, which is not root's home under sudo.

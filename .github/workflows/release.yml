@@ -16,7 +16,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          command: check advisories licenses sources
+          command: check advisories
 
   build:
     runs-on: ubuntu-latest

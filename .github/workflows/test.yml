@@ -9,6 +9,23 @@ on:
 permissions:
   contents: read
 jobs:
+  licences:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v6
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check licenses sources
+
+  oldest-rust:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v6
+      - run: |
+          . scripts/lib.sh
+          rustup toolchain install --profile minimal "$(rust_min)"
+          cargo "+$(rust_min)" check --locked --workspace --all-targets
+
   test:
     runs-on: ubuntu-latest
     # The tests mount filesystems and make network namespaces.

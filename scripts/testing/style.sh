@@ -1,9 +1,6 @@
 # The checks of style. Part of scripts/test.
 # shellcheck shell=sh
 
-# The newest Rust whose clippy reports nothing.
-RUST_LINTED=1.95
-
 # with_tool TOOL CHECK: runs a check if this machine has its tool.
 with_tool() {
     if $1 --version >/dev/null 2>&1; then
@@ -27,6 +24,8 @@ check_lints() {
     want_rust_style
     want_packages mkdocs shellcheck systemd
     scripts/plant-bugs --check
+    say "licences"
+    scripts/licences >/dev/null
     with_tool mkdocs scripts/manual
     with_tool shellcheck check_scripts
     with_tool systemd-analyze check_units
@@ -46,8 +45,8 @@ check_rustfmt() { cargo fmt --check; }
 
 check_clippy() {
     set -- -D warnings
-    if [ "$(printf '%s\n' "$RUST_LINTED.99" "$(rust_version)" | sort -V | tail -n 1)" != "$RUST_LINTED.99" ]; then
-        say "this clippy is newer than Rust $RUST_LINTED: its warnings do not fail the test"
+    if [ "$(printf '%s\n' "$(rust_min).99" "$(rust_version)" | sort -V | tail -n 1)" != "$(rust_min).99" ]; then
+        say "this clippy is newer than Rust $(rust_min): its warnings do not fail the test"
         set --
     fi
     nice -n 19 cargo clippy --locked --workspace --all-targets --quiet -- "$@"

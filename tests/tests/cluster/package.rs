@@ -85,6 +85,8 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          [ ! -e /var/lib/bramble ]
          dpkg -i *.deb
          bramble --version
+         dpkg-deb --fsys-tarfile *.deb | tar -xO ./usr/share/doc/bramble/copyright >notices
+         for words in '= tokio v' '= fuser v' 'For Zstandard software'; do grep -q \"$words\" notices; done
          [ \"$(systemctl is-enabled bramble.service)\" = enabled ]
          [ -d /mnt/cluster ]
          if mkdir /mnt/cluster/local; then false; fi
