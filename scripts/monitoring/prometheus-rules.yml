@@ -244,6 +244,13 @@ groups:
         annotations:
           summary: "A service lacks replicas"
           description: "`bramble status` names it."
+      - alert: BrambleVolumeLocal
+        expr: max by (job, subject) (bramble_finding{name="volume_local"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A service keeps files outside of Bramble"
+          description: "`bramble status` says how to move them in."
       - alert: BrambleAddressDown
         expr: max by (job) (bramble_finding{name="address_down"})
         for: 10m
@@ -276,8 +283,8 @@ groups:
             name!~"clock_differs|device_full|volume_full|snapshots_given_up|damage_repeated",
             name!~"device_slow|device_worn|chunks_damaged|files_damaged|alerts_failing",
             name!~"backup_failing|backup_overdue|backup_unproven|files_not_saved|docker_down",
-            name!~"swarm_down|swarm_degraded|service_down|address_down|keepalived_down",
-            name!~"blackouts"
+            name!~"swarm_down|swarm_degraded|service_down|volume_local|address_down",
+            name!~"keepalived_down|blackouts"
           })
         # generated:end
       - alert: BrambleOtherFinding

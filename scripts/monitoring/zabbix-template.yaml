@@ -368,6 +368,26 @@ zabbix_export:
               priority: HIGH
               description: "`bramble status` names it."
               manual_close: 'YES'
+        - uuid: 'fc9c7f12c2f74e2f93788ad80479f6f9'
+          name: 'Bramble: Finding volume_local'
+          type: DEPENDENT
+          key: 'bramble.finding.volume_local'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="volume_local"}', function, count]
+          triggers:
+            - uuid: '56edbb4827994b4e8005a6b41c8e2ef9'
+              name: "Bramble: A service keeps files outside of Bramble"
+              expression: 'min(/Bramble by HTTP/bramble.finding.volume_local,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.volume_local,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: notice}]
+              priority: AVERAGE
+              description: "`bramble status` says how to move them in."
+              manual_close: 'YES'
         - uuid: 'f526b2db798941f59ab4fe24e41e31d4'
           name: 'Bramble: Finding address_down'
           type: DEPENDENT
@@ -1485,8 +1505,8 @@ zabbix_export:
                     'clock_differs', 'device_full', 'volume_full', 'snapshots_given_up', 'damage_repeated',
                     'device_slow', 'device_worn', 'chunks_damaged', 'files_damaged', 'alerts_failing',
                     'backup_failing', 'backup_overdue', 'backup_unproven', 'files_not_saved', 'docker_down',
-                    'swarm_down', 'swarm_degraded', 'service_down', 'address_down', 'keepalived_down',
-                    'blackouts'
+                    'swarm_down', 'swarm_degraded', 'service_down', 'volume_local', 'address_down',
+                    'keepalived_down', 'blackouts'
                     // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {

@@ -262,7 +262,7 @@ impl Network {
 }
 
 /// Opens a socket in a network namespace. The socket stays there when the thread ends.
-pub(crate) fn in_netns<T: Send>(name: &str, open: impl FnOnce() -> T + Send) -> T {
+pub fn in_netns<T: Send>(name: &str, open: impl FnOnce() -> T + Send) -> T {
     let enter = || {
         enter_netns(name).unwrap();
         open()

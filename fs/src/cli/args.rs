@@ -197,9 +197,12 @@ pub(super) enum Command {
         /// Works on Swarm managers only. The command fails if a service does not return on another node.
         #[arg(long)]
         swarm: bool,
-        /// For bramble-drain.service: only move Swarm's tasks, until the next boot. With --undo, end only such a drain.
+        /// For bramble-drain.service: only move Swarm's tasks, until the machine is off. With --undo, end only such a drain.
         #[arg(long, hide = true, conflicts_with = "swarm")]
         shutdown: bool,
+        /// For docker.service: wait until Docker has stopped on all machines that shut down.
+        #[arg(long, hide = true, requires = "shutdown", conflicts_with = "undo")]
+        docker_stopped: bool,
     },
     /// Start the newly installed program on all nodes, one after the other.
     ///

@@ -1,5 +1,6 @@
 //! `bramble drain`: moves leadership, the virtual address and Swarm's tasks away before a node is shut down.
 
+pub(super) mod shutdown;
 mod swarm;
 
 use std::path::Path;
@@ -76,23 +77,6 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         .explain("files that were just written may be lost if this node is switched off now")?;
     println!("all changes that programs made here are on the devices of a majority");
     moved_tasks
-}
-
-/// keepalived and the daemon hand over when they stop. So a shutdown drains only Swarm, and does not delay the alert for
-/// a machine that never returns.
-pub(super) fn for_shutdown(store: &Path, undo: bool) -> CommandResult {
-    let status = admin::parsed_status(store).ok();
-    if undo {
-        return swarm::undo_shutdown_drain(status.as_ref());
-    }
-    let moved = SwarmMachine::find_for_shutdown(status.as_ref()).and_then(|machine| {
-        wait_for_address_to_move(store);
-        machine.drain(true)
-    });
-    if let Err(why) = moved {
-        println!("the shutdown goes on without a complete drain: {why}");
-    }
-    Ok(())
 }
 
 /// Visitors must leave this machine before its web server stops.

@@ -164,8 +164,13 @@ fn dispatch(command: Command) -> CommandResult {
             store,
             undo,
             shutdown: true,
+            docker_stopped,
             ..
-        } => drain::for_shutdown(&store, undo),
+        } => match (undo, docker_stopped) {
+            (true, _) => drain::shutdown::after_boot(&store),
+            (false, false) => drain::shutdown::before_docker_stops(&store),
+            (false, true) => drain::shutdown::after_docker_stopped(&store),
+        },
         Command::Drain {
             store, undo, swarm, ..
         } => drain::drain(&store, undo, swarm),

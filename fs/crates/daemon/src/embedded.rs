@@ -95,6 +95,7 @@ impl StorePlace {
             signals: Some(Signals(requests)),
             feature_level,
             tuning,
+            interface_bytes: |_| None,
         };
         let layout = Layout::new(Arc::clone(&self.disk), &self.path);
         let device = OwnDevice::new(MemoryDir::simulated(layout, self.memory), &kept);

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::end::{DaemonEnd, EndCause, MountStage};
 use super::mounted::MountedFilesystem;
 use super::node::RunningNode;
-use super::node::environment::{EarlierMount, Environment, Tuning};
+use super::node::environment::{EarlierMount, Environment, InterfaceBytes, Tuning};
 use super::node::failure::DaemonFailure;
 use super::node::start_error::StartError;
 use super::predecessor::{self, Predecessor};
@@ -49,6 +49,7 @@ pub(super) struct ProcessParts {
     pub(super) signals: Option<Signals>,
     pub(super) feature_level: u32,
     pub(super) tuning: Arc<dyn Tuning>,
+    pub(super) interface_bytes: InterfaceBytes,
 }
 
 /// Returns once the node has shut down. An error means that it has not started.
@@ -78,6 +79,7 @@ pub(super) async fn run(
         housekeeping_interval: housekeeping::INTERVAL,
         feature_level: process.feature_level,
         tuning: process.tuning,
+        interface_bytes: process.interface_bytes,
         docker: plugin.docker().map(Arc::new),
         mount_log: Arc::clone(&log),
         program: Arc::clone(&program),

@@ -113,6 +113,7 @@ fn run_node(
         signals: None,
         feature_level: FEATURE_LEVEL,
         tuning: Arc::new(NoTuning),
+        interface_bytes: bramble_status::host::interface_bytes,
     };
     run_store(store, &config, device, process, kept)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_base::human::{human_bytes, parse};
 use bramble_base::task;
-use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket};
+use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket, StartObstacle, SwarmState};
 use bramble_volumes::{NewVolume, Volumes, VolumesError};
 use raftstore::meta::VolumeHold;
 
@@ -34,6 +34,8 @@ pub(super) struct ContainerWatch {
     idle_holds: Vec<(String, VolumeHold)>,
     /// Failed starts by the container's id.
     failed_starts: BTreeMap<String, u32>,
+    /// Ids of stopped containers that need no help. For one without files, only a start of Docker changes that.
+    left_alone: BTreeSet<String>,
     /// Ids of the containers whose limits were compared with those of their volumes.
     compared: BTreeSet<String>,
 }
@@ -52,15 +54,16 @@ impl ContainerWatch {
             shown,
             idle_holds: Vec::new(),
             failed_starts: BTreeMap::new(),
+            left_alone: BTreeSet::new(),
             compared: BTreeSet::new(),
         }
     }
 
     pub(super) async fn run(mut self) {
         loop {
-            if self.docker.is_running()
-                && let Err(error) = self.round().await
-            {
+            if !self.docker.is_running() {
+                self.left_alone.clear();
+            } else if let Err(error) = self.round().await {
                 tracing::debug!(%error, "cannot check the containers");
             }
             task::next_round(CHECK_INTERVAL).await;
@@ -77,7 +80,15 @@ impl ContainerWatch {
         });
         self.release_idle(holds).await?;
 
-        containers.retain(|container| container.uses_filesystem(&self.mount));
+        self.left_alone.retain(|id| {
+            containers
+                .iter()
+                .any(|container| container.id == *id && !container.is_active())
+        });
+        containers.retain(|container| {
+            container.uses_filesystem(&self.mount)
+                || !(container.is_active() || self.left_alone.contains(&container.id))
+        });
         let (active, stopped): (Vec<_>, Vec<_>) = containers.into_iter().partition(Container::is_active);
         self.failed_starts
             .retain(|id, _| stopped.iter().any(|container| container.id == *id));
@@ -114,20 +125,26 @@ impl ContainerWatch {
 
     /// Docker does not apply a restart policy again after a start has failed.
     async fn start_if_given_up(&mut self, container: &Container) -> Result<(), WatchError> {
-        if !self
-            .docker
-            .inspect_container(&container.id)
-            .await?
-            .awaits_filesystem(&self.mount)
-        {
+        let details = self.docker.inspect_container(&container.id).await?;
+        let Some(obstacle) = details.start_obstacle(&self.mount) else {
+            self.left_alone.insert(container.id.clone());
             return Ok(());
-        }
-        // Without a quorum, the attempt would be wasted.
+        };
+        // Without a quorum here or in Swarm, the attempt would be wasted.
         self.volumes.list().await?;
+        if obstacle == StartObstacle::SwarmNetwork {
+            let own = self.docker.own().await?;
+            self.left_alone
+                .extend((own.state == SwarmState::Inactive).then(|| container.id.clone()));
+            if own.state != SwarmState::Active || !own.error.is_empty() {
+                return Ok(());
+            }
+        }
         let name = container.name();
         tracing::warn!(
             container = name,
-            "starting a container that Docker could not start without the filesystem"
+            ?obstacle,
+            "starting a container that Docker could not start"
         );
         if let Err(error) = self.docker.start_container(&container.id).await {
             tracing::error!(container = name, %error, "cannot start a container: run `docker start {name}`");

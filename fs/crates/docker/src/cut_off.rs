@@ -34,8 +34,9 @@ impl CutOffContainers {
     #[must_use]
     pub fn start_warning(&self) -> Option<String> {
         let names = self.given_up.lock().join(" ");
-        (!names.is_empty())
-            .then(|| format!("containers cannot start with their volumes: `docker start {names}` says why"))
+        (!names.is_empty()).then(|| {
+            format!("containers cannot start with their volumes or networks: `docker start {names}` says why")
+        })
     }
 
     #[must_use]

@@ -640,7 +640,7 @@ impl Inspector {
         }
     }
 
-    /// Whether this node limps, and most nodes do not. If all refused the address, no site would answer.
+    /// Whether this node lags, and most nodes do not limp. If all refused the address, no site would answer.
     fn has_better_peers(&self) -> bool {
         let view = self.parts.session.view().borrow().clone();
         let is_better = |node: &&NodeReport| {
@@ -648,7 +648,10 @@ impl Inspector {
                 && !view.pace.limping.contains_key(&node.node_id)
                 && node.stats.is_some_and(|stats| !stats.draining)
         };
-        view.pace.limping.contains_key(&self.parts.id)
+        // A slow probe alone is no reason: a move of the address would break each download.
+        let own = view.nodes.iter().find(|node| node.node_id == self.parts.id);
+        own.and_then(|own| own.pace.as_ref())
+            .is_some_and(|pace| pace.lags)
             && view.nodes.iter().filter(is_better).count() > view.nodes.len() / 2
     }
 }

@@ -75,6 +75,7 @@ pub fn add_sites(status: &mut Status) {
     for node in &mut status.cluster.nodes {
         node.vitals.get_or_insert_default().host = Some(HostReport {
             age_ms: node.id,
+            shutdown: None,
             docker: Some(DockerReport {
                 swarm_node_id: Some(machine(node).id),
                 swarm: Some(swarm.clone()),

@@ -78,6 +78,14 @@ impl Container {
     }
 }
 
+/// What a container lacked at its last start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartObstacle {
+    Filesystem,
+    /// Swarm attaches no container to an overlay network while it has no leader, or while the machine is drained.
+    SwarmNetwork,
+}
+
 /// The output of `docker inspect` for a container.
 #[derive(Debug, Deserialize)]
 pub struct ContainerDetails(Value);
@@ -89,10 +97,10 @@ impl ContainerDetails {
         self.0["State"]["StartedAt"].to_string()
     }
 
-    /// Whether the container has a restart policy, and its last start failed for lack of the filesystem at `mount`.
+    /// `None` unless the container has a restart policy, and its last start has failed. The filesystem is at `mount`.
     /// A container that a person has stopped has no such error.
     #[must_use]
-    pub fn awaits_filesystem(&self, mount: &Path) -> bool {
+    pub fn start_obstacle(&self, mount: &Path) -> Option<StartObstacle> {
         let policy = self.0["HostConfig"]["RestartPolicy"]["Name"].as_str();
         let state = &self.0["State"];
         let error = state["Error"].as_str().unwrap_or_default();
@@ -104,9 +112,15 @@ impl ContainerDetails {
         ]
         .map(|sign| error.contains(sign));
         // A container that is only created has never run, and its creator has seen the error.
-        state["Status"] == "exited"
-            && matches!(policy, Some("always" | "unless-stopped" | "on-failure"))
-            && signs.contains(&true)
+        if state["Status"] != "exited" || !matches!(policy, Some("always" | "unless-stopped" | "on-failure"))
+        {
+            None
+        } else if error.contains("network ") {
+            // "attaching to network failed", and in the next attempt "network ID not found".
+            Some(StartObstacle::SwarmNetwork)
+        } else {
+            signs.contains(&true).then_some(StartObstacle::Filesystem)
+        }
     }
 
     /// The cluster's volumes for which the container's definition has options, with these options.
@@ -130,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_failed_restarts_await_the_filesystem() {
+    fn only_failed_restarts_have_an_obstacle() {
         let no_plugin = r#"get db: plugin "bramble" not found"#;
         for (status, policy, error, awaits) in [
             ("exited", "always", no_plugin, true),
@@ -140,8 +154,15 @@ mod tests {
                 "mkdir /mnt/cluster/db: operation not permitted",
                 true,
             ),
+            ("exited", "always", "attaching to network failed, make sure", true),
+            ("exited", "always", "network 9nbs not found", true),
             ("exited", "always", "", false),
-            ("exited", "always", "port is already allocated", false),
+            (
+                "exited",
+                "always",
+                "failed to set up container networking: port is already allocated",
+                false,
+            ),
             ("exited", "no", no_plugin, false),
             ("created", "always", no_plugin, false),
         ] {
@@ -150,7 +171,7 @@ mod tests {
                 "HostConfig": { "RestartPolicy": { "Name": policy } },
             }));
             assert_eq!(
-                details.awaits_filesystem(Path::new("/mnt/cluster")),
+                details.start_obstacle(Path::new("/mnt/cluster")).is_some(),
                 awaits,
                 "{details:?}"
             );

@@ -11,7 +11,7 @@ use super::path_users::PathUser;
 
 /// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
 pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";
-/// Marks a drain that the next boot of the machine ends.
+/// Marks a drain that ends when the machine is off, or at its next boot.
 pub(crate) const SHUTDOWN_LABEL: &str = "bramble.drained-for-shutdown";
 
 /// What a drain records, so that it can be undone.
@@ -97,6 +97,10 @@ pub struct SwarmNode {
     /// `active`, `pause` or `drain`.
     pub availability: String,
     pub labels: BTreeMap<String, String>,
+    /// 0 if it is unknown.
+    pub memory_bytes: u64,
+    /// The first number of Docker's version. 0 if it is unknown.
+    pub docker_release: u32,
 }
 
 impl SwarmNode {

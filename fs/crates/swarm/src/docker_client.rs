@@ -144,6 +144,20 @@ impl DockerSocket {
         .await
     }
 
+    /// Keeps any other drain, also one that has just replaced that of the shutdown. Only for managers.
+    pub async fn end_shutdown_drain(&self, node_id: &str) -> Result<(), DockerError> {
+        self.update_node(node_id, |spec| {
+            let labels = spec.labels.get_or_insert_default();
+            if spec.availability == "drain"
+                && labels.remove(SHUTDOWN_LABEL).is_some()
+                && let Some(before) = labels.remove(DRAIN_LABEL)
+            {
+                spec.availability = before;
+            }
+        })
+        .await
+    }
+
     async fn update_node(
         &self,
         node_id: &str,
@@ -361,6 +375,8 @@ struct DockerNodeVersion {
 #[serde(rename_all = "PascalCase", default)]
 struct DockerNodeDescription {
     hostname: String,
+    resources: Value,
+    engine: Value,
 }
 
 #[derive(Deserialize, Default)]
@@ -379,7 +395,12 @@ struct ManagerStatus {
 impl From<DockerNode> for SwarmNode {
     fn from(node: DockerNode) -> Self {
         let is_down = node.status.state == "down";
+        let version = node.description.engine["EngineVersion"].as_str();
         Self {
+            memory_bytes: node.description.resources["MemoryBytes"].as_u64().unwrap_or(0),
+            docker_release: version
+                .and_then(|version| version.split('.').next()?.parse().ok())
+                .unwrap_or(0),
             id: node.id,
             hostname: node.description.hostname,
             address: node.status.addr,

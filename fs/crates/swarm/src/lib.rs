@@ -16,12 +16,13 @@ pub mod managers;
 mod path_users;
 pub mod rules;
 mod services;
+mod shutdown;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
 pub use bind_mounts::find_bind_mount;
-pub use containers::Container;
+pub use containers::{Container, StartObstacle};
 pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmState};
 pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
@@ -29,4 +30,5 @@ pub use images::has_image;
 pub use path_users::{DockerMount, PathUser, PathUserKind};
 pub use rules::{NodeSwarmReport, SwarmReport};
 pub use services::{ServiceReplicas, SwarmService};
+pub use shutdown::ShutdownStep;
 pub use tasks::{ReplicaState, SwarmTask};

@@ -12,6 +12,9 @@ use super::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 const SECOND_NS: u64 = 1_000_000_000;
 /// Docker's default.
 const HEALTH_INTERVAL_S: u64 = 30;
+/// From this release of Docker on, the start period has its own default interval.
+const START_INTERVAL_RELEASE: u32 = 27;
+const START_INTERVAL_S: u64 = 5;
 /// A service with such a delay between its tasks is a periodic job.
 const PERIODIC_DELAY_NS_MIN: u64 = 60 * SECOND_NS;
 
@@ -23,8 +26,13 @@ pub struct SwarmService {
     pub mounts: Vec<DockerMount>,
     /// With the digest, if the service pins one.
     pub image: String,
-    /// Seconds until the first health check of a task. Swarm sends no request to a task before that.
-    pub first_check_s: u64,
+    /// The memory that Swarm reserves for each task.
+    pub reserved_bytes: u64,
+    /// The named, writable volumes that name neither a plugin nor a device.
+    plain_volumes: Vec<String>,
+    /// `None` without a health check.
+    check_interval_s: Option<u64>,
+    start_interval_s: Option<u64>,
     start_period_s: u64,
     mode: ServiceMode,
     replicas_per_node_max: Option<usize>,
@@ -57,23 +65,23 @@ impl From<Value> for SwarmService {
                 .filter(|ns| *ns > 0)
                 .map(|ns| ns / SECOND_NS)
         };
-        let first_check_s = match seconds("StartPeriod").and(seconds("StartInterval")) {
-            _ if !health.is_object() || health["Test"][0] == "NONE" => 0,
-            early_s => early_s.or(seconds("Interval")).unwrap_or(HEALTH_INTERVAL_S),
-        };
+        let has_check = health.is_object() && health["Test"][0] != "NONE";
+        let mounts = list(&task["ContainerSpec"]["Mounts"]);
         Self {
             id: string(&service["ID"]),
             image: string(&task["ContainerSpec"]["Image"]),
-            first_check_s,
+            reserved_bytes: task["Resources"]["Reservations"]["MemoryBytes"]
+                .as_u64()
+                .unwrap_or(0),
+            plain_volumes: mounts.iter().filter_map(plain_volume).collect(),
+            check_interval_s: has_check.then(|| seconds("Interval").unwrap_or(HEALTH_INTERVAL_S)),
+            start_interval_s: seconds("StartInterval"),
             start_period_s: seconds("StartPeriod").unwrap_or(0),
             replicas_per_node_max: usize::deserialize(&task["Placement"]["MaxReplicas"])
                 .ok()
                 .filter(|most| *most > 0),
             name: string(&spec["Name"]),
-            mounts: list(&task["ContainerSpec"]["Mounts"])
-                .iter()
-                .map(parse_mount)
-                .collect(),
+            mounts: mounts.iter().map(parse_mount).collect(),
             mode: match usize::deserialize(&spec["Mode"]["Replicated"]["Replicas"]) {
                 Ok(replicas) => ServiceMode::Replicated(replicas),
                 Err(_) if spec["Mode"]["Global"].is_object() => ServiceMode::Global,
@@ -95,6 +103,13 @@ pub(crate) fn string(value: &Value) -> String {
 
 pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn plain_volume(mount: &Value) -> Option<String> {
+    let parsed = parse_mount(mount);
+    let has_device = mount["VolumeOptions"]["DriverConfig"]["Options"]["device"].is_string();
+    let is_plain = (parsed.driver.is_empty() || parsed.is_local_volume()) && !has_device;
+    (is_plain && !parsed.name.is_empty() && mount["ReadOnly"] != true).then_some(parsed.name)
 }
 
 fn parse_mount(mount: &Value) -> DockerMount {
@@ -137,12 +152,38 @@ pub struct ServiceReplicas {
 }
 
 impl SwarmService {
+    /// Seconds until the first health check of a task on `node`. Swarm sends no request to a task before that.
+    #[must_use]
+    pub fn first_check_s(&self, node: &SwarmNode) -> u64 {
+        let default_s = (node.docker_release >= START_INTERVAL_RELEASE).then_some(START_INTERVAL_S);
+        let early_s = self
+            .start_interval_s
+            .or(default_s)
+            .filter(|_| self.start_period_s > 0);
+        self.check_interval_s
+            .map_or(0, |interval_s| early_s.unwrap_or(interval_s))
+    }
+
+    fn allows(&self, node: &SwarmNode) -> bool {
+        self.constraints.iter().all(|rule| node.fulfils(rule))
+    }
+
+    /// The volumes that a moved task leaves behind, unless a plugin has them already. Global and pinned services never move.
+    #[must_use]
+    pub fn plain_volumes_if_movable(&self, nodes: &[SwarmNode]) -> &[String] {
+        let places = nodes.iter().filter(|node| self.allows(node)).count();
+        match self.mode {
+            ServiceMode::Replicated(_) if places > 1 => &self.plain_volumes,
+            _ => &[],
+        }
+    }
+
     /// Docker's own count includes the tasks of dead machines, and takes a finished job for a missing replica. `now_s`
     /// is the time of the wall clock.
     #[must_use]
     pub fn replicas(&self, tasks: &[SwarmTask], nodes: &[SwarmNode], now_s: i64) -> ServiceReplicas {
         let is_global = matches!(self.mode, ServiceMode::Global);
-        let is_allowed = |node: &SwarmNode| self.constraints.iter().all(|rule| node.fulfils(rule));
+        let is_allowed = |node: &SwarmNode| self.allows(node);
         let usable = nodes.iter().filter(|node| node.takes_tasks() && is_allowed(node));
         let machine_ids = Vec::from_iter(usable.map(|node| node.id.clone()));
         let mut tasks: Vec<_> = tasks.iter().filter(|task| task.service_id == self.id).collect();

@@ -18,7 +18,7 @@ use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin};
 
 /// How long to wait until Swarm has stopped the tasks here, and has started them elsewhere.
-const TASKS_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TASKS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// After a boot, Docker starts later than the daemon.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -38,7 +38,7 @@ fn own_docker(status: Option<&Status>) -> Option<&DockerReport> {
     status?.own_member()?.docker()
 }
 
-fn socket(status: Option<&Status>) -> PathBuf {
+pub(super) fn socket(status: Option<&Status>) -> PathBuf {
     let own = own_docker(status).map_or(Path::new(DEFAULT_SOCKET), |docker| &docker.socket);
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     if let Some(path) = host.strip_prefix("unix://") {
@@ -91,14 +91,19 @@ fn try_undo(status: &Status) -> CommandResult {
     if let Some(error) = docker.error.as_ref().or(docker.swarm_error.as_ref()) {
         bail!("{error}");
     }
-    // Only a manager can have drained itself.
     let mut machines = status
         .cluster
         .swarm()
         .into_iter()
         .flat_map(|swarm| &swarm.machines);
-    if machines.any(|machine| machine.is_manager && Some(&machine.id) == docker.swarm_node_id.as_ref()) {
-        SwarmMachine::find(Some(status))?.restore_availability()?;
+    match machines.find(|machine| Some(&machine.id) == docker.swarm_node_id.as_ref()) {
+        Some(own) if own.is_manager => SwarmMachine::find(Some(status))?.restore_availability()?,
+        // Its role has followed its vote while it was off.
+        Some(own) if !own.is_active() => eprintln!(
+            "WARNING: Swarm still starts no container here. Run on a manager: docker node update --availability active {}",
+            own.id
+        ),
+        _ => {}
     }
     Ok(())
 }
@@ -249,20 +254,14 @@ impl SwarmMachine {
         let mut awaited = Vec::new();
         let moved = poll(TASKS_TIMEOUT, || {
             let (swarm, tasks) = read_swarm(&self.runtime, &self.docker, self.answer_timeout)?;
-            // If all machines shut down, a database on any of them needs the others until it has stopped.
-            let is_drained = |id: &String| {
-                let mut machines = swarm.machines.iter();
-                machines
-                    .any(|machine| machine.id == *id && machine.availability == "drain" && !machine.is_down)
-            };
             let is_stopping = tasks
                 .iter()
-                .any(|task| task.is_active() && is_drained(&task.node_id));
+                .any(|task| task.is_active() && task.node_id == self.own.id);
             let mut services = swarm.services;
             services.retain(|service| {
                 service.machines > 0 && self.moving_services().any(|moving| moving.name == service.name)
             });
-            awaited = Vec::from_iter(is_stopping.then(|| "tasks still run on a drained machine".to_owned()));
+            awaited = Vec::from_iter(is_stopping.then(|| "tasks still run here".to_owned()));
             let starting = services
                 .iter()
                 .filter(|service| service.state() == ReplicaState::Starting);

@@ -1,6 +1,8 @@
 //! A node behind a slow link, and two nodes that do not reach each other.
 
 use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,6 +10,8 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use bramble_tests::gluster::GlusterPool;
+use bramble_tests::net::in_netns;
+use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Options, assert_in_time, figure, wait_for};
 
 use super::{PATIENCE, with_links};
@@ -101,13 +105,20 @@ fn a_slow_leader_hands_over_and_holds_no_writer_up() {
     wait_for("another leader", PATIENCE, || {
         (cluster.leader() != slow).then_some(())
     });
-    assert!(!slow_node.cli(&["health", "--vip"]).status.success());
+    let said = describe(&slow_node.cli(&["health", "--vip"]));
+    assert!(
+        !said.contains("is slow"),
+        "a probe alone moves the address: {said}"
+    );
     let (longest, lag_entries) = beside_database(&good.mount, || {
         scope(|scope| {
             let time = Duration::from_secs(12);
             scope.spawn(move || repeat(time, COMMIT_INTERVAL, || drop(fs::read(slow_node.path("page")))));
             let writes = repeat(time, time / 20, || fs::write(good.path("page"), "new").unwrap());
             let lag_entries = good.status().applied_index() - slow_node.status().applied_index();
+            wait_for("the lagging node to refuse the address", PATIENCE, || {
+                (!slow_node.cli(&["health", "--vip"]).status.success()).then_some(())
+            });
             cluster.network().slow_down(slow, FULL_RATE);
             (writes[writes.len() - 1], lag_entries)
         })
@@ -116,6 +127,62 @@ fn a_slow_leader_hands_over_and_holds_no_writer_up() {
     assert_in_time!(longest < Duration::from_secs(5), "a write took {longest:?}");
     assert_eq!(fs::read(slow_node.path("page")).unwrap(), b"new");
     wait_end(good, "node_slow");
+}
+
+#[test]
+fn a_fallen_link_delays_no_sync_before_status_knows_it() {
+    let cluster = with_links("fallen_link");
+    let (writer, time) = (cluster.leader(), Duration::from_secs(5));
+    let file = create(&cluster.node(writer).path("synced"));
+    // One of the two begins the chain of copies.
+    for slow in (0..3).filter(|node| *node != writer) {
+        syncs(&file, 1 << 20, time);
+        cluster.network().slow_down(slow, SLOW_RATE);
+        let times = syncs(&file, 1 << 20, time);
+        cluster.network().slow_down(slow, FULL_RATE);
+        let median = times[times.len() / 2];
+        figure::time("median synced MiB beside a fallen link", median);
+        figure::time("longest synced MiB beside a fallen link", times[times.len() - 1]);
+        // The link needs 0.84 s for these bytes.
+        assert_in_time!(median < Duration::from_millis(500), "{times:?}");
+    }
+}
+
+#[test]
+fn a_download_is_no_fault() {
+    let cluster = with_links("download");
+    let (leader, good) = (cluster.leader(), cluster.node(cluster.follower()));
+    let netns = cluster.network().netns(leader).unwrap();
+    // The queue has room for 1,000 packets.
+    let queue = "qdisc replace dev eth0 root tbf rate 100mbit burst 16kb limit 1500kb";
+    bramble_tests::run("tc", ["-n", &netns].into_iter().chain(queue.split(' ')));
+    let visitor = cluster.network().listen_at_switch();
+    scope(|scope| {
+        for _ in 0..8 {
+            let mut server = in_netns(&netns, || {
+                TcpStream::connect(visitor.local_addr().unwrap()).unwrap()
+            });
+            scope.spawn(move || {
+                repeat(MEASURED_TIME, Duration::ZERO, || {
+                    server.write_all(&[0; 16 << 10]).unwrap()
+                })
+            });
+            scope.spawn(|| io::copy(&mut visitor.accept().unwrap().0, &mut io::sink()));
+        }
+        let mut round_trip = Duration::ZERO;
+        repeat(MEASURED_TIME, Duration::from_secs(2), || {
+            let begun = Instant::now();
+            in_netns(&netns, || TcpStream::connect(&good.listen).unwrap());
+            round_trip = round_trip.max(begun.elapsed());
+            let said = describe(&good.cli(&["status"]));
+            assert!(!said.contains("Mbit/s"), "{said}");
+        });
+        assert_in_time!(
+            round_trip > Duration::from_millis(20),
+            "the queue has stayed short: {round_trip:?}"
+        );
+    });
+    assert_eq!(cluster.leader(), leader);
 }
 
 fn set_pair(cluster: &Cluster, [one, other]: [usize; 2], is_cut: bool) {

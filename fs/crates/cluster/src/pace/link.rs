@@ -16,7 +16,7 @@ const FAST_LINK_INTERVAL_PER_PEER: Duration = Duration::from_secs(3);
 const EVIDENCE_TIME: Duration = Duration::from_secs(10);
 /// One lucky probe does not acquit a slow link.
 const ACQUITTING_PROBES: u32 = 3;
-/// A link that carries chunks at this rate is busy, and not bad.
+/// A link that carries this rate is busy, and not bad.
 const BUSY_BYTES_PER_S: f64 = (4 << 20) as f64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub(super) struct LinkMeter {
     is_trusted: bool,
     /// Since the last probe.
     traffic_bytes: u64,
+    /// The counter of the network interface at the last probe.
+    interface_bytes: Option<u64>,
     /// Fast probes in a row that contradict the series.
     lucky_probes: u32,
 }
@@ -62,6 +64,14 @@ impl LinkMeter {
 
     pub(super) fn note_traffic(&mut self, bytes: u64) {
         self.traffic_bytes += bytes;
+    }
+
+    /// Other programs use the same cable, for example for a download.
+    pub(super) fn note_interface(&mut self, counter_bytes: Option<u64>) {
+        if let (Some(before), Some(now)) = (self.interface_bytes, counter_bytes) {
+            self.traffic_bytes = self.traffic_bytes.max(now.saturating_sub(before));
+        }
+        self.interface_bytes = counter_bytes;
     }
 
     pub(super) fn note(&mut self, outcome: ProbeOutcome, now: Duration) {

@@ -33,9 +33,13 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that the leader has not heard for this long may be behind a bad link.
 const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
 
+/// Returns the bytes that this node's network interface has sent and received, if they are known.
+pub type InterfaceCounter = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+
 pub struct PaceMeter {
     id: NodeId,
     clock: Arc<dyn Clock>,
+    interface_bytes: InterfaceCounter,
     state: Mutex<PaceState>,
 }
 
@@ -49,9 +53,14 @@ struct PaceState {
 
 impl PaceMeter {
     #[must_use]
-    pub fn new(id: NodeId, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(id: NodeId, clock: Arc<dyn Clock>, interface_bytes: InterfaceCounter) -> Self {
         let state = Mutex::default();
-        Self { id, clock, state }
+        Self {
+            id,
+            clock,
+            interface_bytes,
+            state,
+        }
     }
 
     /// For the next keep-alive.
@@ -140,12 +149,10 @@ impl PaceMeter {
         ) {
             peers.renew(listen, Lane::Probes);
         }
-        let now = self.clock.monotonic();
-        self.state
-            .lock()
-            .links
-            .entry(peer)
-            .or_default()
-            .note(outcome, now);
+        let (now, interface_bytes) = (self.clock.monotonic(), (self.interface_bytes)());
+        let links = &mut self.state.lock().links;
+        let link = links.entry(peer).or_default();
+        link.note_interface(interface_bytes);
+        link.note(outcome, now);
     }
 }

@@ -1,5 +1,6 @@
 //! What a node uses besides its store. Tests replace these parts.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,9 @@ pub struct NoTuning;
 
 impl Tuning for NoTuning {}
 
+/// Reads the traffic of the network interface that has this address.
+pub type InterfaceBytes = fn(Option<IpAddr>) -> Option<u64>;
+
 pub struct Environment {
     pub clock: Arc<dyn Clock>,
     /// Serves the connections for chunks. These cannot delay Raft if it is another runtime than the node's.
@@ -35,6 +39,7 @@ pub struct Environment {
     /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
     pub feature_level: u32,
     pub tuning: Arc<dyn Tuning>,
+    pub interface_bytes: InterfaceBytes,
     /// Docker on this machine. Other nodes ask this node about Swarm.
     pub docker: Option<Arc<DockerSocket>>,
     /// The log of this daemon's mount.

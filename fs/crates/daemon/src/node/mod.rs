@@ -13,6 +13,7 @@ pub mod monitoring;
 pub mod mount_slots;
 pub mod parts;
 pub mod serving;
+mod shutdown_drains;
 pub mod start_error;
 pub mod swarm_host;
 mod swarm_roles;
@@ -202,6 +203,10 @@ impl RunningNode {
             transfer.clone(),
         ));
         if let Some(docker) = environment.docker.clone() {
+            tasks.spawn_boxed(shutdown_drains::end_when_down(
+                Arc::clone(&docker),
+                Arc::clone(&monitoring.host),
+            ));
             tasks.spawn_boxed(SwarmRoles::new(&shared, docker).follow_votes());
         }
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);

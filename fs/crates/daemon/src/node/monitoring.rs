@@ -86,7 +86,7 @@ pub(crate) struct Monitoring {
     pub(crate) backups: Arc<BackupService>,
     wear: Arc<WearRecorder>,
     load: Arc<LoadWatch>,
-    host: Arc<HostWatch>,
+    pub(super) host: Arc<HostWatch>,
     space: Arc<SpaceMeter>,
 }
 

@@ -22,11 +22,12 @@ use bramble_cluster::client::raft_network::Network;
 use bramble_cluster::client::transfers::Transfers;
 use bramble_cluster::leader::leadership::Leadership;
 use bramble_cluster::open_record::OpenRecord;
-use bramble_cluster::pace::PaceMeter;
+use bramble_cluster::pace::{InterfaceCounter, PaceMeter};
 use bramble_cluster::proposer::Proposer;
 use bramble_cluster::raft::{self, Raft};
 use bramble_cluster::session::SessionKeeper;
 use bramble_cluster::system_changes::SystemChanges;
+use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::address_overrides;
 use bramble_data_dir::device::device_of;
 use bramble_data_dir::layout::{self, Store};
@@ -109,6 +110,15 @@ pub(crate) async fn measured_device(store: &Store, environment: &Environment) ->
     measured.ok().flatten()
 }
 
+fn interface_counter(store: &Store, environment: &Environment) -> InterfaceCounter {
+    let ip = match store.config.listen {
+        NodeAddress::Ip(address) => Some(address.ip()),
+        NodeAddress::Name { .. } => None,
+    };
+    let read = environment.interface_bytes;
+    Box::new(move || read(ip))
+}
+
 pub(crate) fn build(
     store: &Store,
     storage: &Storage,
@@ -135,7 +145,11 @@ pub(crate) fn build(
         Arc::clone(&clock),
     ));
     let checksums = Arc::<MetaChecksums>::default();
-    let pace = Arc::new(PaceMeter::new(id, Arc::clone(&clock)));
+    let pace = Arc::new(PaceMeter::new(
+        id,
+        Arc::clone(&clock),
+        interface_counter(store, environment),
+    ));
     let cluster = ClusterParts {
         id,
         raft,

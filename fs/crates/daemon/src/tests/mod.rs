@@ -160,6 +160,7 @@ fn environment() -> Environment {
         housekeeping_interval: housekeeping::INTERVAL,
         feature_level: FEATURE_LEVEL,
         tuning: Arc::new(crate::node::environment::NoTuning),
+        interface_bytes: |_| None,
         docker: None,
         mount_log: Arc::default(),
         program: ThisProgram::new(Arc::default()),

@@ -192,6 +192,10 @@ finding_kinds! {
             start](OPERATIONS.md#do-the-sites-run)",
         monitor "A service lacks replicas" "`bramble status` names it.",
         zabbix HIGH availability "fce585c070f04c3b9a89beba3e8b0d48" "92029ce0425b4421a85aa3aa4e038771";
+    VolumeLocal "volume_local" of Service, after 600, over "The service {} uses no volume outside of Bramble now.",
+        manual "A service that can move [keeps a volume on one machine](VOLUMES.md#move-a-local-volume-in)",
+        monitor "A service keeps files outside of Bramble" "`bramble status` says how to move them in.",
+        zabbix AVERAGE notice "fc9c7f12c2f74e2f93788ad80479f6f9" "56edbb4827994b4e8005a6b41c8e2ef9";
     AddressDown "address_down" of Cluster, after 600, over "The virtual address works again.",
         manual "A [part that the sites need](OPERATIONS.md#do-the-sites-run) fails",
         monitor "The virtual address does not work" "`bramble status` says why.",

@@ -4,7 +4,7 @@ use bramble_swarm::ReplicaState;
 
 use crate::Status;
 use crate::events::EventKind;
-use crate::host::{AddressReport, DockerReport, HostReport, SwarmView};
+use crate::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
 use crate::testing::{add_sites, switch_off, three, vitals_of};
 
 fn sites() -> Status {
@@ -224,5 +224,75 @@ fn blackouts_are_one_finding_and_blame_no_node() {
         &lose_power(2, 6, 3),
         "LOOK node_unstable(pi-3), LOOK blackouts()",
         "",
+    );
+}
+
+/// Gives each machine 100 bytes of memory, and makes a service for each of the `tasks`: its machine and its reservation.
+fn placed(tasks: &[(u8, u64)]) -> Status {
+    let mut status = sites();
+    let view = swarm(&mut status);
+    view.machines
+        .iter_mut()
+        .for_each(|machine| machine.memory_bytes = 100);
+    view.services =
+        Vec::from_iter(
+            ('a'..)
+                .zip(tasks)
+                .map(|(name, &(machine, reserved_bytes))| ServiceReport {
+                    name: name.into(),
+                    machine_ids: view.machines.iter().map(|machine| machine.id.clone()).collect(),
+                    running_on: vec![format!("id{machine}")],
+                    reserved_bytes,
+                    ..view.services[0].clone()
+                }),
+        );
+    status
+}
+
+#[test]
+fn a_volume_on_one_card_is_named_with_the_machine_of_its_task() {
+    let mut status = placed(&[(3, 0)]);
+    swarm(&mut status).services[0].plain_volumes = vec!["data".into()];
+    // Docker has taken a volume of the cluster.
+    check(&status, "", "");
+    for index in [1, 2] {
+        docker(&mut status, index)
+            .own_disk_volumes
+            .insert("data".into(), "/secret".into());
+    }
+    check(&status, "LOOK volume_local(a)", "the service a");
+    let finding = &status.findings()[0];
+    assert!(
+        finding.text.contains("only on pi-3") && finding.text.contains("is on pi-2"),
+        "{finding:?}"
+    );
+}
+
+#[test]
+fn reservations_must_fit_on_the_other_machines() {
+    check(&placed(&[(1, 40), (2, 40), (3, 40)]), "", "");
+    check(
+        &placed(&[(1, 60), (2, 60), (3, 60)]),
+        "",
+        "the service a, the service b, the service c",
+    );
+    let status = placed(&[(1, 30), (1, 30), (1, 30), (2, 45), (3, 45)]);
+    check(&status, "", "the service c");
+    assert!(status.summary().contains("the memory for c."));
+}
+
+#[test]
+fn a_crowded_machine_is_named_with_a_service_that_can_move() {
+    assert!(!placed(&[(1, 0), (1, 0), (2, 0)]).summary().contains("--force"));
+    let mut status = placed(&[(2, 0), (2, 0), (2, 0), (3, 0)]);
+    check(&status, "", "");
+    swarm(&mut status).services[0].plain_volumes = vec!["data".into()];
+    docker(&mut status, 1)
+        .own_disk_volumes
+        .insert("data".into(), "/data".into());
+    assert!(
+        status
+            .summary()
+            .contains("pi-2 runs 3 tasks, and pi-1 runs 0. `docker service update --force b`")
     );
 }

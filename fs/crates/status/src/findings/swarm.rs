@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 
+use bramble_base::human::human_list;
 use bramble_swarm::{ReplicaState, SwarmNode};
 
 use super::cluster::NODES_MIN;
 use super::{Finding, FindingKind};
 use crate::document::{ClusterStatus, MemberStatus};
-use crate::host::{ServiceReport, SwarmView};
+use crate::host::{LocalFiles, ServiceReport, SwarmView};
 
 const DOCKER_LOG: &str = "journalctl -u docker";
 
@@ -28,6 +29,7 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
             );
             findings.extend(few_managers(swarm));
             findings.extend(swarm.services.iter().filter_map(lacking));
+            findings.extend(cluster.local_files(swarm).filter_map(|files| not_shared(&files)));
         }
         None => findings.extend(no_leader(cluster)),
     }
@@ -203,6 +205,39 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
             .urgent_if(*steady == 0)
             .extent(wanted.saturating_sub(*steady) as u64, 0)
             .advise(format!("On a manager, `{command}` {effect}"))
+            .run(command),
+    )
+}
+
+fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
+    let ((node, directory), others) = files.copies.split_first()?;
+    let (name, volume, service) = (&node.name, files.volume, &files.services.first()?.name);
+    let mut text = format!(
+        "The service {service} keeps its volume {volume} only on {name}, outside of Bramble. On another machine, it starts \
+         without these files"
+    );
+    if !others.is_empty() {
+        let names = Vec::from_iter(others.iter().map(|(node, _)| &node.name));
+        text += &format!(
+            ". Another volume of this name is on {}: check which has the right files",
+            human_list(names)
+        );
+    }
+    let stopped = String::from_iter(
+        files
+            .services
+            .iter()
+            .map(|service| format!(" {}=0", service.name)),
+    );
+    // With the same name, `docker volume rm` would remove the local volume on one machine, and the new one on another.
+    let command = format!("bramble import {} --volume {volume}-shared", directory.display());
+    Some(
+        Finding::new(FindingKind::VolumeLocal, service, text)
+            .about(volume)
+            .advise(format!(
+                "Run `{command}` on {name}. When it asks, run `docker service scale{stopped}` on a manager. Then give the volume \
+                 \"driver: bramble\" and \"name: {volume}-shared\" in its stack file, and deploy that again"
+            ))
             .run(command),
     )
 }

@@ -2,10 +2,12 @@
 
 mod network;
 mod outlook;
+mod placement;
 mod report;
 mod services;
 mod watch;
 
-pub use self::network::runs_keepalived;
+pub use self::network::{interface_bytes, runs_keepalived};
+pub(crate) use self::placement::LocalFiles;
 pub use self::report::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
 pub use self::watch::HostWatch;

@@ -1,6 +1,6 @@
 //! Reads the kernel's network tables in /proc. The daemon's sandbox has no netlink sockets.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// In the table of raw sockets, the protocol stands in place of the port. VRRP is protocol 112.
 const VRRP_SUFFIX: &str = ":0070";
@@ -33,9 +33,63 @@ fn has_local_route(trie: &str, ip: &str) -> bool {
     leaves.any(|leaf| leaf.lines().next() == Some(ip) && leaf.contains("/32 host LOCAL"))
 }
 
+/// The bytes that the interface with the address `ip` has sent and received. Without an address, the default route decides.
+#[must_use]
+pub fn interface_bytes(ip: Option<IpAddr>) -> Option<u64> {
+    let name = match ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()) {
+        ip if ip.is_loopback() => return None,
+        IpAddr::V4(ip) => routed_interface(&table("route"), ip)?.to_owned(),
+        IpAddr::V6(ip) => {
+            let (addresses, wanted) = (table("if_inet6"), format!("{:032x} ", ip.to_bits()));
+            addresses
+                .lines()
+                .find(|line| line.starts_with(&wanted))?
+                .split_whitespace()
+                .last()?
+                .to_owned()
+        }
+    };
+    carried_bytes(&table("dev"), &name)
+}
+
+/// The longest prefix wins. Among equal ones, the table has the preferred route first.
+fn routed_interface(routes: &str, ip: Ipv4Addr) -> Option<&str> {
+    let matching = routes.lines().filter_map(|line| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let number = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok();
+        let (destination, mask) = (number(1)?, number(7)?);
+        (u32::from_ne_bytes(ip.octets()) & mask == destination).then(|| (mask.count_zeros(), fields[0]))
+    });
+    matching
+        .min_by_key(|(host_bits, _)| *host_bits)
+        .map(|(_, name)| name)
+}
+
+fn carried_bytes(devices: &str, name: &str) -> Option<u64> {
+    let counters = devices
+        .lines()
+        .find_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix(':'))?;
+    // Each direction has eight counters, and the bytes come first.
+    counters
+        .split_whitespace()
+        .step_by(8)
+        .map(|bytes| bytes.parse::<u64>().ok())
+        .sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_interface_of_the_own_address_counts() {
+        let routes =
+            "Iface Destination\nwlan0 00000000 0 3 0 0 0 00000000\neth0 0001A8C0 0 1 0 0 0 00FFFFFF\n";
+        assert_eq!(routed_interface(routes, [192, 168, 1, 11].into()), Some("eth0"));
+        assert_eq!(routed_interface(routes, Ipv4Addr::UNSPECIFIED), Some("wlan0"));
+        let devices = " eth0.5: 7 1 0 0 0 0 0 0 7 1\n  eth0: 100 1 0 0 0 0 0 0 20 1 0 0 0 0 0 0\n";
+        assert_eq!(carried_bytes(devices, "eth0"), Some(120));
+    }
 
     #[test]
     fn only_own_addresses_and_vrrp_sockets_count() {

@@ -1,6 +1,6 @@
 //! Combines the reports of all machines.
 
-use bramble_swarm::SwarmNode;
+use bramble_swarm::{ShutdownStep, SwarmNode};
 
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
@@ -15,6 +15,11 @@ impl MemberStatus {
     #[must_use]
     pub fn docker(&self) -> Option<&DockerReport> {
         self.host()?.docker.as_ref()
+    }
+
+    #[must_use]
+    pub fn shutdown_step(&self) -> Option<ShutdownStep> {
+        self.host()?.shutdown
     }
 
     pub(crate) fn address(&self) -> Option<AddressReport> {
@@ -146,10 +151,12 @@ impl ClusterStatus {
         if running().filter(|machine| machine.takes_tasks()).count() <= failures {
             parts.push("Swarm's services".into());
         } else {
-            let exposed = swarm
-                .services
-                .iter()
-                .filter(|service| self.is_unprotected(service, failures));
+            let without_memory = swarm.without_memory();
+            let exposed = swarm.services.iter().filter(|service| {
+                self.lacks_machines(service, failures)
+                    || without_memory.contains(&service.name)
+                    || self.has_local_files(service)
+            });
             parts.extend(exposed.map(|service| format!("the service {}", service.name)));
         }
         parts
@@ -179,6 +186,7 @@ impl ClusterStatus {
                 node.address()?.ip
             ))
         }));
+        lines.extend(self.placement_lines());
         lines
     }
 }

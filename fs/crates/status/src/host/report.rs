@@ -1,9 +1,10 @@
 //! A node's report about its machine. `status --json` prints it, so fields may be added but never changed.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use bramble_swarm::{ReplicaState, SwarmNode};
+use bramble_swarm::{ReplicaState, ShutdownStep, SwarmNode};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -15,6 +16,8 @@ pub struct HostReport {
     pub docker: Option<DockerReport>,
     /// `null` unless `bramble vip` has run on the node.
     pub address: Option<AddressReport>,
+    /// `null` unless the machine has Docker, and shuts down.
+    pub shutdown: Option<ShutdownStep>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +34,8 @@ pub struct DockerReport {
     pub swarm: Option<SwarmView>,
     /// Local volumes that bind another directory than the one in the filesystem that their service names.
     pub outdated_volumes: Vec<String>,
+    /// The directory of each named volume on the own disk of a machine of a Swarm.
+    pub own_disk_volumes: BTreeMap<String, PathBuf>,
     /// The tags, digests and ids of the images on a machine of a Swarm. `null` if they are unknown or too many.
     pub images: Option<Vec<String>>,
 }
@@ -67,6 +72,10 @@ pub struct ServiceReport {
     pub is_global: bool,
     /// Seconds until the first health check of a task.
     pub first_check_s: u64,
+    /// The memory that Swarm reserves for each task.
+    pub reserved_bytes: u64,
+    /// Writable volumes for which a movable service names no plugin.
+    pub plain_volumes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ const ERROR_CHARS_MAX: usize = 300;
 /// An older node reports no state, but the time without a replica.
 const LACKING_S_MIN: u64 = 120;
 /// A later first health check is a large part of a failover.
-const FIRST_CHECK_S_MAX: u64 = 5;
+const FIRST_CHECK_S_MAX: u64 = 4;
 
 impl SwarmView {
     /// `now_s` is the time of the wall clock.
@@ -34,7 +34,13 @@ impl SwarmView {
                 machine_ids: replicas.machine_ids,
                 running_on: replicas.running_on,
                 is_global: replicas.is_global,
-                first_check_s: service.first_check_s,
+                first_check_s: machines
+                    .iter()
+                    .map(|machine| service.first_check_s(machine))
+                    .max()
+                    .unwrap_or(0),
+                reserved_bytes: service.reserved_bytes,
+                plain_volumes: service.plain_volumes_if_movable(&machines).to_vec(),
             })
         };
         let mut services: Vec<_> = services.iter().filter_map(report).collect();
@@ -112,7 +118,7 @@ impl ClusterStatus {
     }
 
     /// Whether `failures` failures can leave no machine that starts the service without a download.
-    pub(super) fn is_unprotected(&self, service: &ServiceReport, failures: usize) -> bool {
+    pub(super) fn lacks_machines(&self, service: &ServiceReport, failures: usize) -> bool {
         service.machines <= failures + self.nodes_without_image(service).len()
     }
 
@@ -120,7 +126,7 @@ impl ClusterStatus {
     pub(crate) fn image_lines(&self) -> impl Iterator<Item = String> {
         let services = self.swarm().into_iter().flat_map(|swarm| &swarm.services);
         services
-            .filter(|service| self.is_unprotected(service, self.nodes_may_fail()))
+            .filter(|service| self.lacks_machines(service, self.nodes_may_fail()))
             .filter_map(|service| self.image_advice(service))
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_base::task;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
-use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmState};
+use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmNode, SwarmState};
 use raftstore::clock::Clock;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -17,10 +17,10 @@ use super::network::{has_address, runs_keepalived};
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// A manager without a leader takes 5 s to describe itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const IMAGE_NAMES_MAX: usize = 1024;
+const VOLUME_NAMES_MAX: usize = 256;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -67,6 +67,7 @@ impl HostWatch {
                 .saturating_sub(reading.began_at)
                 .as_millis() as u64,
             docker: reading.docker,
+            shutdown: self.docker.as_ref().and_then(|docker| docker.shutdown_step()),
             // The address moves within seconds, so all nodes must look at the same moment.
             address: reading.ip.map(|ip| AddressReport {
                 ip,
@@ -74,6 +75,20 @@ impl HostWatch {
                 runs_keepalived: runs_keepalived(),
             }),
         })
+    }
+
+    /// Returns once a new reading shows a machine that a shutdown has drained. Only a manager sees one.
+    pub async fn await_shutdown_drain(&self) {
+        let mut last = self.last.subscribe();
+        while last.changed().await.is_ok() {
+            let reading = last.borrow();
+            let swarm = reading
+                .as_ref()
+                .and_then(|reading| reading.docker.as_ref()?.swarm.as_ref());
+            if swarm.is_some_and(|swarm| swarm.machines.iter().any(SwarmNode::is_drained_for_shutdown)) {
+                return;
+            }
+        }
     }
 
     pub(crate) fn request_reading(&self) {
@@ -131,6 +146,19 @@ impl HostWatch {
         let (own, is_used) = match asked.await {
             Ok(answer) => answer,
             Err(DockerError::Absent) => return None,
+            // During an election, Docker waits 20 s for Swarm's leader. A restart would stop a good manager.
+            Err(_) if answers_ping(docker).await => {
+                let last = self.last.borrow().clone().and_then(|last| last.docker);
+                // An empty id says that it is unknown.
+                report.swarm_node_id = last
+                    .filter(|last| last.error.is_none())
+                    .map_or(Some(String::new()), |last| last.swarm_node_id);
+                report.swarm_error = report
+                    .swarm_node_id
+                    .as_ref()
+                    .map(|_| "Swarm's leader does not answer".into());
+                return Some(report);
+            }
             Err(error) => {
                 report.error = Some(error.to_string());
                 return self.on_store(was_docker_used).await.then_some(report);
@@ -149,7 +177,12 @@ impl HostWatch {
             state => Some(format!("its state is {}", state.word())),
         };
         report.swarm_node_id = Some(own.node_id);
-        let images = timeout(LIST_TIMEOUT, docker.image_names()).await;
+        let (images, volumes) = tokio::join!(
+            timeout(LIST_TIMEOUT, docker.image_names()),
+            timeout(LIST_TIMEOUT, docker.own_disk_volumes())
+        );
+        let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+        report.own_disk_volumes = volumes.into_iter().take(VOLUME_NAMES_MAX).collect();
         report.images = images
             .ok()
             .and_then(Result::ok)
@@ -177,6 +210,10 @@ impl HostWatch {
         report.swarm = Some(SwarmView::new(machines, &services, &tasks, self.clock.wall().sec));
         Ok(())
     }
+}
+
+async fn answers_ping(docker: &DockerSocket) -> bool {
+    docker.is_running() && timeout(LIST_TIMEOUT, docker.ping()).await == Ok(Ok(()))
 }
 
 async fn in_time<T>(
@@ -211,5 +248,52 @@ fn note_docker_use(layout: &Layout, is_used: bool) {
     };
     if let Err(error) = noted {
         tracing::debug!(%error, "cannot note whether Docker is in use");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftstore::clock::SystemClock;
+    use raftstore::disk::RealDisk;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_docker_that_waits_for_an_election_is_not_down() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+        files::replace_file(&RealDisk, &bramble_swarm::pid_file(docker.path()), b"1", 0o600).unwrap();
+        let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
+        tokio::spawn(async move {
+            let (mut request, mut waiting) = ([0; 1024], Vec::new());
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let len = stream.read(&mut request).await.unwrap();
+                if request[..len].starts_with(b"GET /_ping ") {
+                    stream
+                        .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                        .await
+                        .unwrap();
+                } else {
+                    tokio::time::pause();
+                    tokio::time::advance(ANSWER_TIMEOUT).await;
+                    tokio::time::resume();
+                }
+                waiting.push(stream);
+            }
+        });
+        let layout = Layout::new(Arc::new(RealDisk), dir.path());
+        note_docker_use(&layout, true);
+        let watch = HostWatch::new(
+            Some(Arc::new(docker)),
+            layout,
+            "/mnt".into(),
+            Arc::new(SystemClock),
+        );
+        let report = watch.read_docker().await.unwrap();
+        assert!(
+            report.error.is_none() && report.swarm_error.is_some(),
+            "{report:?}"
+        );
     }
 }

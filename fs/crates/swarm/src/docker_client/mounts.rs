@@ -1,6 +1,7 @@
 //! Lists containers, services and volumes with the paths that they have on this machine.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
@@ -18,6 +19,8 @@ struct VolumeAnswer {
 #[serde(rename_all = "PascalCase")]
 struct LocalVolume {
     name: String,
+    #[serde(default)]
+    mountpoint: PathBuf,
     options: Option<BTreeMap<String, String>>,
 }
 
@@ -32,18 +35,32 @@ impl From<LocalVolume> for DockerMount {
 }
 
 impl DockerSocket {
-    /// Returns the volumes of the driver `local`.
-    pub async fn local_volumes(&self) -> Result<Vec<DockerMount>, DockerError> {
+    async fn list_local_volumes(&self) -> Result<impl Iterator<Item = LocalVolume>, DockerError> {
         // {"driver":["local"]}
         let listed: VolumeAnswer = self
             .get("/volumes?filters=%7B%22driver%22%3A%5B%22local%22%5D%7D")
             .await?;
-        let mut volumes: Vec<_> = listed
-            .volumes
-            .into_iter()
-            .flatten()
-            .map(DockerMount::from)
-            .collect();
+        Ok(listed.volumes.into_iter().flatten())
+    }
+
+    /// Returns the directory of each named volume that has its files on this machine's own disk.
+    pub async fn own_disk_volumes(&self) -> Result<BTreeMap<String, PathBuf>, DockerError> {
+        let is_wanted = |volume: &LocalVolume| {
+            let is_anonymous =
+                volume.name.len() == 64 && volume.name.bytes().all(|byte| byte.is_ascii_hexdigit());
+            !is_anonymous
+                && volume
+                    .options
+                    .as_ref()
+                    .is_none_or(|options| !options.contains_key("device"))
+        };
+        let volumes = self.list_local_volumes().await?.filter(is_wanted);
+        Ok(volumes.map(|volume| (volume.name, volume.mountpoint)).collect())
+    }
+
+    /// Returns the volumes of the driver `local`.
+    pub async fn local_volumes(&self) -> Result<Vec<DockerMount>, DockerError> {
+        let mut volumes = Vec::from_iter(self.list_local_volumes().await?.map(DockerMount::from));
         resolve_links(volumes.iter_mut().collect()).await;
         Ok(volumes)
     }

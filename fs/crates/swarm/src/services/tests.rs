@@ -166,16 +166,53 @@ fn a_replica_that_no_machine_may_take_is_not_missed() {
 fn the_first_check_comes_after_the_interval() {
     let [one, twenty] = [SECOND_NS, 20 * SECOND_NS];
     for (health, first_check_s) in [
-        (json!(null), 0),
-        (json!({ "Test": ["NONE"] }), 0),
-        (json!({ "Test": ["CMD", "true"] }), 30),
-        (json!({ "Interval": twenty, "StartInterval": one }), 20),
+        (json!(null), [0, 0]),
+        (json!({ "Test": ["NONE"] }), [0, 0]),
+        (json!({ "Test": ["CMD", "true"] }), [30, 30]),
+        (json!({ "Interval": twenty, "StartInterval": one }), [20, 20]),
+        (json!({ "Interval": one, "StartPeriod": twenty }), [1, 5]),
         (
             json!({ "Interval": twenty, "StartInterval": one, "StartPeriod": twenty }),
-            1,
+            [1, 1],
         ),
     ] {
         let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Healthcheck": health } } } });
-        assert_eq!(SwarmService::from(spec).first_check_s, first_check_s, "{health}");
+        let service = SwarmService::from(spec);
+        let on = |docker_release| {
+            service.first_check_s(&SwarmNode {
+                docker_release,
+                ..SwarmNode::default()
+            })
+        };
+        assert_eq!([26, 28].map(on), first_check_s, "{health}");
     }
+}
+
+#[test]
+fn only_a_movable_service_leaves_its_writable_local_volumes_behind() {
+    let volume = |name, driver| json!({ "Type": "volume", "Source": name, "VolumeOptions": { "DriverConfig": driver } });
+    let mut spec = replicated(1, "any");
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([
+        volume("pasted", json!(null)),
+        volume("local", json!({ "Name": "local" })),
+        volume("shared", json!({ "Name": "bramble" })),
+        volume("nfs", json!({ "Options": { "device": ":/export" } })),
+        volume("", json!(null)),
+        { "Type": "volume", "Source": "read", "ReadOnly": true },
+        { "Type": "bind", "Source": "/run/docker.sock" },
+    ]);
+    let nodes = ["a", "b"].map(|id| SwarmNode {
+        id: id.into(),
+        ..SwarmNode::default()
+    });
+    let left = |spec: &Value| {
+        SwarmService::from(json!({ "Spec": spec }))
+            .plain_volumes_if_movable(&nodes)
+            .join(" ")
+    };
+    assert_eq!(left(&spec), "pasted local");
+    let mut global = spec.clone();
+    global["Mode"] = json!({ "Global": {} });
+    spec["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.id == a"]);
+    assert_eq!([left(&global), left(&spec)], ["", ""]);
 }

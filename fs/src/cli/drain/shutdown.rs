@@ -1,0 +1,83 @@
+//! The steps that systemd runs around a reboot or a shutdown.
+//!
+//! keepalived and the daemon hand over when they stop. So a shutdown drains only Swarm, and does not delay the alert for a
+//! machine that never returns.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bramble_status::{MemberStatus, Status};
+use bramble_swarm::{DockerSocket, ShutdownStep};
+
+use super::swarm::{self, SwarmMachine, TASKS_TIMEOUT};
+use super::{poll, wait_for_address_to_move};
+use crate::command::{CommandResult, admin};
+
+/// Machines that begin their shutdown within this time see each other. A machine that begins earlier only moves its tasks.
+const GATHERING_TIME: Duration = Duration::from_secs(2);
+
+fn status_and_docker(store: &Path) -> (Option<Status>, DockerSocket) {
+    let status = admin::parsed_status(store).ok();
+    let docker = DockerSocket::new(&swarm::socket(status.as_ref()), true);
+    (status, docker)
+}
+
+pub(in crate::cli) fn before_docker_stops(store: &Path) -> CommandResult {
+    let (status, docker) = status_and_docker(store);
+    if let Err(error) = docker.note_shutdown(Some(ShutdownStep::Begun)) {
+        println!("the other nodes cannot see this shutdown: {error}");
+    }
+    std::thread::sleep(GATHERING_TIME);
+    if let Err(why) = move_tasks(store, status.as_ref()) {
+        println!("the shutdown goes on without a complete drain: {why}");
+    }
+    // The other managers then look at Swarm, and see the drain that they must end.
+    let _ = admin::detailed_status(store, admin::fresh_docker());
+    Ok(())
+}
+
+fn move_tasks(store: &Path, status: Option<&Status>) -> CommandResult {
+    // The tasks could not use their files elsewhere. And after the boot, all would start on the first active machine.
+    ensure!(
+        admin::parsed_status(store)
+            .ok()
+            .is_none_or(|status| keeps_majority(&status)),
+        "most nodes are off or shut down, so the tasks stay where they are"
+    );
+    let machine = SwarmMachine::find_for_shutdown(status)?;
+    wait_for_address_to_move(store);
+    machine.drain(true)
+}
+
+fn keeps_majority(status: &Status) -> bool {
+    let voters = || status.cluster.nodes.iter().filter(|node| node.votes());
+    let stays =
+        |node: &&MemberStatus| node.id != status.node.id && node.reachable && node.shutdown_step().is_none();
+    voters().filter(stays).count() > voters().count() / 2
+}
+
+/// A database on another machine needs this node's vote until it has stopped.
+pub(in crate::cli) fn after_docker_stopped(store: &Path) -> CommandResult {
+    let (_, docker) = status_and_docker(store);
+    docker.note_shutdown(Some(ShutdownStep::DockerStopped))?;
+    poll(TASKS_TIMEOUT, || {
+        let status = admin::parsed_status(store)?;
+        let mut steps = status
+            .cluster
+            .nodes
+            .iter()
+            .filter_map(MemberStatus::shutdown_step);
+        Ok(steps
+            .all(|step| step == ShutdownStep::DockerStopped)
+            .then_some(()))
+    })
+    .map(drop)
+}
+
+/// The drain is still there if no manager has seen this machine off.
+pub(in crate::cli) fn after_boot(store: &Path) -> CommandResult {
+    let (status, docker) = status_and_docker(store);
+    docker.note_shutdown(None)?;
+    swarm::undo_shutdown_drain(status.as_ref())
+}
