@@ -13,6 +13,7 @@ nav:
   - Contents: docs/README.md
   - Start:
       - Tutorial: docs/TUTORIAL.md
+      - Other systems: docs/ALTERNATIVES.md
       - Hardware: docs/HARDWARE.md
       - Install: docs/INSTALL.md
       - Example stacks: scripts/stacks/README.md

@@ -7,9 +7,11 @@
 # - port 9443 free on all nodes
 # - memory: at most 128 MB on each node, and 256 MB more on the node with the server
 #
-# Deploy it on a manager. The first command prints the password of the user `admin`:
+# Deploy it as root on a manager. Each backup then has this file, and the password of the user `admin`:
 #
-#     head -c 18 /dev/urandom | base64 | tee /dev/stderr | docker secret create portainer_admin_password -
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp portainer.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
+#     [ -e portainer.password ] || head -c 18 /dev/urandom | base64 >portainer.password
 #     docker stack deploy --compose-file portainer.yml portainer
 #
 # Then open https://ADDRESS:9443. ADDRESS is the cluster's virtual address or the address of any node.
@@ -71,4 +73,4 @@ volumes:
 
 secrets:
   portainer_admin_password:
-    external: true
+    file: portainer.password

@@ -3,16 +3,20 @@
 # Requirements:
 #
 # - a Swarm whose nodes run Bramble 0.5 or later
+# - Docker 25 or later; README.md has the change for Debian 12
 # - 128 MB of free memory on one node; the stack uses at most 320 MB
 #
-# Deploy it on a manager:
+# Deploy it as root on a manager. Each backup then has this file and the password:
 #
-#     head -c 24 /dev/urandom | base64 | docker secret create postgres_password -
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp postgres.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
+#     [ -e postgres.password ] || head -c 24 /dev/urandom | base64 >postgres.password
 #     docker stack deploy --compose-file postgres.yml postgres
 #
-# Give your application that secret and the network postgres_inside. It connects to the host db, as the user postgres.
+# Give your application the secret postgres_password and the network postgres_inside. It connects to the host db, as the
+# user postgres.
 
-version: "3.8"
+version: "3.12"
 
 services:
   db:
@@ -25,10 +29,10 @@ services:
     volumes: ["db:/var/lib/postgresql/data"]
     networks: [inside]
     healthcheck:
-      # Each second until the program answers, and then every 20 seconds: see README.md.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; pg_isready -h 127.0.0.1 -U postgres && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "pg_isready -h 127.0.0.1 -U postgres"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 6
       # The first start creates the database. This takes long on a slow device.
       start_period: 10m
@@ -54,4 +58,5 @@ volumes:
 
 secrets:
   postgres_password:
-    external: true
+    name: postgres_password
+    file: postgres.password

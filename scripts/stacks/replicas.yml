@@ -7,17 +7,20 @@
 # Requirements:
 #
 # - a Swarm of three nodes that run Bramble
+# - Docker 25 or later; README.md has the change for Debian 12
 # - the stack of traefik.yml
 # - 48 MB of free memory on each node; a replica uses at most 192 MB
 #
-# Deploy it on a manager:
+# Deploy it as root on a manager. Each backup then has this file:
 #
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp replicas.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
 #     export SITE_HOST=www.example.org
 #     docker stack deploy --compose-file replicas.yml site
 #
 # Then copy your site to /mnt/cluster/volumes/site_html.
 
-version: "3.8"
+version: "3.12"
 
 services:
   web:
@@ -42,10 +45,10 @@ services:
     volumes: ["html:/var/www/html", "sessions:/sessions", "logs:/logs"]
     networks: [proxy]
     healthcheck:
-      # Each second until the program answers, and then every 20 seconds: see README.md.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; bash -c '</dev/tcp/127.0.0.1/80' && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "bash -c '</dev/tcp/127.0.0.1/80'"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 3
       start_period: 1m
     deploy:

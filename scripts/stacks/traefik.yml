@@ -4,13 +4,16 @@
 # Requirements:
 #
 # - a Swarm whose nodes run Bramble
+# - Docker 25 or later; README.md has the change for Debian 12
 # - ports 80 and 443 free on all nodes
 # - a router that forwards these ports to the cluster's virtual address
 # - your mail address, for Let's Encrypt
 # - 48 MB of free memory on a manager; the stack uses at most 192 MB
 #
-# Deploy it on a manager:
+# Deploy it as root on a manager. Each backup then has this file:
 #
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp traefik.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
 #     export ACME_EMAIL=you@example.org
 #     docker stack deploy --compose-file traefik.yml traefik
 #
@@ -23,7 +26,7 @@
 #   - traefik.http.routers.NAME.tls.certresolver=letsencrypt
 #   - traefik.http.services.NAME.loadbalancer.server.port=80
 
-version: "3.8"
+version: "3.12"
 
 services:
   traefik:
@@ -32,6 +35,8 @@ services:
       - --providers.swarm=true
       - --providers.swarm.exposedByDefault=false
       - --providers.swarm.network=proxy
+      # With the default, visitors get errors for up to 15 seconds after a task has moved.
+      - --providers.swarm.refreshSeconds=2
       - --entryPoints.web.address=:80
       - --entryPoints.web.http.redirections.entryPoint.to=websecure
       - --entryPoints.websecure.address=:443
@@ -50,10 +55,10 @@ services:
     networks: [proxy]
     ports: ["80:80", "443:443"]
     healthcheck:
-      # Each second until the program answers, and then every 20 seconds: see README.md.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; traefik healthcheck --ping && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "traefik healthcheck --ping"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 3
       start_period: 1m
     stop_grace_period: 30s

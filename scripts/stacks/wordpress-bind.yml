@@ -6,18 +6,21 @@
 # Requirements:
 #
 # - a Swarm whose nodes run Bramble
+# - Docker 25 or later; README.md has the change for Debian 12
 # - port 8080 free on all nodes
 # - 256 MB of free memory, on one node or two; the stack uses at most 576 MB
 #
-# Deploy it on a manager:
+# Deploy it as root on a manager. Each backup then has this file and the password:
 #
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp wordpress-bind.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
 #     mkdir -p /mnt/cluster/wordpress/db /mnt/cluster/wordpress/html
-#     head -c 24 /dev/urandom | base64 | docker secret create wordpress_db_password -
+#     [ -e wordpress.password ] || head -c 24 /dev/urandom | base64 >wordpress.password
 #     docker stack deploy --compose-file wordpress-bind.yml wordpress
 #
 # Then open http://ADDRESS:8080. ADDRESS is the cluster's virtual address or the address of any node.
 
-version: "3.8"
+version: "3.12"
 
 services:
   db:
@@ -38,10 +41,10 @@ services:
         target: /var/lib/mysql
     networks: [inside]
     healthcheck:
-      # Each second until the program answers, and then every 20 seconds: see README.md.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; healthcheck.sh --connect --innodb_initialized && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "healthcheck.sh --connect --innodb_initialized"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 6
       # The first start creates the database. This takes long on a slow device.
       start_period: 10m
@@ -69,8 +72,13 @@ services:
       - KeepAlive Off
       - -c
       - php_admin_value default_socket_timeout 3
-      - -c
-      - php_admin_value mysqlnd.net_read_timeout 60
+    # A process that waits for a database on a dead node gives up after 8 seconds. Slow queries go on. Without a proxy in
+    # front, a visitor whose line is silent for about 13 seconds loses his download.
+    sysctls:
+      net.ipv4.tcp_keepalive_time: 3
+      net.ipv4.tcp_keepalive_intvl: 1
+      net.ipv4.tcp_keepalive_probes: 5
+      net.ipv4.tcp_retries2: 5
     environment:
       WORDPRESS_DB_HOST: db
       WORDPRESS_DB_NAME: wordpress
@@ -85,9 +93,10 @@ services:
     ports: ["8080:80"]
     healthcheck:
       # Checks only Apache. If the database fails, restarting WordPress does not help.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; bash -c '</dev/tcp/127.0.0.1/80' && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "bash -c '</dev/tcp/127.0.0.1/80'"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 3
       start_period: 5m
     deploy:
@@ -107,4 +116,4 @@ networks:
 
 secrets:
   wordpress_db_password:
-    external: true
+    file: wordpress.password

@@ -4,15 +4,18 @@
 # Requirements:
 #
 # - a Swarm whose nodes run Bramble
+# - Docker 25 or later; README.md has the change for Debian 12
 # - ports 8081 and 10051 free on all nodes
 # - 352 MB of free memory, and at most 832 MB; three nodes with 1 GB are enough
 # - at most 64 MB more on each node, for the agent
 #
 # The database writes continuously, so use long update intervals for your items.
 #
-# Deploy it on a manager:
+# Deploy it as root on a manager. Each backup then has this file and the password:
 #
-#     head -c 24 /dev/urandom | base64 | docker secret create zabbix_db_password -
+#     mkdir -p -m 700 /mnt/cluster/stacks
+#     cp zabbix.yml /mnt/cluster/stacks && cd /mnt/cluster/stacks
+#     [ -e zabbix.password ] || head -c 24 /dev/urandom | base64 >zabbix.password
 #     docker stack deploy --compose-file zabbix.yml zabbix
 #
 # The first start fills the database. This takes long on a slow device. Then open http://ADDRESS:8081. ADDRESS
@@ -20,7 +23,7 @@
 # change the password first. For each node, add a host with an active agent. Use the name that `docker node
 # ls` shows.
 
-version: "3.8"
+version: "3.12"
 
 services:
   db:
@@ -42,10 +45,10 @@ services:
     volumes: ["db:/var/lib/mysql"]
     networks: [inside]
     healthcheck:
-      # Each second until the program answers, and then every 20 seconds: see README.md.
-      test: "[ ! -e /dev/shm/up ] || sleep 20; healthcheck.sh --connect --innodb_initialized && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "healthcheck.sh --connect --innodb_initialized"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 6
       start_period: 10m
     # The database needs time to write its pages when it stops.
@@ -97,9 +100,10 @@ services:
     networks: [inside]
     ports: ["8081:8080"]
     healthcheck:
-      test: "[ ! -e /dev/shm/up ] || sleep 20; curl --fail --silent http://127.0.0.1:8080/ping && touch /dev/shm/up"
-      interval: 1s
-      timeout: 30s
+      test: "curl --fail --silent http://127.0.0.1:8080/ping"
+      start_interval: 1s
+      interval: 20s
+      timeout: 10s
       retries: 3
       # The web interface waits until the server has filled the database.
       start_period: 20m
@@ -139,4 +143,4 @@ volumes:
 
 secrets:
   zabbix_db_password:
-    external: true
+    file: zabbix.password

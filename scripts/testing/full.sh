@@ -117,6 +117,7 @@ full_cluster() {
         outages)
             install_sites
             install_systems bookworm trixie
+            [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || ! grep -q owner::outages "$logs/selected" || install_traefik
             ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)

@@ -15,7 +15,8 @@ macro_rules! install_mariadb {
 
 /// `wp-config.php` for the database `test`. The variable `DB_HOST` or `DB_SOCKET` leads to its server.
 pub const WORDPRESS_CONFIG: &str = "<?php
-define('DB_NAME', 'test'); define('DB_USER', 'root'); define('DB_PASSWORD', '');
+define('DB_NAME', 'test'); define('DB_USER', getenv('DB_USER') ?: 'root');
+define('DB_PASSWORD', getenv('DB_PASSWORD') ?: '');
 define('DB_HOST', getenv('DB_HOST') ?: 'localhost:' . getenv('DB_SOCKET'));
 define('WP_HOME', 'http://' . $_SERVER['HTTP_HOST']); define('WP_SITEURL', WP_HOME);
 define('WP_HTTP_BLOCK_EXTERNAL', true); define('DISABLE_WP_CRON', true);

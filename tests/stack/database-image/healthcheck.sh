@@ -1,2 +1,2 @@
 #!/bin/sh
-exec mariadb --no-defaults -uroot -h 127.0.0.1 -e 'select 1'
+exec mariadb --no-defaults -uroot -S /tmp/socket -e 'select 1'

@@ -7,5 +7,6 @@ if [ ! -e /var/www/html/installed ]; then
     touch /var/www/html/installed
     sync /var/www/html
 fi
-export DB_HOST="$WORDPRESS_DB_HOST"
+DB_PASSWORD=$(cat "$WORDPRESS_DB_PASSWORD_FILE")
+export DB_HOST="$WORDPRESS_DB_HOST" DB_USER="$WORDPRESS_DB_USER" DB_PASSWORD
 exec "$@"

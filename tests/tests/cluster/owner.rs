@@ -6,8 +6,11 @@ mod home;
 mod manual;
 mod outages;
 mod page;
+mod reboots;
 mod recovery;
 mod services;
+mod tutorial;
+mod visitors;
 
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};

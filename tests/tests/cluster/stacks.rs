@@ -456,10 +456,20 @@ const EXAMPLES: &[ExampleStack] = &[
 ];
 
 /// Returns the commands in the comment at the top of an example, which are indented.
-fn commands(text: &str) -> String {
+pub fn commands(text: &str) -> String {
     let head = text.lines().take_while(|line| line.starts_with('#'));
     let commands: Vec<_> = head.filter_map(|line| line.strip_prefix("#     ")).collect();
     commands.join("\n")
+}
+
+/// A script that applies the change of the examples' README to `file`, if Docker needs it.
+pub fn adapt_to_docker(file: &str) -> String {
+    let readme = include_str!("../../../scripts/stacks/README.md");
+    let change = readme.lines().find(|line| line.starts_with("    sed ")).unwrap();
+    format!(
+        "[ $(docker version -f '{{{{.Server.Version}}}}' | cut -d . -f 1) -ge 25 ] || {}",
+        change.replace("wordpress.yml", file)
+    )
 }
 
 /// Checks what must be true for each service of an example.
@@ -555,6 +565,7 @@ fn the_example_stacks_deploy_as_their_heads_say() {
         let text = fs::read_to_string(source.join(example.file)).unwrap();
         let text = text.replace("/mnt/cluster", tree);
         fs::write(dir.join(example.file), &text).unwrap();
+        host.shell(&dir, &adapt_to_docker(example.file));
         if text.contains("- the stack of traefik.yml") {
             host.docker(&["network", "create", "--driver", "overlay", "proxy"]);
         }

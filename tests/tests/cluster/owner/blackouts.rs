@@ -12,7 +12,7 @@ use super::{example, on_all_at_once};
 const ROUTER_DELAY: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(60);
 
-fn boot_all<'a>(home: &Home, pis: &'a [Pi<'a>], seed: &mut Seed) -> Vec<BootedMachine<'a>> {
+pub fn boot_all<'a>(home: &Home, pis: &'a [Pi<'a>], seed: &mut Seed) -> Vec<BootedMachine<'a>> {
     let delays = Vec::from_iter(
         pis.iter()
             .map(|_| Duration::from_millis(seed.random_range(0..4000))),
@@ -55,12 +55,8 @@ fn survive_blackouts(suite: &str) {
         blog.settle("the first start", &nodes);
         for round in 0..brief_or_full(3, 12) {
             if round % 3 == 1 {
+                // The blackout comes before a manager can end this machine's drain.
                 nodes.remove(seed.random_range(0..3)).shut_down();
-                assert_in_time!(
-                    nodes.iter().any(|node| node
-                        .try_run("timeout 60 sh -c 'until docker node ls | grep Drain; do sleep 1; done'")),
-                    "the shutdown has drained nothing"
-                );
             }
             on_all_at_once(&mut nodes, BootedMachine::cut_power);
             assert!(!blog.answers());

@@ -7,8 +7,10 @@ use bramble_tests::{images, sh, wait_for};
 
 use super::home::{Home, Pi, VIP, stack_dir};
 use super::{Blog, PATIENCE, PAUSE};
+use crate::stacks::{adapt_to_docker, commands};
 
-pub const EXAMPLE_STACK: &str = "/usr/share/doc/bramble/stacks/wordpress.yml";
+const STACKS: &str = "/usr/share/doc/bramble/stacks";
+pub const TRAEFIK: &str = "traefik_traefik";
 pub const DATABASE: &str = "wordpress_db";
 pub const WEB: &str = "wordpress_wordpress";
 
@@ -18,13 +20,57 @@ docker import --change 'ENTRYPOINT ["entrypoint.sh"]' /srv/database.tar $1
 docker import --change 'ENTRYPOINT ["entrypoint.sh"]' --change 'CMD ["apache2-foreground"]' /srv/wordpress.tar $2
 docker tag $2 mesh; sync -f /var/lib/docker"#;
 
-/// Swarm's routing mesh needs IPVS. In its place, a task on each machine connects to the name of the web server. Swarm
-/// gives a task that name at the moment at which the mesh would take it.
-const DEPLOY: &str = r"echo secret | docker secret create wordpress_db_password -
-sed 's/^    deploy:$/&\n      endpoint_mode: dnsrr/; /^    ports:/d' $stack >/tmp/stack.yml
-docker stack deploy --resolve-image never --compose-file /tmp/stack.yml wordpress
-docker service create --detach --no-resolve-image --name mesh --mode global --network wordpress_inside --endpoint-mode dnsrr \
-    --publish mode=host,target=80,published=80 --entrypoint socat mesh TCP-LISTEN:80,fork,reuseaddr,backlog=128 TCP:wordpress:80";
+/// Takes out of an example what needs IPVS, a registry or Let's Encrypt.
+const WITHOUT_INTERNET: &str = r"sed -i 's/^    deploy:$/&\n      endpoint_mode: dnsrr/; /^    ports:/d
+    s/stack deploy/& --resolve-image never/; /redirections/d; /--certificatesResolvers/d'";
+
+/// Swarm's routing mesh needs IPVS. In its place, a task on each machine connects to the name of a service. Swarm gives a
+/// task that name at the moment at which the mesh would take it.
+pub fn start_mesh(node: &BootedMachine<'_>, network: &str, service: &str) {
+    node.run(&format!(
+        "docker service create --detach --no-resolve-image --name mesh --mode global --network {network} --endpoint-mode dnsrr \
+         --publish mode=host,target=80,published=80 --entrypoint socat mesh TCP-LISTEN:80,fork,reuseaddr,backlog=128 TCP:{service}:80"
+    ));
+}
+
+/// Imports the images, and adapts the package's examples to this machine.
+pub fn prepare(node: &BootedMachine<'_>) {
+    node.run(&format!(
+        "cd {STACKS}; stack=wordpress.yml; {IMPORT}; {WITHOUT_INTERNET} *.yml; {}",
+        adapt_to_docker("*.yml")
+    ));
+}
+
+fn deploy(node: &BootedMachine<'_>, file: &str) {
+    let commands = commands(&node.run(&format!("cat {STACKS}/{file}")));
+    node.run(&format!("cd {STACKS}\n{commands}"));
+}
+
+/// Must run before the machines are made.
+pub fn pack_traefik(home: &Home) {
+    let program = std::env::var("BRAMBLE_TEST_TRAEFIK").expect("`scripts/test full outages` sets this");
+    let tree = home.dir().join("traefik");
+    images::fill(images::BUSYBOX, &tree);
+    sh(
+        &tree,
+        &format!("cp {program} bin; cp --parents /lib64/ld-* . || true; tar -cf ../srv/traefik.tar ."),
+    );
+}
+
+/// Publishes the site as the head of `traefik.yml` says, but without TLS.
+pub fn put_behind_traefik(blog: &mut Blog<'_>, nodes: &[BootedMachine<'_>]) {
+    for node in nodes {
+        node.run(r#"docker import --change 'ENTRYPOINT ["traefik"]' /srv/traefik.tar traefik:v3; sync -f /var/lib/docker"#);
+    }
+    deploy(&nodes[0], "traefik.yml");
+    nodes[0].run(&format!(
+        "docker service rm mesh; docker service update --detach --no-resolve-image --network-add proxy \
+         --label-add traefik.enable=true --label-add 'traefik.http.routers.blog.rule=Host(`{VIP}`)' \
+         --label-add traefik.http.services.blog.loadbalancer.server.port=80 {WEB}"
+    ));
+    start_mesh(&nodes[0], "proxy", TRAEFIK);
+    blog.services += 1;
+}
 
 /// Must run before the machines are made.
 pub fn pack_images(home: &Home) {
@@ -44,10 +90,9 @@ pub fn pack_images(home: &Home) {
 
 pub fn start<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> (Blog<'a>, Vec<BootedMachine<'a>>) {
     let nodes = home.form_cluster(pis, "bramble");
-    for node in &nodes {
-        node.run(&format!("stack={EXAMPLE_STACK}; {IMPORT}"));
-    }
-    nodes[0].run(&format!("stack={EXAMPLE_STACK}; {DEPLOY}"));
+    nodes.iter().for_each(prepare);
+    deploy(&nodes[0], "wordpress.yml");
+    start_mesh(&nodes[0], "wordpress_inside", WEB);
     let blog = Blog {
         services: 3,
         ..Blog::new(home)

@@ -9,6 +9,7 @@ use bramble_tests::machine::{BootedMachine, Machine};
 use bramble_tests::net::Network;
 use bramble_tests::{images, package, run, sh, try_run};
 
+use super::visitors::SLOW_PAGE;
 use crate::store_move::plug_blank;
 use crate::wordpress;
 
@@ -79,12 +80,11 @@ impl Home {
         let package = std::env::var_os("BRAMBLE_TEST_PACKAGE");
         let package = package.map_or_else(|| package::build(&dir.join("package")), PathBuf::from);
         fs::copy(package, dir.join("srv/bramble.deb")).unwrap();
-        for stack in ["blog.yml", "tutorial.yml"] {
-            fs::copy(stack_dir().join(stack), dir.join("srv").join(stack)).unwrap();
-        }
+        fs::copy(stack_dir().join("blog.yml"), dir.join("srv/blog.yml")).unwrap();
         images::fill(images::PHP, &dir.join("image"));
         wordpress::unpack(&dir.join("site"), &wordpress::packages());
         fs::write(dir.join("site/html/posts.php"), LIST_POSTS).unwrap();
+        fs::write(dir.join("site/html/slow.php"), SLOW_PAGE).unwrap();
         sh(
             dir,
             "tar -C image -cf srv/image.tar .; tar -C site -czf srv/site.tar.gz html db",

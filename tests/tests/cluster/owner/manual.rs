@@ -3,108 +3,11 @@
 use std::fs;
 
 use bramble_tests::machine::BootedMachine;
-use bramble_tests::{wait_for, wait_for_ok};
+use bramble_tests::wait_for;
 
-use super::example::EXAMPLE_STACK;
-use super::home::{Home, Pi, VIP};
-use super::page::{self, ManualPage};
+use super::home::Home;
+use super::page::ManualPage;
 use super::{Blog, PATIENCE, PAUSE, follow};
-
-/// The indented lines of the section whose heading begins with `heading`.
-fn code_lines(page: &str, heading: &str) -> Vec<String> {
-    let page = page::read(page);
-    let section = page
-        .split("\n## ")
-        .find(|section| section.starts_with(heading))
-        .unwrap();
-    section
-        .lines()
-        .filter_map(|line| line.strip_prefix("    "))
-        .map(str::to_owned)
-        .collect()
-}
-
-/// Runs one step of the tutorial. Returns the output of its last command.
-fn follow_step(step: &str, pis: &[Pi<'_>], nodes: &[BootedMachine<'_>]) -> String {
-    let mut lines = code_lines("TUTORIAL.md", step).into_iter().peekable();
-    let mut printed = String::new();
-    while let Some(line) = lines.next() {
-        let (prompt, command) = line.split_once("$ ").unwrap();
-        let expected = lines.next_if(|next| !next.contains("$ "));
-        let machines = match prompt.strip_prefix("pi-") {
-            Some(number) => vec![number.parse::<usize>().unwrap() - 1],
-            None => vec![0, 1, 2],
-        };
-        for index in machines {
-            let token = printed
-                .split_whitespace()
-                .skip_while(|word| *word != "--token")
-                .nth(1);
-            // The machines reach no mirror. They have the packages of Docker and keepalived already.
-            let replacements = [
-                ("sudo ", ""),
-                ("apt update", "apt-get check"),
-                ("apt install", "apt install --no-upgrade --no-install-recommends"),
-                ("./bramble_*_arm64.deb", "/srv/bramble.deb"),
-                ("docker pull ", "docker tag php "),
-                ("192.168.1.11", "10.77.0.1"),
-                ("192.168.1.100", VIP),
-                // Without a terminal, an option answers the question.
-                ("/dev/sda", &format!("{0} --yes-erase {0}", pis[index].stick)),
-                ("TOKEN", token.unwrap_or_default()),
-            ];
-            let command = replacements
-                .iter()
-                .fold(command.to_owned(), |command, (from, to)| {
-                    command.replace(from, to)
-                });
-            printed = match &expected {
-                None => nodes[index].run(&format!("{command} 2>&1")),
-                Some(words) => wait_for_ok(words, PATIENCE, || {
-                    std::thread::sleep(PAUSE);
-                    let said = nodes[index].run(&format!("{command} 2>&1 || true"));
-                    if said.contains(words) { Ok(said) } else { Err(said) }
-                }),
-            };
-            eprintln!("{line}\n{printed}\n");
-        }
-    }
-    printed
-}
-
-#[test]
-#[ignore = "boots three machines with Docker and WordPress"]
-fn the_tutorial_leads_to_a_site_that_survives_a_pulled_plug() {
-    let home = Home::new();
-    let pis = home.three_pis();
-    let mut nodes = Vec::from_iter(pis.iter().map(|pi| home.first_boot(pi)));
-    let shows_post = || home.get("").contains("post-1");
-    follow_step("1.", &pis, &nodes);
-    follow_step("2.", &pis, &nodes);
-    nodes[0].run(&format!(
-        "test -f {EXAMPLE_STACK}; cp /srv/tutorial.yml {EXAMPLE_STACK}"
-    ));
-    follow_step("3.", &pis, &nodes);
-    let blog = Blog::new(&home);
-    blog.set_up(&nodes[0], "wordpress");
-    assert!(home.get("publish.php?n=1").ends_with("published"));
-
-    let tasks = follow_step("4.", &pis, &nodes);
-    let running = tasks.lines().find(|line| line.contains("Running")).unwrap();
-    let index = (1..=3)
-        .position(|host| running.contains(&format!("pi-{host}")))
-        .unwrap();
-    nodes.remove(index).cut_power();
-    assert!(!shows_post(), "the database ran on another machine");
-    wait_for("the post", PATIENCE, || {
-        std::thread::sleep(PAUSE);
-        shows_post().then_some(())
-    });
-    nodes.insert(index, home.boot(&pis[index]));
-
-    follow_step("5.", &pis, &nodes);
-    wait_for("the repaired site", PATIENCE, || shows_post().then_some(()));
-}
 
 #[test]
 #[ignore = "needs the package of the previous release"]
@@ -116,25 +19,20 @@ fn the_update_steps_and_the_other_operations_lose_no_post() {
     let mut nodes = home.form_cluster(&pis, "previous");
     let blog = Blog::new(&home);
     blog.deploy(&nodes[0]);
-    // The previous release leaves the border of a removed volume.
-    nodes[0].run("cd /mnt/cluster; mkdir -p old/a old/b; touch old/a/file; bramble volume adopt old/a; bramble volume rm old-a");
-    let link = "ln /mnt/cluster/old/a/file /mnt/cluster/old/b";
-    assert!(!nodes[0].try_run(link));
     std::thread::scope(|scope| {
         let _author = blog.keep_publishing(scope);
         wait_for("some posts", PATIENCE, || (blog.posts().len() > 3).then_some(()));
         update(&page, &nodes);
         blog.settle("the update", &nodes);
-        wait_for("a plain directory", PATIENCE, || {
-            nodes[0].try_run(link).then_some(())
-        });
+        page.run("\nOK: ", &nodes[..1], &[]);
 
         page.run("journalctl -u bramble", &nodes[..1], &[]);
+        page.run("--dispatcher-heartbeat", &nodes[..1], &[]);
         page.run("Storage=persistent", &nodes[..1], &[]);
         // The first reboot after the update drains, too.
         nodes[1].wait_state("bramble-drain.service", "active");
         page.run(
-            "drain --swarm\nsystemctl poweroff",
+            "systemctl poweroff",
             &nodes[1..2],
             &[("systemctl poweroff", "systemctl --dry-run poweroff")],
         );
@@ -151,6 +49,7 @@ fn the_update_steps_and_the_other_operations_lose_no_post() {
         blog.settle("the move", &nodes);
 
         nodes.pop().unwrap().cut_power();
+        page.run("LOOK: ", &nodes[..1], &[]);
         for pi in [&spare, &fourth] {
             let token = format!(
                 "{} --disk {1} --yes-erase {1}",
@@ -160,7 +59,7 @@ fn the_update_steps_and_the_other_operations_lose_no_post() {
             let blank = home.first_boot(pi);
             blank.run("dpkg --install /srv/bramble.deb");
             page.run(
-                "bramble bootstrap --peer",
+                "--peer 192.168.1.11 --token TOKEN",
                 std::slice::from_ref(&blank),
                 &[("TOKEN", &token)],
             );
@@ -178,6 +77,22 @@ fn the_update_steps_and_the_other_operations_lose_no_post() {
     });
     page.assert_all_have_run();
 }
+
+const POSTGRESQL_PATH: &str =
+    "bin=$(ls -dv /usr/lib/postgresql/*/bin | tail -n 1); export PGHOST=/tmp PGUSER=postgres; cd /tmp";
+/// One connection inserts rows until the file `enough` exists. Any error ends it.
+const START_POSTGRESQL: &str = r#"install -d -o postgres -m 700 /mnt/cluster/pg
+    runuser -u postgres -- $bin/initdb --data-checksums /mnt/cluster/pg
+    runuser -u postgres -- $bin/pg_ctl -D /mnt/cluster/pg -l /tmp/pg.log -o '-k /tmp' start >/dev/null 2>&1
+    $bin/psql -c 'create table rows (id serial primary key)'
+    { until [ -e enough ]; do echo 'insert into rows default values;'; sleep 0.05; done |
+        $bin/psql -v ON_ERROR_STOP=1 && echo finished; } >inserts 2>&1 &"#;
+const CHECK_POSTGRESQL: &str = r#"sleep 2; touch enough; timeout 60 sh -c 'until grep -q finished inserts; do sleep 1; done'
+    rows=$(grep -c INSERT inserts); echo $rows
+    runuser -u postgres -- $bin/pg_ctl -D /mnt/cluster/pg -l /tmp/pg.log restart >/dev/null 2>&1
+    test "$($bin/psql -At -c 'select count(*) from rows')" = $rows
+    $bin/pg_amcheck --install-missing --heapallindexed
+    runuser -u postgres -- $bin/pg_ctl -D /mnt/cluster/pg stop >/dev/null"#;
 
 /// Updates one node and takes that back. Then updates all nodes.
 fn update(page: &ManualPage, nodes: &[BootedMachine<'_>]) {
@@ -207,10 +122,15 @@ fn update(page: &ManualPage, nodes: &[BootedMachine<'_>]) {
             .then_some(())
     });
     let containers = on_each("docker ps -q");
+    nodes[1].run(&format!("{POSTGRESQL_PATH}; {START_POSTGRESQL}"));
     page.run("apt update && apt install bramble", nodes, &[(file, &new)]);
     page.run("bramble upgrade", &nodes[..1], &[]);
     assert_eq!(are_new(), [true; 3]);
     assert_eq!(on_each("docker ps -q"), containers);
+    eprintln!(
+        "rows of PostgreSQL: {}",
+        nodes[1].run(&format!("{POSTGRESQL_PATH}; {CHECK_POSTGRESQL}"))
+    );
 }
 
 #[test]

@@ -1,20 +1,22 @@
-//! Measures for how long a visitor at the virtual address cannot publish on the example site.
+//! Measures for how long ten visitors get no page of the example site, which runs behind the example Traefik.
 
-use std::sync::{Mutex, mpsc};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bramble_tests::machine::BootedMachine;
 use bramble_tests::{assert_in_time, brief_or_full, wait_for};
 
-use super::example::{self, DATABASE, WEB};
+use self::Fault::{Drain, PowerCut, Reboot};
+use self::VictimRole::{Database, DatabaseAndLeader, OneOfThreeReplicas, OnlyReplica, SlowTask, Traefik};
+use super::example::{self, DATABASE, TRAEFIK, WEB};
 use super::home::{Home, Pi};
+use super::visitors::{Visitors, now_s};
 use super::{Blog, PATIENCE, PAUSE};
 
-const ORDER_INTERVAL: Duration = Duration::from_millis(500);
-/// Covers a late effect of the fault, such as the election after Swarm's leader has gone.
-const AFTERMATH: Duration = Duration::from_secs(20);
-const COLUMNS: &str =
-    "without the site | address moved | task replaced | container started | database healthy";
+/// Covers the election after Swarm's leader has gone.
+const ELECTION_TIME: Duration = Duration::from_secs(20);
+/// The site is back when all visitors have got their pages for this long.
+const CALM_S: f64 = 4.0;
+const COLUMNS: &str = "without the site | longest wait of a visitor | address moved | task replaced | container started | healthy";
 const HEALTHY_TIMES: &str =
     "{{range .State.Health.Log}}{{if not .ExitCode}}{{json .End | println}}{{end}}{{end}}";
 /// Ignores SIGTERM.
@@ -26,28 +28,52 @@ enum Fault {
     PowerCut,
     Reboot,
     Drain,
-    /// The machine has the address and a task that stops slowly, but no part of the site.
-    DrainBesideSite,
 }
 
-/// The name of a row, its fault, whether that hits Swarm's leader, and the limit in seconds.
-const CASES: [(&str, Fault, bool, f64); 7] = [
-    ("power cut", Fault::PowerCut, false, 15.0),
-    ("power cut of Swarm's leader", Fault::PowerCut, true, 40.0),
-    ("reboot", Fault::Reboot, false, 10.0),
-    ("reboot of Swarm's leader", Fault::Reboot, true, 10.0),
-    ("drain", Fault::Drain, false, 10.0),
-    ("drain of Swarm's leader", Fault::Drain, true, 10.0),
-    ("drain, with only the address", Fault::DrainBesideSite, false, 5.0),
+/// What the machine has beside the virtual address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum VictimRole {
+    Database,
+    DatabaseAndLeader,
+    OnlyReplica,
+    OneOfThreeReplicas,
+    Traefik,
+    /// No part of the site.
+    SlowTask,
+}
+
+/// The name of a row, its fault, and the limit in seconds.
+const CASES: [(&str, Fault, VictimRole, f64); 11] = [
+    ("power cut: database", PowerCut, Database, 16.0),
+    ("reboot: database", Reboot, Database, 12.0),
+    ("drain: database", Drain, Database, 12.0),
+    ("reboot: the only web server", Reboot, OnlyReplica, 12.0),
+    ("drain: the only web server", Drain, OnlyReplica, 12.0),
+    (
+        "reboot: one of three web servers",
+        Reboot,
+        OneOfThreeReplicas,
+        5.0,
+    ),
+    ("drain: one of three web servers", Drain, OneOfThreeReplicas, 5.0),
+    ("drain: a task that stops slowly", Drain, SlowTask, 5.0),
+    ("power cut: Traefik", PowerCut, Traefik, 20.0),
+    (
+        "power cut: database and Swarm's leader",
+        PowerCut,
+        DatabaseAndLeader,
+        45.0,
+    ),
+    (
+        "reboot: database and Swarm's leader",
+        Reboot,
+        DatabaseAndLeader,
+        12.0,
+    ),
 ];
 
-/// All machines have the clock of the real one.
-fn now_s() -> f64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
-}
-
-/// When the address had moved, and when the new task of the database has reached each of its steps.
-fn steps_s(nodes: &[BootedMachine<'_>], victim: Option<usize>) -> Vec<f64> {
+/// When the address had moved, and when the new task of `service` has reached each of its steps.
+fn steps_s(nodes: &[BootedMachine<'_>], victim: Option<usize>, service: &str) -> Vec<f64> {
     let others = || {
         (0..nodes.len())
             .filter(|index| Some(*index) != victim)
@@ -58,7 +84,7 @@ fn steps_s(nodes: &[BootedMachine<'_>], victim: Option<usize>) -> Vec<f64> {
     let moved_s = others()
         .filter_map(|node| node.run(taken).parse().ok())
         .fold(0.0, f64::max);
-    let container = format!("docker ps -q --filter name={DATABASE}.");
+    let container = format!("docker ps -q --filter name={service}.");
     let times = nodes[example::find(nodes, &format!("{container} | grep ."))].run(&format!(
         "id=$({container}); task=$(docker inspect -f '{{{{index .Config.Labels \"com.docker.swarm.task.id\"}}}}' $id)
          {{ docker inspect -f '{{{{json .CreatedAt}}}}' $task; docker inspect -f '{{{{json .State.StartedAt}}}}' $id
@@ -74,50 +100,65 @@ fn steps_s(nodes: &[BootedMachine<'_>], victim: Option<usize>) -> Vec<f64> {
 fn measure<'a>(
     blog: &Blog<'_>,
     (pis, nodes): (&'a [Pi<'a>], &mut Vec<BootedMachine<'a>>),
-    (fault, is_leader): (Fault, bool),
-    confirmed_s: &Mutex<Vec<f64>>,
+    (fault, role): (Fault, VictimRole),
+    visitors: &Visitors,
 ) -> Vec<f64> {
     let leader = example::find(
         nodes,
         "docker node inspect -f '{{.ManagerStatus.Leader}}' self | grep true",
     );
-    let victim = (leader + usize::from(!is_leader)) % nodes.len();
-    let beside = (victim + 1) % nodes.len();
-    example::place(nodes, WEB, beside);
-    if fault == Fault::DrainBesideSite {
-        example::place(nodes, DATABASE, beside);
+    let victim = (leader + usize::from(role != DatabaseAndLeader)) % nodes.len();
+    let moving = match role {
+        Database | DatabaseAndLeader => Some(DATABASE),
+        OnlyReplica => Some(WEB),
+        Traefik => Some(TRAEFIK),
+        OneOfThreeReplicas | SlowTask => None,
+    };
+    let replicas = if role == OneOfThreeReplicas { 3 } else { 1 };
+    nodes[0].run(&format!("docker service scale --detach {WEB}={replicas}"));
+    example::find(
+        &nodes[..1],
+        &format!("docker service ls | grep '{WEB} .* {replicas}/{replicas}'"),
+    );
+    for service in [DATABASE, TRAEFIK]
+        .into_iter()
+        .chain((replicas == 1).then_some(WEB))
+    {
+        if moving == Some(service) {
+            example::place(nodes, service, victim);
+        } else if nodes[victim].try_run(&format!("docker ps | grep {service}")) {
+            example::place(nodes, service, (victim + 1) % nodes.len());
+        }
+    }
+    if role == SlowTask {
         nodes[0].run(SLOW_TASK);
         example::find(&nodes[victim..=victim], "docker ps | grep slow");
-    } else {
-        example::place(nodes, DATABASE, victim);
     }
     example::place_address(nodes, victim);
-    wait_for("a post", PATIENCE, || {
-        (*confirmed_s.lock().unwrap().last()? > now_s() - 1.0).then_some(())
-    });
+    let wait_calm = |since_s: f64| {
+        wait_for("the site", PATIENCE, || {
+            std::thread::sleep(PAUSE / 4);
+            (now_s() > since_s + CALM_S && visitors.are_served(CALM_S)).then_some(())
+        })
+    };
+    wait_calm(0.0);
 
     let begun_s = now_s();
     match fault {
-        Fault::PowerCut => nodes.remove(victim).cut_power(),
-        Fault::Reboot => nodes.remove(victim).shut_down(),
-        Fault::Drain | Fault::DrainBesideSite => {
-            eprintln!("{}", nodes[victim].run("bramble drain --swarm 2>&1"))
-        }
+        PowerCut => nodes.remove(victim).cut_power(),
+        Reboot => nodes.remove(victim).shut_down(),
+        Drain => drop(nodes[victim].run("bramble drain --swarm")),
     }
-    let (ended_s, is_off) = (now_s(), nodes.len() < pis.len());
-    wait_for("the site", PATIENCE, || {
-        std::thread::sleep(PAUSE);
-        (*confirmed_s.lock().unwrap().last()? > ended_s + 1.0).then_some(())
-    });
-    std::thread::sleep(AFTERMATH);
-    let mut times_s = confirmed_s.lock().unwrap().clone();
-    times_s.retain(|time_s| *time_s > begun_s - 1.0);
-    times_s.push(now_s());
-    let gap_s = times_s
-        .windows(2)
-        .map(|pair| pair[1] - pair[0])
-        .fold(0.0, f64::max);
-    let steps_s = steps_s(nodes, (!is_off).then_some(victim));
+    let (ended_s, is_off) = (now_s(), fault != Drain);
+    if role == DatabaseAndLeader {
+        std::thread::sleep(ELECTION_TIME);
+    }
+    wait_calm(ended_s);
+    let gaps_s = visitors.gaps_s(begun_s);
+    let mut steps_s = steps_s(nodes, (!is_off).then_some(victim), moving.unwrap_or(DATABASE));
+    if moving.is_none() {
+        steps_s[1..].fill(0.0);
+    }
 
     if is_off {
         nodes.insert(victim, blog.home.boot(&pis[victim]));
@@ -132,7 +173,7 @@ fn measure<'a>(
         ),
         nodes,
     );
-    [gap_s]
+    gaps_s
         .into_iter()
         .chain(steps_s.iter().map(|step_s| step_s - begun_s))
         .collect()
@@ -150,44 +191,41 @@ fn row(name: &str, seconds: &[f64]) -> String {
     format!("| {name} | {} |", Vec::from_iter(cells).join(" | "))
 }
 
+/// `BRAMBLE_TEST_FAULTS` selects rows by the ends of their names, with commas between them.
 #[test]
 #[ignore = "boots three machines with Docker and WordPress, and needs an idle machine"]
 fn the_example_site_is_back_in_seconds() {
     let home = Home::with_debian(&std::env::var("BRAMBLE_TEST_SUITE").unwrap_or("trixie".into()));
     example::pack_images(&home);
+    example::pack_traefik(&home);
     let pis = home.three_pis();
-    let (blog, mut nodes) = example::start(&home, &pis);
-    let (blog, confirmed_s, (visitor, end)) = (&blog, &Mutex::new(Vec::new()), mpsc::channel::<()>());
+    let (mut blog, mut nodes) = example::start(&home, &pis);
+    example::put_behind_traefik(&mut blog, &nodes);
+    let wanted = std::env::var("BRAMBLE_TEST_FAULTS").unwrap_or_default();
+    let cases = Vec::from_iter(
+        CASES
+            .into_iter()
+            .filter(|(name, ..)| wanted.split(',').any(|part| name.ends_with(part))),
+    );
     let medians = std::thread::scope(|scope| {
-        let _visitor = visitor;
-        scope.spawn(move || {
-            // A request that hangs must not delay the next one.
-            for number in
-                (1..).take_while(|_| end.recv_timeout(ORDER_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout))
-            {
-                scope.spawn(move || {
-                    if blog.publish(number) {
-                        confirmed_s.lock().unwrap().push(now_s());
-                    }
-                });
-            }
-        });
+        let _author = blog.keep_publishing(scope);
         blog.settle("the first start", &nodes);
-        CASES.map(|(name, fault, is_leader, _)| {
+        let visitors = Visitors::arrive(&home);
+        Vec::from_iter(cases.iter().map(|&(name, fault, role, _)| {
             let mut runs = Vec::from_iter((0..brief_or_full(1, 3)).map(|_| {
-                let seconds = measure(blog, (&pis, &mut nodes), (fault, is_leader), confirmed_s);
+                let seconds = measure(&blog, (&pis, &mut nodes), (fault, role), &visitors);
                 eprintln!("one run: {}", row(name, &seconds));
                 seconds
             }));
             runs.sort_by(|one, other| one[0].total_cmp(&other[0]));
             runs.swap_remove(runs.len() / 2)
-        })
+        }))
     });
-    eprintln!("\n| fault | {COLUMNS} |\n|---|---:|---:|---:|---:|---:|");
-    for ((name, ..), seconds) in CASES.iter().zip(&medians) {
+    eprintln!("\n| fault | {COLUMNS} |\n|---|---:|---:|---:|---:|---:|---:|");
+    for ((name, ..), seconds) in cases.iter().zip(&medians) {
         eprintln!("{}", row(name, seconds));
     }
-    for ((name, .., limit_s), seconds) in CASES.iter().zip(&medians) {
+    for ((name, .., limit_s), seconds) in cases.iter().zip(&medians) {
         assert_in_time!(seconds[0] < *limit_s, "{name}: {:.1} s", seconds[0]);
     }
 }

@@ -4,7 +4,7 @@ use bramble_tests::machine::BootedMachine;
 use bramble_tests::wait_for_ok;
 
 use super::home::Home;
-use super::{PATIENCE, PAUSE, example, status};
+use super::{PATIENCE, PAUSE, example, status, wait_finding};
 
 const CREATE: &str =
     "docker service create --detach --no-resolve-image --stop-signal KILL --restart-delay 1s";
@@ -76,4 +76,69 @@ fn status_and_drain_go_by_the_records_of_swarm() {
     node.run("bramble drain --undo");
     nodes[1].run("docker tag php built:1");
     wait_status(node, &["Any one node may fail", "1 of 1 services run"]);
+}
+
+const PASTED_STACK: &str = "services:
+  app:
+    image: php
+    command: sh -c 'echo started >>/data/starts; exec sleep 100000'
+    stop_signal: KILL
+    volumes: [data:/data]
+    deploy: { endpoint_mode: dnsrr }
+volumes:
+  data:";
+
+#[test]
+#[ignore = "boots three machines with Docker"]
+fn the_advice_moves_the_files_of_a_pasted_stack_in() {
+    let home = Home::with_debian("trixie");
+    let pis = home.three_pis();
+    let nodes = home.form_cluster(&pis, "bramble");
+    let deploy = |stack: &str| {
+        nodes[0].run(&format!(
+            "docker stack deploy --resolve-image never -c - notes <<END\n{stack}\nEND"
+        ))
+    };
+    deploy(PASTED_STACK);
+    let first = example::find(&nodes, "docker ps | grep notes_app");
+    let import = wait_finding(&nodes[(first + 1) % 3], "volume_local");
+    let said = wait_status(
+        &nodes[0],
+        &[
+            &format!("only on pi-{}", first + 1),
+            "NOT for the service notes_app",
+        ],
+    );
+
+    // Without a terminal, an option answers the question.
+    let stop = said
+        .split('`')
+        .find(|part| part.starts_with("docker service scale"))
+        .unwrap();
+    eprintln!("{}", nodes[first].run(&format!("{import} --stop '{stop}' 2>&1")));
+    let lines = String::from_iter(
+        said.split('"')
+            .skip(1)
+            .step_by(2)
+            .map(|line| format!("\n    {line}")),
+    );
+    nodes[first].run("bramble drain --swarm");
+    deploy(&format!("{PASTED_STACK}{lines}"));
+    let second = example::find(
+        &nodes,
+        "test $(docker exec $(docker ps -q) grep -c started /data/starts) = 2",
+    );
+    assert_ne!(first, second);
+    nodes[first].run("bramble drain --undo");
+    wait_status(
+        &nodes[0],
+        &["OK: ", "Any one node may fail", "1 of 1 services run"],
+    );
+
+    nodes[0].run(&format!(
+        "for name in a b c; do
+             {CREATE} --name $name --reserve-memory $(($(docker info -f '{{{{.MemTotal}}}}') * 6 / 10)) php sleep 10000
+         done"
+    ));
+    wait_status(&nodes[0], &["NOT for the service a", "the memory for a, b and c"]);
 }
