@@ -48,6 +48,19 @@ services:
         limits: { memory: 320M }
         reservations: { memory: 128M }
 
+  # Keeps the network and the image ready on each node: see README.md.
+  anchor:
+    image: postgres:17
+    entrypoint: ["sleep", "3650d"]
+    stop_signal: SIGKILL
+    networks: [inside]
+    deploy:
+      mode: global
+      update_config: { order: stop-first }
+      restart_policy: { condition: any }
+      resources:
+        limits: { memory: 16M }
+
 networks:
   inside:
 

@@ -73,6 +73,19 @@ services:
         limits: { memory: 192M }
         reservations: { memory: 48M }
 
+  # Keeps the network and the image ready on each node: see README.md.
+  anchor:
+    image: traefik:v3
+    entrypoint: ["sleep", "3650d"]
+    stop_signal: SIGKILL
+    networks: [proxy]
+    deploy:
+      mode: global
+      update_config: { order: stop-first }
+      restart_policy: { condition: any }
+      resources:
+        limits: { memory: 16M }
+
 networks:
   proxy:
     name: proxy

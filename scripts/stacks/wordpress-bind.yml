@@ -72,12 +72,12 @@ services:
       - KeepAlive Off
       - -c
       - php_admin_value default_socket_timeout 3
-    # A process that waits for a database on a dead node gives up after 8 seconds. Slow queries go on. Without a proxy in
-    # front, a visitor whose line is silent for about 13 seconds loses his download.
+    # A process that waits for a database on a dead node gives up after 5 seconds. Slow queries go on. Without a proxy in
+    # front, a visitor whose line is silent for 5 to 13 seconds loses his download.
     sysctls:
-      net.ipv4.tcp_keepalive_time: 3
+      net.ipv4.tcp_keepalive_time: 2
       net.ipv4.tcp_keepalive_intvl: 1
-      net.ipv4.tcp_keepalive_probes: 5
+      net.ipv4.tcp_keepalive_probes: 3
       net.ipv4.tcp_retries2: 5
     environment:
       WORDPRESS_DB_HOST: db
@@ -110,6 +110,19 @@ services:
       resources:
         limits: { memory: 256M }
         reservations: { memory: 96M }
+
+  # Keeps the network and the image ready on each node: see README.md.
+  anchor:
+    image: mariadb:11.4
+    entrypoint: ["sleep", "3650d"]
+    stop_signal: SIGKILL
+    networks: [inside]
+    deploy:
+      mode: global
+      update_config: { order: stop-first }
+      restart_policy: { condition: any }
+      resources:
+        limits: { memory: 16M }
 
 networks:
   inside:

@@ -392,6 +392,7 @@ const EXAMPLES: &[ExampleStack] = &[
         file: "wordpress.yml",
         stack: "wordpress",
         services: &[
+            ("anchor", &[]),
             ("db", &[("/var/lib/mysql", "volume:wordpress_db")]),
             ("wordpress", &[("/var/www/html", "volume:wordpress_html")]),
         ],
@@ -400,6 +401,7 @@ const EXAMPLES: &[ExampleStack] = &[
         file: "wordpress-bind.yml",
         stack: "wordpress",
         services: &[
+            ("anchor", &[]),
             ("db", &[("/var/lib/mysql", "/mnt/cluster/wordpress/db")]),
             ("wordpress", &[("/var/www/html", "/mnt/cluster/wordpress/html")]),
         ],
@@ -407,7 +409,10 @@ const EXAMPLES: &[ExampleStack] = &[
     ExampleStack {
         file: "postgres.yml",
         stack: "postgres",
-        services: &[("db", &[("/var/lib/postgresql/data", "volume:postgres_db")])],
+        services: &[
+            ("anchor", &[]),
+            ("db", &[("/var/lib/postgresql/data", "volume:postgres_db")]),
+        ],
     },
     ExampleStack {
         file: "portainer.yml",
@@ -426,10 +431,13 @@ const EXAMPLES: &[ExampleStack] = &[
     ExampleStack {
         file: "traefik.yml",
         stack: "traefik",
-        services: &[(
-            "traefik",
-            &[("/certificates", "volume:traefik_certificates"), DOCKER_SOCKET],
-        )],
+        services: &[
+            ("anchor", &[]),
+            (
+                "traefik",
+                &[("/certificates", "volume:traefik_certificates"), DOCKER_SOCKET],
+            ),
+        ],
     },
     ExampleStack {
         file: "zabbix.yml",

@@ -11,6 +11,8 @@ use crate::stacks::{adapt_to_docker, commands};
 
 const STACKS: &str = "/usr/share/doc/bramble/stacks";
 pub const TRAEFIK: &str = "traefik_traefik";
+/// Those of the stack, and the mesh.
+pub const SERVICES: usize = 4;
 pub const DATABASE: &str = "wordpress_db";
 pub const WEB: &str = "wordpress_wordpress";
 
@@ -69,7 +71,7 @@ pub fn put_behind_traefik(blog: &mut Blog<'_>, nodes: &[BootedMachine<'_>]) {
          --label-add traefik.http.services.blog.loadbalancer.server.port=80 {WEB}"
     ));
     start_mesh(&nodes[0], "proxy", TRAEFIK);
-    blog.services += 1;
+    blog.services += 2;
 }
 
 /// Must run before the machines are made.
@@ -94,7 +96,7 @@ pub fn start<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> (Blog<'a>, Vec<BootedMach
     deploy(&nodes[0], "wordpress.yml");
     start_mesh(&nodes[0], "wordpress_inside", WEB);
     let blog = Blog {
-        services: 3,
+        services: SERVICES,
         ..Blog::new(home)
     };
     blog.set_up(&nodes[0], "wordpress");

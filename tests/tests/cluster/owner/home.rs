@@ -124,6 +124,8 @@ impl Home {
         self.system.iter().for_each(|root| machine.use_system(root));
         let group = self.janitor.process.unique_name(label);
         let docker = serde_json::json!({
+            // A router refuses the name of a missing task at once. A name server without a route would take 4 s.
+            "dns": ["127.0.0.1"],
             "storage-driver": "overlay2",
             "exec-opts": ["native.cgroupdriver=cgroupfs"],
             "cgroup-parent": format!("/{group}/docker"),

@@ -56,7 +56,7 @@ fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
         [1, 2, 3].map(|host| home.blank(&format!("blank{host}"), host)),
     );
     let blog = Blog {
-        services: 3,
+        services: example::SERVICES,
         ..Blog::new(&home)
     };
     let wait_site = || {
