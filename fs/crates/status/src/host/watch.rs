@@ -134,17 +134,10 @@ impl HostWatch {
         };
         let asked = in_time(docker, async {
             docker.check_running()?;
-            let own = docker.own().await?;
-            let is_used = own.state != SwarmState::Inactive
-                || docker
-                    .containers()
-                    .await?
-                    .iter()
-                    .any(|found| found.uses_filesystem(&self.mount));
-            Ok((own, is_used))
+            docker.own().await
         });
-        let (own, is_used) = match asked.await {
-            Ok(answer) => answer,
+        let own = match asked.await {
+            Ok(own) => own,
             Err(DockerError::Absent) => return None,
             // During an election, Docker waits 20 s for Swarm's leader. A restart would stop a good manager.
             Err(_) if answers_ping(docker).await => {
@@ -164,8 +157,16 @@ impl HostWatch {
                 return self.on_store(was_docker_used).await.then_some(report);
             }
         };
-        self.on_store(move |layout| note_docker_use(layout, is_used))
-            .await;
+        let is_used = match own.state {
+            SwarmState::Inactive => in_time(docker, docker.containers())
+                .await
+                .map(|all| all.iter().any(|found| found.uses_filesystem(&self.mount))),
+            _ => Ok(true),
+        };
+        if let Ok(is_used) = is_used {
+            self.on_store(move |layout| note_docker_use(layout, is_used))
+                .await;
+        }
         report.swarm_error = match own.state {
             SwarmState::Inactive => return Some(report),
             _ if !own.error.is_empty() => Some(own.error),
