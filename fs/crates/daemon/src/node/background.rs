@@ -81,8 +81,10 @@ pub(crate) fn start(
     };
     tasks.spawn_boxed(compression.run());
     correct_device_speed(tasks, shared, store);
-    let reserve = SpaceReserve::new(&store.layout);
-    tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));
+    if !store.identity.is_temporary {
+        let reserve = SpaceReserve::new(&store.layout);
+        tasks.spawn_boxed(reserve.watch(Arc::clone(&shared.meta), Arc::clone(&shared.journal)));
+    }
     let leftovers = Arc::clone(&shared.leftovers);
     tasks.spawn_boxed(leftovers.watch(Arc::clone(shared.chunks.store())));
     compare_replicas(tasks, shared, store, handles.checkpoints);

@@ -95,7 +95,10 @@ impl Storage {
         let mut warnings = Vec::new();
         let reserve = SpaceReserve::new(&store.layout);
         reserve.release_if_full();
-        reserve.create();
+        // No other program fills a store in memory, and its reserve would only take memory.
+        if !store.identity.is_temporary {
+            reserve.create();
+        }
         if let Some(why) = journal_check::outdated(&store.layout) {
             tracing::error!(
                 why,
