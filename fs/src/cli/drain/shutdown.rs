@@ -19,7 +19,7 @@ const GATHERING_TIME: Duration = Duration::from_secs(2);
 
 fn status_and_docker(store: &Path) -> (Option<Status>, DockerSocket) {
     let status = admin::parsed_status(store).ok();
-    let docker = DockerSocket::new(&swarm::socket(status.as_ref()), true);
+    let docker = swarm::docker_of(status.as_ref());
     (status, docker)
 }
 

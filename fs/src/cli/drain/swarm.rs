@@ -38,7 +38,11 @@ fn own_docker(status: Option<&Status>) -> Option<&DockerReport> {
     status?.own_member()?.docker()
 }
 
-pub(super) fn socket(status: Option<&Status>) -> PathBuf {
+pub(super) fn docker_of(status: Option<&Status>) -> DockerSocket {
+    DockerSocket::new(&socket(status), true)
+}
+
+fn socket(status: Option<&Status>) -> PathBuf {
     let own = own_docker(status).map_or(Path::new(DEFAULT_SOCKET), |docker| &docker.socket);
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     if let Some(path) = host.strip_prefix("unix://") {
@@ -110,7 +114,7 @@ fn try_undo(status: &Status) -> CommandResult {
 
 /// Waits as long as Swarm needs: after a shutdown of all machines, the others may come hours later.
 pub(super) fn undo_shutdown_drain(status: Option<&Status>) -> CommandResult {
-    let (runtime, docker) = (Runtime::new()?, DockerSocket::new(&socket(status), true));
+    let (runtime, docker) = (Runtime::new()?, docker_of(status));
     let is_no_manager = |own: OwnSwarm| match own.state {
         SwarmState::Inactive => true,
         SwarmState::Active => own.error.is_empty() && own.swarm_id.is_none(),
@@ -148,11 +152,11 @@ fn read_swarm(
 
 impl SwarmMachine {
     pub(super) fn find(status: Option<&Status>) -> Result<Self> {
-        Self::find_within(DockerSocket::new(&socket(status), true), START_TIMEOUT)
+        Self::find_within(docker_of(status), START_TIMEOUT)
     }
 
     pub(super) fn find_for_shutdown(status: Option<&Status>) -> Result<Self> {
-        let docker = DockerSocket::new(&socket(status), true);
+        let docker = docker_of(status);
         docker.check_running()?;
         Self::find_within(docker, SHUTDOWN_ANSWER_TIMEOUT)
     }

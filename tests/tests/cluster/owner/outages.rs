@@ -44,11 +44,11 @@ enum VictimRole {
 
 /// The name of a row, its fault, and the limit in seconds.
 const CASES: [(&str, Fault, VictimRole, f64); 11] = [
-    ("power cut: database", PowerCut, Database, 16.0),
-    ("reboot: database", Reboot, Database, 12.0),
-    ("drain: database", Drain, Database, 12.0),
-    ("reboot: the only web server", Reboot, OnlyReplica, 12.0),
-    ("drain: the only web server", Drain, OnlyReplica, 12.0),
+    ("power cut: database", PowerCut, Database, 15.0),
+    ("reboot: database", Reboot, Database, 10.0),
+    ("drain: database", Drain, Database, 10.0),
+    ("reboot: the only web server", Reboot, OnlyReplica, 10.0),
+    ("drain: the only web server", Drain, OnlyReplica, 10.0),
     (
         "reboot: one of three web servers",
         Reboot,
@@ -57,18 +57,18 @@ const CASES: [(&str, Fault, VictimRole, f64); 11] = [
     ),
     ("drain: one of three web servers", Drain, OneOfThreeReplicas, 5.0),
     ("drain: a task that stops slowly", Drain, SlowTask, 5.0),
-    ("power cut: Traefik", PowerCut, Traefik, 20.0),
+    ("power cut: Traefik", PowerCut, Traefik, 15.0),
     (
         "power cut: database and Swarm's leader",
         PowerCut,
         DatabaseAndLeader,
-        45.0,
+        40.0,
     ),
     (
         "reboot: database and Swarm's leader",
         Reboot,
         DatabaseAndLeader,
-        12.0,
+        10.0,
     ),
 ];
 
