@@ -3,6 +3,7 @@
 //! keepalived and the daemon hand over when they stop. So a shutdown drains only Swarm, and does not delay the alert for a
 //! machine that never returns.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use crate::command::{CommandResult, admin};
 
 /// Machines that begin their shutdown within this time see each other. A machine that begins earlier only moves its tasks.
 const GATHERING_TIME: Duration = Duration::from_secs(2);
+
+/// A busy node can miss a probe. A node that misses so many in a row is off.
+const MISSED_PROBES_MAX: u32 = 3;
 
 fn status_and_docker(store: &Path) -> (Option<Status>, DockerSocket) {
     let status = admin::parsed_status(store).ok();
@@ -59,20 +63,41 @@ fn keeps_majority(status: &Status) -> bool {
 
 /// A database on another machine needs this node's vote until it has stopped.
 pub(in crate::cli) fn after_docker_stopped(store: &Path) -> CommandResult {
-    let (_, docker) = status_and_docker(store);
+    let (first, docker) = status_and_docker(store);
     docker.note_shutdown(Some(ShutdownStep::DockerStopped))?;
+    let mut stopping = StoppingDockers::default();
+    stopping.read(first.as_ref());
     poll(TASKS_TIMEOUT, || {
-        let status = admin::parsed_status(store)?;
-        let mut steps = status
-            .cluster
-            .nodes
-            .iter()
-            .filter_map(MemberStatus::shutdown_step);
-        Ok(steps
-            .all(|step| step == ShutdownStep::DockerStopped)
-            .then_some(()))
+        stopping.read(Some(&admin::parsed_status(store)?));
+        Ok(stopping.missed_probes.is_empty().then_some(()))
     })
     .map(drop)
+}
+
+/// The nodes that have begun a shutdown, and whose containers may still run.
+#[derive(Default)]
+struct StoppingDockers {
+    missed_probes: BTreeMap<u64, u32>,
+}
+
+impl StoppingDockers {
+    fn read(&mut self, status: Option<&Status>) {
+        let nodes = status.iter().flat_map(|status| &status.cluster.nodes);
+        self.note(nodes.filter_map(|node| Some((node.id, node.shutdown_step()?))));
+    }
+
+    fn note(&mut self, reports: impl IntoIterator<Item = (u64, ShutdownStep)>) {
+        self.missed_probes.retain(|_, missed| {
+            *missed += 1;
+            *missed < MISSED_PROBES_MAX
+        });
+        for (node, step) in reports {
+            match step {
+                ShutdownStep::Begun => self.missed_probes.insert(node, 0),
+                ShutdownStep::DockerStopped => self.missed_probes.remove(&node),
+            };
+        }
+    }
 }
 
 /// The drain is still there if no manager has seen this machine off.
@@ -80,4 +105,30 @@ pub(in crate::cli) fn after_boot(store: &Path) -> CommandResult {
     let (status, docker) = status_and_docker(store);
     docker.note_shutdown(None)?;
     swarm::undo_shutdown_drain(status.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ShutdownStep::{Begun, DockerStopped};
+    use super::*;
+
+    #[test]
+    fn a_missed_probe_does_not_end_the_wait_for_another_docker() {
+        let mut stopping = StoppingDockers::default();
+        let mut waits_after = |report: Option<ShutdownStep>| {
+            stopping.note(report.map(|step| (2, step)));
+            !stopping.missed_probes.is_empty()
+        };
+        assert!(!waits_after(None));
+        assert!(
+            [Some(Begun), None, None, Some(Begun), None]
+                .into_iter()
+                .all(&mut waits_after)
+        );
+        assert!(!waits_after(Some(DockerStopped)));
+        assert_eq!(
+            [Some(Begun), None, None, None].map(waits_after),
+            [true, true, true, false]
+        );
+    }
 }
