@@ -55,8 +55,9 @@ fn survive_blackouts(suite: &str) {
         blog.settle("the first start", &nodes);
         for round in 0..brief_or_full(3, 12) {
             if round % 3 == 1 {
-                // The blackout comes before a manager can end this machine's drain.
-                nodes.remove(seed.random_range(0..3)).shut_down();
+                // The blackout interrupts a shutdown, so no manager has seen the drained machine off.
+                nodes[seed.random_range(0..3)].run("bramble drain --shutdown");
+                assert_eq!(drained(&nodes[0]), "1");
             }
             on_all_at_once(&mut nodes, BootedMachine::cut_power);
             assert!(!blog.answers());
