@@ -5,7 +5,7 @@ mod example;
 mod home;
 mod manual;
 mod outages;
-mod page;
+pub mod page;
 mod reboots;
 mod recovery;
 mod services;

@@ -10,6 +10,8 @@ use bramble_tests::machine::{BootedMachine, Machine};
 use bramble_tests::net::Network;
 use bramble_tests::{assert_in_time, package, run, sh};
 
+use crate::owner::page::ManualPage;
+
 const LOG: &str = "/boot/firmware/bramble-card.log";
 const VIP: &str = "10.77.0.100";
 
@@ -188,8 +190,10 @@ fn a_card_installs_bramble_and_says_what_it_waits_for() {
         assert!(said.contains("give the whole card"), "{said}");
     }
     node.run("mkdir -p /boot/firmware; echo rootwait cgroup_enable=memory quiet >/boot/firmware/cmdline.txt");
+    let page = ManualPage::open_consoles("SPARE-CARD.md");
+    page.run_rest(std::slice::from_ref(&node), &[("/dev/sdb", &card)]);
+    page.assert_all_have_run();
     // The second call replaces the token of the first.
-    node.run(&format!("bramble card {card}"));
     let said = node.run(&format!("bramble card {card} --separate-disk no"));
     assert_eq!(node.run("bramble token ls | grep -c 'never (spare card)'"), "1");
     assert!(!node.try_run(&format!("grep {card}p /proc/mounts")));

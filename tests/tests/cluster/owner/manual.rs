@@ -134,6 +134,35 @@ fn update(page: &ManualPage, nodes: &[BootedMachine<'_>]) {
 }
 
 #[test]
+#[ignore = "boots three machines"]
+fn the_pages_on_setup_and_alerts_show_real_output() {
+    let home = Home::new();
+    let pages = ["INSTALL.md", "CLUSTER-SIZES.md", "ALERTS.md"].map(ManualPage::open_consoles);
+    let [install, sizes, alerts] = &pages;
+    let pis = home.three_pis();
+    let mut nodes = Vec::from_iter(pis.iter().map(|pi| home.first_boot(pi)));
+    for node in &nodes {
+        // PHP plays the servers that take the messages.
+        node.run("dpkg --install /srv/bramble.deb; touch /srv/empty.php; systemd-run php -S 127.0.0.1:81 /srv/empty.php");
+    }
+    install.run_rest(&nodes, &[]);
+    sizes.run_rest(&nodes[..1], &[]);
+    nodes.pop().unwrap().cut_power();
+    wait_for("the finding", PATIENCE, || {
+        std::thread::sleep(PAUSE);
+        nodes[0]
+            .try_run("bramble status | grep 'LOOK: pi-3 has been away'")
+            .then_some(())
+    });
+    let servers = [
+        ("to ntfy", "to ntfy:http://127.0.0.1:81/bramble-1"),
+        ("https://example.org", "http://127.0.0.1:81"),
+    ];
+    alerts.run_rest(&nodes[..1], &servers);
+    pages.iter().for_each(ManualPage::assert_all_have_run);
+}
+
+#[test]
 #[ignore = "boots a machine with GlusterFS"]
 fn the_move_from_glusterfs_runs_and_has_a_way_back() {
     let (home, page) = (Home::new(), ManualPage::open("GLUSTERFS.md"));
