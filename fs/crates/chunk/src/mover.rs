@@ -25,8 +25,8 @@ use crate::store::ChunkOrigin;
 pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
 /// Limits the memory of a plan.
 pub(super) const PLAN_EXTENTS_MAX: usize = 32_768;
-/// Extents that one log entry moves.
-const OP_EXTENTS_MAX: usize = 1024;
+/// Extents that one log entry moves. Each fsync waits while the nodes apply it. A chunk of 4 KiB pages needs one entry.
+const OP_EXTENTS_MAX: usize = 256;
 /// One chunk is read while the other is written. With more, the syncs of programs would wait longer.
 const CHUNKS_AT_A_TIME: usize = 2;
 const READS_AT_A_TIME: usize = 2;
