@@ -26,8 +26,8 @@ use self::workers::Workers;
 use super::contain::contain;
 use super::{Batch, Engine, EngineOptions, KeyRange, KvError, Read, Scan};
 
-/// Maximum number of open table files.
-const OPEN_FILES_MAX: usize = 64;
+/// Maximum number of open table files. A million files take about 100 tables.
+const OPEN_FILES_MAX: usize = 256;
 
 /// A tree, with the threads that flush and merge it.
 pub(super) struct FjallEngine {
@@ -157,6 +157,7 @@ mod tests {
     use std::time::Duration;
 
     use lsm_tree::AbstractTree as _;
+    use xxhash_rust::xxh3::xxh3_128;
 
     use super::*;
 
@@ -306,6 +307,42 @@ mod tests {
         assert_eq!(check(&engine), Some(1500));
         drop(engine);
         assert!(check(&FjallEngine::open(dir.path(), &options).unwrap()) > Some(1000));
+    }
+
+    #[test]
+    fn small_flushes_do_not_rewrite_a_large_tree() {
+        let dir = crate::kv::test_dir();
+        let engine = FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap();
+        // Each row has a block of its own, and does not shrink.
+        let noise = Bytes::from_iter((0..1024_u32).flat_map(|at| xxh3_128(&at.to_le_bytes()).to_le_bytes()));
+        let rows = (0..1280).map(|row| (Bytes::from(format!("row {row:04}")), Some(noise.clone())));
+        engine
+            .write(Batch {
+                changes: rows.collect(),
+            })
+            .unwrap();
+        let tree = engine.workers.tree();
+        let flush_and_merge = |unmerged_max| {
+            engine.flush().unwrap();
+            let has_merged = (0..6000).any(|_| {
+                thread::sleep(Duration::from_millis(10));
+                tree.l0_run_count() <= unmerged_max
+            });
+            assert!(has_merged);
+        };
+        let tables = || Vec::from_iter(tree.current_version().iter_tables().map(lsm_tree::Table::id));
+        flush_and_merge(0);
+        let large = tables();
+        for round in 0..12 {
+            put(&engine, "first", round);
+            put(&engine, "the last", round);
+            flush_and_merge(3);
+        }
+        assert!(
+            large.iter().all(|table| tables().contains(table)),
+            "{large:?} became {:?}",
+            tables()
+        );
     }
 
     #[test]

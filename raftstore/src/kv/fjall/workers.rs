@@ -16,8 +16,11 @@ use crate::kv::KvError;
 use crate::kv::contain::contain;
 use crate::kv::written;
 
-/// Size of a table file. Small tables keep merges short, and limit the space that they need.
-const TABLE_BYTES: u64 = 8 << 20;
+/// Up to this size, the tree keeps its merged rows in one level. Each merge then drops the deleted rows, which slow scans.
+const ONE_LEVEL_BYTES_MAX: u64 = 16 << 20;
+const ONE_LEVEL_TABLE_BYTES: u64 = ONE_LEVEL_BYTES_MAX / 2;
+/// The first level has room for four tables, and every fourth flush rewrites all of it. So a larger tree needs small tables.
+const LEVELED_TABLE_BYTES: u64 = 1 << 20;
 /// Writes wait while the memtables hold this many write buffers.
 const BUFFERS_MAX: u64 = 3;
 /// A new table needs only the newest change of each row, because earlier readers keep their own tables.
@@ -157,7 +160,12 @@ impl WorkerShared {
             }
             work.merge = false;
         }
-        let strategy = Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES));
+        let table_bytes = if self.tree.disk_space() <= ONE_LEVEL_BYTES_MAX {
+            ONE_LEVEL_TABLE_BYTES
+        } else {
+            LEVELED_TABLE_BYTES
+        };
+        let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
         for merges in 0..MERGES_MAX {
             if merges >= MERGES_MIN && self.tree.l0_run_count() < UNMERGED_MAX || self.work().stop {
                 break;
