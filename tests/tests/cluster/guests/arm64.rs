@@ -43,6 +43,7 @@ fn check_package(model: &'static GuestModel, kernel: &str, page_bytes: &str) -> 
     assert!(guest.run("uname -r").starts_with(kernel));
     assert_eq!(guest.run("getconf PAGESIZE"), page_bytes);
     check_scrub(&guest);
+    check_compression(&guest);
     check_fsx(&guest);
     check_mappings(&guest);
     check_sqlite(&guest);
@@ -96,8 +97,6 @@ fn check_fsx(guest: &Guest) {
     guest.copy_in(&prepared("BRAMBLE_TEST_GUESTS").join("bin/fsx"), "/usr/bin/fsx");
     guest.copy_in(Path::new("fsx.toml"), "/root/fsx.toml");
     let mut seed = Seed::new();
-    let saved_bytes = || guest.status().number("/chunks/saved_bytes");
-    assert_eq!(saved_bytes(), 0);
     for _ in 0..brief_or_full(1, 5) {
         let number = seed.next_u32();
         guest.run(&format!(
@@ -105,10 +104,17 @@ fn check_fsx(guest: &Guest) {
         ));
         check_same(guest, "fsx");
     }
-    // Every second byte of fsx is a constant.
-    wait_for("fsx's data to shrink", Duration::from_secs(120), || {
-        (saved_bytes() > 0).then_some(())
+}
+
+/// The data of fsx cannot show this, because its small writes stay in the journal.
+fn check_compression(guest: &Guest) {
+    let saved_bytes = || guest.status().number("/chunks/saved_bytes");
+    assert_eq!(saved_bytes(), 0);
+    sh(&guest.cluster.node(0).mount, "seq 1000000 >text; sync text");
+    wait_for("the text to shrink", Duration::from_secs(120), || {
+        (saved_bytes() > 3 << 20).then_some(())
     });
+    check_same(guest, "text");
 }
 
 /// Two nodes write different blocks of what is one page of 16 KiB. The file ends within a page.
@@ -187,7 +193,7 @@ fn check_tenant_file(guest: &Guest) {
         &guest.cluster.node(0).mount,
         "[ -s tenant ]; seq $(wc -l <tenant) | cmp - tenant; flock -w 60 tenant true",
     );
-    check_same(guest, "tenant fsx mapped *.db");
+    check_same(guest, "tenant text fsx mapped *.db");
 }
 
 fn check_reset(guest: &Guest) {
