@@ -59,7 +59,11 @@ impl<'a> Phases<'a> {
             synced.write_all_at(&[1; 512], 0).unwrap();
             synced.sync_data().unwrap();
         };
-        let calls: [&(dyn Fn() + Sync); 3] = [&write, &|| self.create(), &|| self.list()];
+        let calls: [&(dyn Fn(&mut LongestCall) + Sync); 3] = [
+            &|longest| longest.time(write),
+            &|longest| longest.time(|| self.create()),
+            &|longest| self.list(longest),
+        ];
         let (began, cpu_before) = (Instant::now(), cpu());
         let (result, time, longest) = std::thread::scope(|scope| {
             // A probe ends when its sender is dropped, so also if `work` panics.
@@ -112,12 +116,15 @@ impl<'a> Phases<'a> {
     }
 
     /// Reads the first entry of `tree` and of the shared directory, with its attributes.
-    fn list(&self) {
+    fn list(&self, longest: &mut LongestCall) {
         let tree = self.cluster.node(1).path("tree");
         let shared = tree.join(self.shared_dir.load(Ordering::Relaxed).to_string());
         for dir in [tree, shared] {
-            let listed = fs::read_dir(&dir)
-                .and_then(|entries| entries.take(1).try_for_each(|entry| entry?.metadata().map(drop)));
+            // Each of these calls can wait for a commit of its own, because the program takes its lease back in between.
+            let listed = longest.time(|| fs::read_dir(&dir)).and_then(|mut entries| {
+                let first = longest.time(|| entries.next()).transpose()?;
+                first.map(|entry| longest.time(|| entry.metadata())).transpose()
+            });
             if let Err(error) = listed {
                 let is_removed = matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE));
                 assert!(is_removed, "{}: {error}", dir.display());
@@ -126,14 +133,24 @@ impl<'a> Phases<'a> {
     }
 }
 
-fn longest_call(call: impl Fn(), ended: &Receiver<()>) -> Duration {
-    let mut longest = Duration::ZERO;
-    loop {
+#[derive(Default)]
+struct LongestCall(Duration);
+
+impl LongestCall {
+    fn time<T>(&mut self, call: impl FnOnce() -> T) -> T {
         let began = Instant::now();
-        call();
-        longest = longest.max(began.elapsed());
+        let result = call();
+        self.0 = self.0.max(began.elapsed());
+        result
+    }
+}
+
+fn longest_call(probe: impl Fn(&mut LongestCall), ended: &Receiver<()>) -> Duration {
+    let mut longest = LongestCall::default();
+    loop {
+        probe(&mut longest);
         if ended.recv_timeout(PROBE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-            return longest;
+            return longest.0;
         }
     }
 }
