@@ -173,27 +173,32 @@ mod tests {
     #[test]
     fn what_nobody_reads_between_two_changes_is_not_kept() {
         let dir = crate::kv::test_dir();
-        let engine = FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap();
-        for value in 0..1000 {
-            put(&engine, "lock", value);
-        }
-        assert_eq!(engine.workers.tree().active_memtable().len(), 1);
-        let snapshot = engine.snapshot().unwrap();
-        for value in 1000..2000 {
-            put(&engine, "lock", value);
-        }
-        assert_eq!(
-            engine.workers.tree().active_memtable().len(),
-            2,
-            "one for the snapshot, and the newest"
-        );
-        assert_eq!(snapshot.get(b"lock").unwrap().as_deref(), Some(&b"999"[..]));
-        assert_eq!(engine.get(b"lock").unwrap().as_deref(), Some(&b"1999"[..]));
+        // An engine merges at its start, and each merge keeps one more change.
+        let tree = config(dir.path(), &Arc::new(Cache::with_capacity_bytes(0)))
+            .open()
+            .unwrap();
+        let points = ReadPoints::new(&tree);
+        let rows_after = |values: std::ops::Range<u32>| {
+            for value in values {
+                let changes = vec![("lock".into(), Some(value.to_string().into()))];
+                points.write(Batch { changes });
+            }
+            tree.active_memtable().len()
+        };
+        assert_eq!(rows_after(0..1000), 1);
+        let snapshot = points.newest();
+        assert_eq!(rows_after(1000..2000), 2, "one for the snapshot, and the newest");
+        assert_eq!(snapshot.get(b"lock").unwrap().unwrap(), "999");
+        assert_eq!(points.newest().get(b"lock").unwrap().unwrap(), "1999");
         drop(snapshot);
-        let kept = engine.workers.tree().active_memtable().len();
-        put(&engine, "lock", 2000);
+        assert_eq!(rows_after(2000..2002), 2);
+    }
+
+    #[test]
+    fn a_change_hides_the_flushed_row() {
+        let dir = crate::kv::test_dir();
+        let engine = FjallEngine::open(dir.path(), &EngineOptions::default()).unwrap();
         put(&engine, "lock", 2001);
-        assert_eq!(engine.workers.tree().active_memtable().len(), kept);
         // The key is in a file and in the memtable, with different sequence numbers.
         engine.flush().unwrap();
         put(&engine, "lock", 2002);
