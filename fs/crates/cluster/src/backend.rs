@@ -145,13 +145,15 @@ impl NodeBackend {
         })
     }
 
+    fn has_new_garbage(&self) -> bool {
+        let maintenance = self.maintenance.get();
+        let shrunk_at = maintenance.and_then(|maintenance| maintenance.shrunk_at());
+        shrunk_at.is_some_and(|at| at.elapsed() < GARBAGE_REPORT_DELAY)
+    }
+
     /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
     fn may_get_room(&self, waited: Duration) -> Result<bool, KvError> {
-        let shrunk_at = self
-            .maintenance
-            .get()
-            .and_then(|maintenance| maintenance.shrunk_at());
-        let has_new_garbage = shrunk_at.is_some_and(|at| at.elapsed().max(waited) < GARBAGE_REPORT_DELAY);
+        let has_new_garbage = waited < GARBAGE_REPORT_DELAY && self.has_new_garbage();
         // The reports lack the files that programs have just removed.
         let has_removals = waited < GARBAGE_REPORT_DELAY
             && (self.chunks.store().bytes_freed_after(0) > 0
@@ -314,6 +316,9 @@ impl Backend for NodeBackend {
                 .await
                 .map_err(|_| BackendError::stopped("shutting down"))?,
         );
-        Ok(self.space_model()?.space())
+        Ok(ClusterSpace {
+            has_new_garbage: self.has_new_garbage(),
+            ..self.space_model()?.space()
+        })
     }
 }

@@ -88,6 +88,7 @@ impl SpaceModel {
             lasting_bytes: fitting(&self.homes, DeviceRoom::free_bytes),
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
+            has_new_garbage: false,
             takes_small_files: taking_small.count() >= needed,
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),

@@ -26,6 +26,35 @@ async fn reap(cluster: &LocalCluster, ino: Ino) {
     cluster.system(Op::Reap { inodes: vec![ino] }).unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_write_waits_for_the_report_of_new_garbage() {
+    let (cluster, one, _) = two_nodes();
+    let ino = file(&one, "f").await;
+    let report = async |available_bytes| {
+        sleep(Duration::from_secs(3)).await;
+        cluster.set_space(ClusterSpace {
+            has_new_garbage: true,
+            ..ClusterSpace::of_device(CAPACITY_BYTES, available_bytes)
+        });
+        // Otherwise the last measurement would admit the next write.
+        one.statfs(ROOT_INO).await.unwrap();
+    };
+    for _ in 0..2 {
+        report(0).await;
+        tokio::join!(write(&one, ino, 0, b"x"), report(20 * MIB));
+
+        // A cluster that is really full delays only its first refusal.
+        report(0).await;
+        for time_max in [Duration::from_secs(5), Duration::from_millis(100)] {
+            let begun = Instant::now();
+            refused(one.write(at(ino, 0, b"x")).await, libc::ENOSPC);
+            assert!(begun.elapsed() < time_max);
+        }
+        report(20 * MIB).await;
+        write(&one, ino, 0, b"x").await;
+    }
+}
+
 #[tokio::test]
 async fn allocated_space_is_only_for_its_range() {
     let (cluster, one, other) = two_nodes();
