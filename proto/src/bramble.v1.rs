@@ -141,6 +141,9 @@ pub struct LinkReport {
     /// Whether enough probes in a row had this result.
     #[prost(bool, tag = "3")]
     pub is_certain: bool,
+    /// Whether enough probes in a row have passed, fast or slowly. Nodes before 0.5.0 never set it.
+    #[prost(bool, tag = "4")]
+    pub is_steady: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkProbe {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bramble_proto::LinkReport;
 use raftstore::meta::NodeId;
 
+use super::PROBE_TIMEOUT;
+
 /// A link of 100 Mbit/s needs less than half of this for a probe.
 const FAST_PROBE_MAX: Duration = Duration::from_millis(30);
 const FAST_LINK_INTERVAL_MIN: Duration = Duration::from_secs(12);
@@ -30,6 +32,8 @@ pub(super) enum ProbeOutcome {
 #[derive(Default)]
 pub(super) struct LinkMeter {
     series: Option<ProbeSeries>,
+    /// All probes have passed since then. A busy processor ends a series, but does not change this.
+    passing_since: Option<Duration>,
     probed_at: Duration,
     is_trusted: bool,
     /// Since the last probe.
@@ -79,6 +83,8 @@ impl LinkMeter {
         let is_busy = std::mem::take(&mut self.traffic_bytes) as f64 > busy_bytes;
         let was_certain = self.is_certain();
         (self.probed_at, self.is_trusted) = (now, true);
+        let has_passed = matches!(outcome, ProbeOutcome::Took(time) if time < PROBE_TIMEOUT);
+        self.passing_since = has_passed.then(|| self.passing_since.unwrap_or(now));
         let time = match outcome {
             ProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
             ProbeOutcome::Took(time) => Some(time),
@@ -114,6 +120,9 @@ impl LinkMeter {
             peer,
             probe_us: self.series?.fastest.map(|time| time.as_micros() as u64),
             is_certain: self.is_certain(),
+            is_steady: self
+                .passing_since
+                .is_some_and(|since| self.probed_at >= since + EVIDENCE_TIME),
         })
     }
 }

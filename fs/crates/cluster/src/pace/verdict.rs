@@ -70,7 +70,7 @@ impl HeardNodes<'_> {
     fn is_cut(&self, from: NodeId, link: &LinkReport) -> bool {
         let reaches = |third, to| {
             self.link(third, to)
-                .is_some_and(|link| link.is_certain && carries_data(link))
+                .is_some_and(|link| link.is_steady || (link.is_certain && carries_data(link)))
         };
         link.is_certain
             && !carries_data(link)
@@ -127,6 +127,7 @@ impl PaceVerdict {
 
 #[cfg(test)]
 mod tests {
+    use super::super::link::{LinkMeter, ProbeOutcome};
     use super::*;
 
     /// Takes the probe times of the pairs 1-2, 1-3 and 2-3. 0 means no answer.
@@ -136,6 +137,7 @@ mod tests {
                 peer,
                 probe_us: Some(probes_ms[(node + peer - 3) as usize] * 1000).filter(|probe_us| *probe_us > 0),
                 is_certain: true,
+                is_steady: false,
             };
             NodeReport {
                 node_id: node,
@@ -179,6 +181,29 @@ mod tests {
         ));
         assert_eq!(Vec::from_iter(verdict.limping.into_keys()), [2, 3]);
         assert_eq!(verdict.recovering, BTreeSet::from([2]));
+    }
+
+    #[test]
+    fn a_pair_stays_cut_while_the_third_node_is_busy() {
+        let pace = |links: [Option<LinkReport>; 2]| NodePace {
+            links: links.into_iter().flatten().collect(),
+            ..NodePace::default()
+        };
+        let (mut cut, mut whole) = (LinkMeter::default(), LinkMeter::default());
+        for second in 0..60 {
+            let now = Duration::from_secs(second);
+            cut.note(ProbeOutcome::NoAnswer, now);
+            let outcome = match second {
+                15 | 22 => ProbeOutcome::Took(Duration::from_millis(80)),
+                40 => ProbeOutcome::NoAnswer,
+                _ => ProbeOutcome::Took(Duration::from_millis(2)),
+            };
+            whole.note(outcome, now);
+            let one = pace([cut.report(2), whole.report(3)]);
+            let third = pace([whole.report(1), whole.report(2)]);
+            let is_cut = HeardNodes(BTreeMap::from([(1, &one), (3, &third)])).is_cut(1, &one.links[0]);
+            assert_eq!(is_cut, matches!(second, 10..40 | 51..), "after {second} s");
+        }
     }
 
     #[test]
