@@ -19,8 +19,8 @@ pub struct ClusterSpace {
     pub uncommitted_bytes: u64,
     /// Too few devices have reported, so the figures may be far too high.
     pub is_presumed: bool,
-    /// Chunks have just lost a part of their bytes. The reports may lack that garbage, so the figures may be too low.
-    pub has_new_garbage: bool,
+    /// Chunks have arrived or lost bytes since the devices have reported. So the figures may be too low.
+    pub is_estimated: bool,
     /// Whether the reserve of the devices has room for small files.
     pub takes_small_files: bool,
     /// An absence never raises it.
@@ -41,7 +41,7 @@ impl ClusterSpace {
             lasting_bytes: available_bytes,
             uncommitted_bytes: 0,
             is_presumed: false,
-            has_new_garbage: false,
+            is_estimated: false,
             takes_small_files: false,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),

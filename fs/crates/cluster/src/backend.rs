@@ -1,5 +1,6 @@
 //! Gives the POSIX layer access to the cluster.
 
+use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -102,6 +103,7 @@ impl NodeBackend {
             Vec::new()
         };
         let groups = |node| table.iter().filter(|homes| homes.contains(&node)).count() as u64;
+        let is_estimated = Cell::new(self.has_new_garbage());
         let device = |node| {
             reported.device_of(node, |stats| {
                 let share = |bytes: u64| {
@@ -111,6 +113,8 @@ impl NodeBackend {
                 };
                 let age = reported.age_of(node, self.cluster.clock.monotonic());
                 let StoredSize(new_bytes) = store.stored_within(age.unwrap_or_default());
+                // A faster device may have reported some of these chunks already, so they can count twice.
+                is_estimated.set(is_estimated.get() || new_bytes > 0);
                 let freed_bytes = store.bytes_freed_after(stats.garbage_log_index);
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
@@ -142,6 +146,7 @@ impl NodeBackend {
             counting: counting.map(|report| report.node_id).collect(),
             copies: self.chunks.durable_copies(replicas)?..=replicas,
             feature_level: reader.feature_level()?,
+            is_estimated: is_estimated.get(),
         })
     }
 
@@ -316,9 +321,6 @@ impl Backend for NodeBackend {
                 .await
                 .map_err(|_| BackendError::stopped("shutting down"))?,
         );
-        Ok(ClusterSpace {
-            has_new_garbage: self.has_new_garbage(),
-            ..self.space_model()?.space()
-        })
+        Ok(self.space_model()?.space())
     }
 }

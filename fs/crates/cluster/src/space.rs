@@ -43,6 +43,8 @@ pub struct SpaceModel {
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
     pub(super) feature_level: u32,
+    /// See [`ClusterSpace::is_estimated`].
+    pub(super) is_estimated: bool,
 }
 
 impl SpaceModel {
@@ -88,7 +90,7 @@ impl SpaceModel {
             lasting_bytes: fitting(&self.homes, DeviceRoom::free_bytes),
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
-            has_new_garbage: false,
+            is_estimated: self.is_estimated,
             takes_small_files: taking_small.count() >= needed,
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),

@@ -23,8 +23,8 @@ const BORROWED_BYTES_MAX: u64 = 4 << 20;
 const BORROWED_ENTRY_BYTES: u64 = 4096;
 /// Other writers can take the room that a flush has shown, so a call measures several times.
 const MEASUREMENTS_MAX: u32 = 32;
-/// With this pause, those measurements outlast the report of an overwrite's garbage.
-const GARBAGE_WAIT: Duration = Duration::from_millis(150);
+/// With this pause, those measurements outlast the next reports of the devices.
+const SPACE_REPORT_WAIT: Duration = Duration::from_millis(150);
 /// How long a measurement may admit changes. Only a new one refuses them.
 const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Devices report their space late, so other writers can take a little of the reserved space. Writes into allocated
@@ -52,7 +52,7 @@ pub(super) struct SpaceAccount {
     pending_bytes: u64,
     /// The growth of small files since the cluster is full, less what programs have removed since.
     borrowed_bytes: u64,
-    /// A call has been refused since the cluster last had room. Further calls do not wait for reports of garbage.
+    /// A call has been refused since the cluster last had room. Further calls do not wait for reports.
     has_refused: bool,
 }
 
@@ -281,9 +281,9 @@ impl Vfs {
             } else if !std::mem::replace(&mut has_waited, true) {
                 // In a box, because few calls need this large future.
                 Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
-            } else if flushed.devices.has_new_garbage && !flushed.has_refused {
-                // The new bytes of an overwrite count at once, but the old ones are free only after a report.
-                tokio::time::sleep(GARBAGE_WAIT).await;
+            } else if flushed.devices.is_estimated && !flushed.has_refused {
+                // An estimate may admit a call, but only reports can refuse it.
+                tokio::time::sleep(SPACE_REPORT_WAIT).await;
             } else {
                 break;
             }

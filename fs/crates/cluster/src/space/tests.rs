@@ -37,6 +37,7 @@ fn model(homes: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
         counting: Vec::new(),
         copies: needed..=3,
         feature_level: FEATURE_LEVEL,
+        is_estimated: false,
     }
 }
 

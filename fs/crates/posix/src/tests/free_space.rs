@@ -27,13 +27,13 @@ async fn reap(cluster: &LocalCluster, ino: Ino) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_waits_for_the_report_of_new_garbage() {
+async fn a_write_waits_for_reports_before_it_fails() {
     let (cluster, one, _) = two_nodes();
     let ino = file(&one, "f").await;
     let report = async |available_bytes| {
         sleep(Duration::from_secs(3)).await;
         cluster.set_space(ClusterSpace {
-            has_new_garbage: true,
+            is_estimated: true,
             ..ClusterSpace::of_device(CAPACITY_BYTES, available_bytes)
         });
         // Otherwise the last measurement would admit the next write.
