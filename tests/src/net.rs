@@ -1,7 +1,6 @@
 //! The network between the nodes of a cluster.
 
-use std::net::TcpListener;
-
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bramble_hosts::network::{add_host, add_switch, enter_netns};
@@ -17,7 +16,7 @@ pub enum Network {
     /// Loopback addresses that only this cluster uses.
     Loopback {
         /// Address of the first node. Those of the others follow it.
-        first: std::net::Ipv4Addr,
+        first: Ipv4Addr,
     },
     /// A network namespace for each node. A bridge in another namespace connects them, so that tests can cut
     /// links.
@@ -33,17 +32,21 @@ impl Network {
     #[must_use]
     pub fn loopback() -> Self {
         static CLUSTERS: AtomicU8 = AtomicU8::new(0);
-        // Some clusters live as long as the process, so an address repeats only after 60 clusters.
-        let cluster = u32::from(CLUSTERS.fetch_add(1, Ordering::Relaxed));
         let run = std::process::id();
-        let parts = [
-            100 + run / 62 % 150,
-            run % 62 * 4 + cluster / 15 % 4,
-            cluster % 15 * 16 + 1,
-        ];
-        let [a, b, c] = parts.map(|part| u8::try_from(part).expect("below 256"));
+        let mut candidates = (0..60).map(|_| {
+            let cluster = u32::from(CLUSTERS.fetch_add(1, Ordering::Relaxed));
+            let parts = [
+                100 + run / 62 % 150,
+                run % 62 * 4 + cluster / 15 % 4,
+                cluster % 15 * 16 + 1,
+            ];
+            let [a, b, c] = parts.map(|part| u8::try_from(part).expect("below 256"));
+            Ipv4Addr::new(127, a, b, c)
+        });
+        // The addresses repeat after 60 clusters, and a shared cluster lives as long as the process.
+        let first = candidates.find(|first| TcpStream::connect((*first, PORT)).is_err());
         Self::Loopback {
-            first: [127, a, b, c].into(),
+            first: first.expect("fewer than 60 clusters run"),
         }
     }
 
