@@ -41,7 +41,9 @@ pub struct JournalOptions {
     pub free_segments_max: usize,
     /// Minimum number of segments, in use or not. The journal creates missing ones while nothing is appended.
     pub segments_min: usize,
-    /// How long the journal must be idle before it creates a segment that is not needed yet.
+    /// A burst can take more segments than this. The journal deletes the free ones of them while nothing is appended.
+    pub segments_max: usize,
+    /// How long the journal must be idle before it creates or deletes a segment for these two limits.
     pub quiet: Duration,
     /// Fail instead of creating a journal if there is none. For a store that is known to have one.
     pub must_exist: bool,
@@ -57,6 +59,7 @@ impl Default for JournalOptions {
             spare_segments: 1,
             free_segments_max: 3,
             segments_min: 0,
+            segments_max: usize::MAX,
             quiet: Duration::from_secs(1),
             must_exist: false,
         }

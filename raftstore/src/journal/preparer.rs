@@ -119,12 +119,20 @@ fn next_task(shared: &SharedJournal) -> Option<Task> {
         if let Some(slot) = core.take_surplus(&shared.options) {
             return Some(Task::Discard { slot });
         }
-        if core.segments() >= shared.options.segments_min || core.closing {
+        let is_short = core.segments() < shared.options.segments_min;
+        let has_excess = core.segments() > shared.options.segments_max && !core.free.is_empty();
+        if !(is_short || has_excess) || core.closing {
             shared.prepare.wait(&mut core);
             continue;
         }
         if wait_quietly(shared, &mut core) && core.prepared.len() >= shared.options.spare_segments {
-            return Some(Task::CreateAhead);
+            if is_short {
+                return Some(Task::CreateAhead);
+            }
+            // A busy journal keeps its excess, because it would fill the same segments with zeros again.
+            if let Some(segment) = core.free.pop_front() {
+                return Some(Task::Discard { slot: segment.slot });
+            }
         }
     }
 }

@@ -106,6 +106,27 @@ fn segments_are_made_ahead_in_quiet_times_and_kept() {
 }
 
 #[test]
+fn an_idle_journal_gives_the_room_of_a_burst_back() {
+    let disk = SimDisk::new();
+    let limited = JournalOptions {
+        segments_max: 4,
+        free_segments_max: 100,
+        quiet: Duration::from_millis(10),
+        ..options()
+    };
+    let (journal, _) = try_open(&disk, limited).unwrap();
+    fill(&journal, 1, 1..101, 4000);
+    assert!(files(&disk).len() > 6);
+    journal.note_committed(log_id(1, 100));
+    block_on(journal.purge(log_id(1, 99))).unwrap();
+    journal.set_payload_floor(100);
+    fill(&journal, 1, 101..103, 10);
+    eventually("the excess is deleted", || files(&disk).len() == 4);
+    journal.shutdown();
+    assert_eq!(read(&open(&disk.crash(3)), 0..1000).unwrap().len(), 3);
+}
+
+#[test]
 fn a_rather_full_device_gets_no_segments_ahead_and_uses_no_numbers_up() {
     let disk = SimDisk::new();
     let ahead = JournalOptions {

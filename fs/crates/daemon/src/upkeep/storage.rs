@@ -190,13 +190,15 @@ async fn replace_unwritable(
 
 fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, Recovery), JournalError> {
     let (identity, limits) = (&store.identity, &store.config.limits);
-    let ready =
-        limits.journal_ready_bytes.min(limits.journal_bytes_max) / limits.journal_segment_bytes.max(1);
-    let ready = usize::try_from(ready).unwrap_or(usize::MAX);
+    let segments =
+        |bytes: u64| usize::try_from(bytes / limits.journal_segment_bytes.max(1)).unwrap_or(usize::MAX);
+    let segments_max = segments(limits.journal_bytes_max);
+    let ready = segments(limits.journal_ready_bytes).min(segments_max);
     let defaults = JournalOptions::default();
     let options = JournalOptions {
         segment_bytes: limits.journal_segment_bytes,
         segments_min: ready,
+        segments_max,
         free_segments_max: ready.max(defaults.free_segments_max),
         must_exist: identity.started,
         cache_bytes_max: 2 << 20,
