@@ -282,7 +282,7 @@ impl Vfs {
                 // In a box, because few calls need this large future.
                 Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
             } else if flushed.devices.is_estimated && !flushed.has_refused {
-                // An estimate may admit a call, but only reports can refuse it.
+                // An estimate can be too low, so the first refusal waits for new reports.
                 tokio::time::sleep(SPACE_REPORT_WAIT).await;
             } else {
                 break;

@@ -69,8 +69,8 @@ pub struct StoreOptions {
     pub pack_bytes: u64,
     /// Memory for chunks that wait to be written. Further puts wait.
     pub pending_bytes_max: usize,
-    /// Chunks are refused if less than this would be left on the device. The journal needs room too, and
-    /// deleting must stay possible.
+    /// Programs cannot write if less than this is free. The journal needs room too, and deleting must stay
+    /// possible. Chunks are refused only at three quarters of it.
     pub reserve_bytes: u64,
     /// Programs cannot write if less than this percentage of the device is free. Chunks are refused only at
     /// half of it, since writes that were acknowledged before must still be stored.

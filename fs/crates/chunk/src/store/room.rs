@@ -64,8 +64,8 @@ impl StoreOptions {
     /// The room of a device whose store has these options. `is_shared` says that other programs use it, too.
     #[must_use]
     pub fn room(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceRoom {
-        let share = space.capacity_bytes / 100 * u64::from(self.reserve_percent);
-        let spare = |bytes: u64| bytes.saturating_sub(share.max(self.reserve_bytes));
+        let reserve_bytes = self.reserve_share_bytes(space).max(self.reserve_bytes);
+        let spare = |bytes: u64| bytes.saturating_sub(reserve_bytes);
         let spare_bytes = spare(space.available_bytes);
         let free_bytes = spare(
             space
@@ -81,7 +81,7 @@ impl StoreOptions {
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
             takes_small_files: space.available_bytes.saturating_add(garbage_bytes)
-                >= self.kept_bytes(space, ChunkOrigin::Program) / 2,
+                >= self.upkeep_bytes(space),
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }
@@ -94,14 +94,23 @@ impl StoreOptions {
             .min(at_block(PACK_BLOCKS_MAX))
     }
 
+    /// The part of the reserve that only the journal and the cleaner may use.
+    fn upkeep_bytes(&self, space: Space) -> u64 {
+        (self.reserve_share_bytes(space) / 4).max(self.reserve_bytes / 2)
+    }
+
+    fn reserve_share_bytes(&self, space: Space) -> u64 {
+        space.capacity_bytes / 100 * u64::from(self.reserve_percent)
+    }
+
     /// Bytes of the device that must stay free when it takes a new chunk.
     pub(super) fn kept_bytes(&self, space: Space, origin: ChunkOrigin) -> u64 {
-        let share = space.capacity_bytes / 200 * u64::from(self.reserve_percent);
-        let kept_bytes = share.max(self.reserve_bytes);
+        let upkeep_bytes = self.upkeep_bytes(space);
         match origin {
-            ChunkOrigin::Program => kept_bytes,
+            // This is always less than the reserve, because the journal can grow after a node has accepted a write.
+            ChunkOrigin::Program => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
             // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
-            ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(kept_bytes / 4, kept_bytes / 2),
+            ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(upkeep_bytes / 2, upkeep_bytes),
         }
     }
 }
@@ -171,6 +180,19 @@ mod tests {
             available_bytes: available_mib << 20,
         };
         StoreOptions::default().room(space, garbage_mib << 20, false)
+    }
+
+    #[test]
+    fn a_device_of_any_size_takes_accepted_writes_when_df_shows_it_as_full() {
+        let options = StoreOptions::default();
+        for capacity_mib in (256..100_000).step_by(256) {
+            let mut space = Space {
+                capacity_bytes: capacity_mib << 20,
+                available_bytes: 0,
+            };
+            space.available_bytes = options.kept_bytes(space, ChunkOrigin::Program) + (16 << 20);
+            assert_eq!(options.room(space, 0, false).free_bytes(), 0, "{space:?}");
+        }
     }
 
     #[test]

@@ -75,9 +75,9 @@ async fn a_write_that_runs_out_of_room_half_way_leaves_no_trace() {
 #[tokio::test]
 async fn the_reserve_is_kept_for_others() {
     let disk = SimDisk::new();
-    disk.set_capacity_bytes(1 << 20);
+    disk.set_capacity_bytes(424 << 10);
     let options = StoreOptions {
-        reserve_bytes: 900 << 10,
+        reserve_bytes: 400 << 10,
         ..options()
     };
     let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options).expect("open");
