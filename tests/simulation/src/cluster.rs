@@ -20,6 +20,8 @@ use crate::{admin, os, trace};
 
 pub const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
 const JOURNAL_BYTES_MAX: u64 = 4 * JOURNAL_SEGMENT_BYTES;
+/// With this limit, a purge begins before the journal needs a further segment, as with the default one.
+const READY_JOURNAL_BYTES: u64 = 8 * JOURNAL_SEGMENT_BYTES;
 /// The cluster refuses a command that leaves fewer nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
 const SCRUB_TIME_MAX: Duration = Duration::from_secs(600);
@@ -32,6 +34,8 @@ pub struct Cluster {
     pub nodes: Vec<Arc<Node>>,
     /// With a short log, nodes that return need a snapshot.
     journal_entries_max: u64,
+    /// Each journal takes all room that its limit allows, as soon as it is idle.
+    has_ready_journals: bool,
     founding_level: u32,
     synced_copies_min: AtomicUsize,
 }
@@ -92,6 +96,7 @@ impl Cluster {
         nodes: Option<u8>,
         without_data: Option<u8>,
         limits: Option<SmallLimits>,
+        has_ready_journals: bool,
     ) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
@@ -120,6 +125,7 @@ impl Cluster {
         let cluster = Self {
             nodes: (0..count).map(node).collect(),
             journal_entries_max: *journal_entries_max.choose(rng).unwrap(),
+            has_ready_journals,
             founding_level: feature_level,
             synced_copies_min: AtomicUsize::default(),
         };
@@ -181,10 +187,15 @@ impl Cluster {
     }
 
     fn config(&self, node: &Node) -> String {
+        let (ready_bytes, bytes_max) = if self.has_ready_journals {
+            (READY_JOURNAL_BYTES, READY_JOURNAL_BYTES)
+        } else {
+            (JOURNAL_SEGMENT_BYTES, JOURNAL_BYTES_MAX)
+        };
         let limits = json!({
             "journal_segment_bytes": JOURNAL_SEGMENT_BYTES,
-            "journal_ready_bytes": JOURNAL_SEGMENT_BYTES,
-            "journal_bytes_max": JOURNAL_BYTES_MAX,
+            "journal_ready_bytes": ready_bytes,
+            "journal_bytes_max": bytes_max,
             "journal_entries_max": self.journal_entries_max,
         });
         // So the nodes of a cluster can store a chunk in different sizes.

@@ -29,6 +29,7 @@ const FALL_BYTES_MAX: u64 = 3 << 20;
 const LASTING_S: usize = 8;
 /// A schedule gives snapshots up after three minutes of pressure.
 const PRESSURE_TIME: Duration = Duration::from_secs(200);
+const JOURNAL_PREPARATION_TIME: Duration = Duration::from_secs(30);
 const WRITE_TIME_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,6 +129,7 @@ pub fn play(cluster: &Cluster, order: &[Arc<Node>]) {
         pairs: 0,
     };
     let kinds = [(Shrinking, Random), (Shrinking, Shrinking), (Random, Random)];
+    sleep(JOURNAL_PREPARATION_TIME);
     keep_snapshots(order, album(kinds[0]));
     order.iter().for_each(|node| node.device.leave_spare(SPARE_BYTES));
     for (kind, trouble) in kinds.into_iter().zip(troubles) {
