@@ -65,7 +65,8 @@ impl SpaceModel {
         takers
     }
 
-    pub(super) fn space(&self) -> ClusterSpace {
+    #[must_use]
+    pub fn space(&self) -> ClusterSpace {
         let fitting = |nodes: &[(NodeId, DeviceReport)], bytes_of: fn(&DeviceRoom) -> u64| {
             let known = nodes.iter().filter_map(|(_, device)| device.room());
             let roomiest = known.map(|room| bytes_of(&room)).fold(PRESUMED_BYTES, u64::max);

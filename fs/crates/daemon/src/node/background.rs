@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use super::mount_slots::OpenFilesSlot;
 use super::parts::{NodeParts, RaftHandles};
 use crate::upkeep::compression::CompressionStart;
-use crate::upkeep::housekeeping::{Housekeeping, idle_merge_target, purge_target};
+use crate::upkeep::housekeeping::{EarlyMerge, Housekeeping, idle_merge_target, purge_target};
 use crate::upkeep::idle::IdleDetector;
 use crate::upkeep::repairs::Repairs;
 use crate::upkeep::reserve::SpaceReserve;
@@ -157,7 +157,7 @@ fn start_merger(
         // The names of new chunks contain the session.
         let has_session = || matches!(*session.state().borrow(), SessionState::Open(_));
         let leads = || leadership.is_ready() && leadership.leads() && has_session();
-        let idle = IdleDetector::default();
+        let (idle, early) = (IdleDetector::default(), EarlyMerge::default());
         let target = || {
             let is_idle = idle.is_idle(leadership.proposals(), clock.monotonic());
             if !leads() {
@@ -165,7 +165,11 @@ fn start_merger(
             }
             let stats = journal.stats();
             let in_idle_time = is_idle.then(|| idle_merge_target(&stats, &limits)).flatten();
-            purge_target(&stats, &limits).max(in_idle_time)
+            let free_bytes = backend
+                .space_model()
+                .map_or(u64::MAX, |model| model.space().available_bytes);
+            let for_room = early.target(&stats, free_bytes, clock.monotonic());
+            purge_target(&stats, &limits).max(in_idle_time).max(for_room)
         };
         // Entries up to the target can be purged only if no file uses their payload. `run` takes the first
         // entry that may keep its payload.

@@ -20,6 +20,7 @@ use bramble_data_dir::config::ResourceLimits;
 use bramble_data_dir::layout::Layout;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
+use parking_lot::Mutex;
 use raftstore::TypeConfig;
 use raftstore::journal::{Journal, JournalStats, SpaceCondition};
 use raftstore::kv::KvError;
@@ -244,6 +245,26 @@ pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Optio
         .filter(|cut| *cut >= first)
 }
 
+/// `df` counts payload only once it is in a chunk. So on nearly full devices, all payload moves early.
+#[derive(Default)]
+pub struct EarlyMerge {
+    /// The target, and the time until which it stays.
+    chosen: Mutex<(Option<u64>, Duration)>,
+}
+
+impl EarlyMerge {
+    /// The last entry whose payload should move. `None` while the whole journal fits into the cluster's `free_bytes`.
+    pub fn target(&self, stats: &JournalStats, free_bytes: u64, now: Duration) -> Option<u64> {
+        let (target, until) = &mut *self.chosen.lock();
+        // A target that followed each write would make a chunk for each.
+        if now >= *until {
+            *target = stats.last_index.filter(|_| stats.live_bytes > free_bytes);
+            *until = now + INTERVAL / 2;
+        }
+        *target
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -283,6 +304,17 @@ mod tests {
             idle_merge_target(&stats(1000, 1001, 1 << 30), &limits),
             Some(1001)
         );
+    }
+
+    #[test]
+    fn payload_moves_in_rounds_while_it_may_not_fit() {
+        let early = EarlyMerge::default();
+        let target = |last, free_mib: u64, now| early.target(&stats(1, last, 16 << 20), free_mib << 20, now);
+        assert_eq!(target(100, 16, Duration::ZERO), None);
+        assert_eq!(target(200, 15, INTERVAL), Some(200));
+        assert_eq!(target(201, 15, INTERVAL + INTERVAL / 4), Some(200));
+        assert_eq!(target(300, 15, 2 * INTERVAL), Some(300));
+        assert_eq!(target(400, 16, 3 * INTERVAL), None);
     }
 
     #[test]
