@@ -73,7 +73,7 @@ impl Step<'_, '_> {
         let mut end = u64::MAX;
         loop {
             let page = PAGE_EXTENTS.min(self.budget);
-            let found = tables::last_extents(self.txn, ino, (size, end), page)?;
+            let found = self.last_extents(ino, (size, end), page)?;
             for extent in &found {
                 self.cut_one(ino, *extent, size, u64::MAX)?;
             }
@@ -100,13 +100,10 @@ impl Step<'_, '_> {
 
     /// Frees a file's extents until the budget is used up. Returns whether all are freed.
     pub(super) fn free_extents(&mut self, ino: Ino) -> Result<bool, Fail> {
-        if self.is_empty(ino)? {
-            return Ok(true);
-        }
         let mut start = 0;
         while self.budget > 0 {
             let page = PAGE_EXTENTS.min(self.budget);
-            let found = tables::extents(self.txn, ino, start, u64::MAX, page)?;
+            let found = self.extents(ino, (start, u64::MAX), page)?;
             for extent in &found {
                 self.remove_extent(ino, *extent)?;
             }
@@ -116,7 +113,7 @@ impl Step<'_, '_> {
             }
             start = found.last().map_or(start, Extent::end);
         }
-        Ok(tables::extents(self.txn, ino, start, u64::MAX, 1)?.is_empty())
+        Ok(self.extents(ino, (start, u64::MAX), 1)?.is_empty())
     }
 
     /// Inserts an extent into a hole. Joins it with its neighbours if their bytes continue in the same chunk.
@@ -190,12 +187,8 @@ impl Step<'_, '_> {
         Ok(reached)
     }
 
-    /// Up to `extents_max` extents that `new` replaces, cuts or may join. This avoids a scan if it can, because a scan
-    /// visits every level of the engine.
+    /// Up to `extents_max` extents that `new` replaces, cuts or may join.
     fn affected_by(&mut self, ino: Ino, new: Extent, extents_max: usize) -> Result<Vec<Extent>, Fail> {
-        if self.is_empty(ino)? {
-            return Ok(Vec::new());
-        }
         let id = ChunkId::payload(self.context.log_index);
         // No neighbour can continue an extent that has the whole payload.
         if new.source == (Source::Chunk { id, offset: 0 })
@@ -206,7 +199,7 @@ impl Step<'_, '_> {
             return Ok(vec![old]);
         }
         let (start, end) = (new.offset.saturating_sub(1), new.end().saturating_add(1));
-        Ok(tables::extents(self.txn, ino, start, end, extents_max)?)
+        self.extents(ino, (start, end), extents_max)
     }
 
     /// Makes a whole extent refer to another place with the same bytes. Unlike [`Step::overwrite`], this keeps the row
@@ -226,11 +219,46 @@ impl Step<'_, '_> {
         self.put_extent(ino, new)
     }
 
-    /// Whether the inode's record shows that it has no extents.
-    fn is_empty(&mut self, ino: Ino) -> Result<bool, Fail> {
-        Ok(self
-            .find(ino)?
-            .is_some_and(|inode| inode.size == 0 && inode.allocated_bytes == 0))
+    /// As [`tables::extents`], but without a scan for most small files.
+    pub(super) fn extents(
+        &mut self,
+        ino: Ino,
+        (start, end): (u64, u64),
+        extents_max: usize,
+    ) -> Result<Vec<Extent>, Fail> {
+        let Some(mut found) = self.extents_without_scan(ino)? else {
+            return Ok(tables::extents(self.txn, ino, start, end, extents_max)?);
+        };
+        found.retain(|extent| extent.offset.max(start) < extent.end().min(end));
+        found.truncate(extents_max);
+        Ok(found)
+    }
+
+    /// As [`tables::last_extents`], but without a scan for most small files.
+    pub(super) fn last_extents(
+        &mut self,
+        ino: Ino,
+        (start, end): (u64, u64),
+        extents_max: usize,
+    ) -> Result<Vec<Extent>, Fail> {
+        let Some(mut found) = self.extents_without_scan(ino)? else {
+            return Ok(tables::last_extents(self.txn, ino, (start, end), extents_max)?);
+        };
+        found.retain(|extent| start < extent.end() && extent.end() < end);
+        found.truncate(extents_max);
+        Ok(found)
+    }
+
+    /// All extents of a file that has none, or only one at its start. A scan would visit every level of the engine.
+    fn extents_without_scan(&mut self, ino: Ino) -> Result<Option<Vec<Extent>>, Fail> {
+        // The count is the sum of all extents, so an extent of that length is the only one.
+        Ok(match self.find(ino)?.map(|inode| inode.allocated_bytes) {
+            Some(0) => Some(Vec::new()),
+            Some(bytes) if bytes <= CHUNK_BYTES_MAX.into() => tables::extent_ending_at(self.txn, ino, bytes)?
+                .filter(|extent| extent.len == bytes)
+                .map(|extent| vec![extent]),
+            _ => None,
+        })
     }
 
     /// Allocates zeros in the holes of `start..end` until the budget is used up. Returns the offset before

@@ -2,7 +2,7 @@
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
-use crate::meta::{FileMerge, Merge, ProjectId, Relocation, Reply, history, keys, tables, value};
+use crate::meta::{FileMerge, Merge, ProjectId, Relocation, Reply, history, keys, value};
 
 use super::sessions;
 use super::step::{Fail, Step, malformed};
@@ -139,7 +139,7 @@ fn replace(
     let end = expected.end().min(file.size);
     let mut at = expected.offset;
     loop {
-        let found = tables::extents(step.txn, file.ino, at, end, PAGE_EXTENTS)?;
+        let found = step.extents(file.ino, (at, end), PAGE_EXTENTS)?;
         let (complete, last_end) = (found.len() < PAGE_EXTENTS, found.last().map(Extent::end));
         step.spend(found.len());
         for whole in found {

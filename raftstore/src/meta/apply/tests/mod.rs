@@ -23,6 +23,7 @@ mod rename;
 mod reservations;
 mod row_charges;
 mod sessions;
+mod small_files;
 mod snapshots;
 mod snapshots_random;
 mod support;

@@ -11,7 +11,7 @@ proptest! {
 
     #[test]
     fn rows_budget_and_cost_are_the_same(
-        writes in prop::collection::vec((0..24_u64, 0..7_u64, 0..3_u8, 0..8_usize), 1..60),
+        writes in prop::collection::vec((prop_oneof![1 => Just(0), 3 => 0..24_u64], 0..7_u64, 0..3_u8, 0..8_usize), 1..60),
     ) {
         let bench = Bench::new();
         let (ino, reader) = (bench.mkfile(ROOT_INO, "file"), bench.reader());
@@ -36,6 +36,13 @@ proptest! {
                 step.budget = budget;
                 let overwrite = if is_general { Step::overwrite_in_pages } else { Step::overwrite };
                 let reached = overwrite(&mut step, ino, Extent { offset, len, source }).unwrap();
+                // Older nodes always scan.
+                for (start, end) in [0, 2, 4].into_iter().flat_map(|start| [1, 2, u64::MAX - start].map(|len| (start, start + len))) {
+                    let scanned = tables::extents(step.txn, ino, start, end, budget).unwrap();
+                    assert_eq!(step.extents(ino, (start, end), budget).unwrap(), scanned);
+                    let scanned = tables::last_extents(step.txn, ino, (start, end), budget).unwrap();
+                    assert_eq!(step.last_extents(ino, (start, end), budget).unwrap(), scanned);
+                }
                 outcomes.push((reached, step.budget, step.finish().unwrap(), txn.cost()));
             }
             (outcomes, txn.into_batch().changes)
