@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::clock::SystemClock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -25,7 +24,7 @@ async fn share_with_a_lagging_reader(lag: Duration) -> (Duration, usize) {
             });
         }
     });
-    let (options, clock) = (WriteBehindOptions::default(), Arc::new(SystemClock));
+    let (options, clock) = (WriteBehindOptions::default(), leases::TokioClock::start());
     let (_, slow) = node_with(&cluster, &leader, small_limits(), options, clock, late_applied);
     let good = leased_vfs(&cluster, &leader, small_limits());
     let ino = file(&good, "page").await;

@@ -13,7 +13,7 @@ use bramble_backend::{
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use raftstore::clock::{Clock, SystemClock};
+use raftstore::clock::{Clock, SystemClock, Timestamp};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
 use raftstore::testing::ManualClock;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -109,6 +109,28 @@ impl Observer for LocalLeader {
     }
 }
 
+/// Follows the timers of a test, also if they are paused. With the machine's clock, a busy processor would age each lock.
+pub(super) struct TokioClock(tokio::time::Instant);
+
+impl TokioClock {
+    /// A node uses the time zero for "never", so that must be long ago.
+    const START: Duration = Duration::from_secs(3600);
+
+    pub(super) fn start() -> Arc<Self> {
+        Arc::new(Self(tokio::time::Instant::now()))
+    }
+}
+
+impl Clock for TokioClock {
+    fn wall(&self) -> Timestamp {
+        SystemClock.wall()
+    }
+
+    fn monotonic(&self) -> Duration {
+        Self::START + self.0.elapsed()
+    }
+}
+
 /// A filesystem under leases on one more node of `cluster`.
 pub(super) fn leased_vfs(
     cluster: &Arc<LocalCluster>,
@@ -137,7 +159,7 @@ pub(super) fn leased_node(
     options: WriteBehindOptions,
 ) -> (Arc<LeasedBackend>, Arc<Vfs>) {
     let applied = cluster.store().applied();
-    node_with(cluster, leader, limits, options, Arc::new(SystemClock), applied)
+    node_with(cluster, leader, limits, options, TokioClock::start(), applied)
 }
 
 /// `applied` tells the node how much of the log it has.

@@ -93,8 +93,9 @@ async fn short_readers_hand_over_to_a_writer_without_a_commit() {
             })
         });
         let first = cluster.store().applied_index();
-        for _ in 0..5 {
-            tokio::time::sleep(Duration::from_millis(21)).await;
+        // The writer arrives at each point of the readers' cycle.
+        for pause_ms in 1..=24 {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             let granted = tokio::time::timeout(Duration::from_secs(1), other.lock(lock(ino, 9), true));
             granted.await.expect("the writer starves").unwrap();
             other.unlock(&lock(ino, 9)).await.unwrap();
