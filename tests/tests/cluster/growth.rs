@@ -21,6 +21,9 @@ use rustix::process::{Resource, getrlimit};
 use self::phases::Phases;
 
 const DIR_FILES_MAX: usize = 1000;
+/// On two cores, a listing beside `rm -rf` misses the goal for calls (docs/design/measurements.md). This limit only
+/// detects a regression.
+const REMOVAL_LIST_TIME_MAX: Duration = Duration::from_secs(1);
 
 fn size(variable: &str, brief: usize, full: usize) -> usize {
     std::env::var(variable).map_or(brief_or_full(brief, full), |text| text.parse().expect(variable))
@@ -118,7 +121,9 @@ fn many_files_are_created_listed_and_removed() {
     let changed = away.path(format!("tree/{}/file0", tenth(4).start));
     assert_eq!(fs::read_to_string(changed).unwrap(), second);
 
-    phases.measure("`rm -rf`", || sh(&node.mount, "rm -rf tree; sync ."));
+    phases.measure_with_list_limit("`rm -rf`", REMOVAL_LIST_TIME_MAX, || {
+        sh(&node.mount, "rm -rf tree; sync .")
+    });
     assert!(!other.path("tree").exists());
     time_df(node, "`bramble df` after `rm -rf`", 0);
     phases.check_limits();

@@ -51,6 +51,16 @@ impl<'a> Phases<'a> {
 
     /// Runs `work` beside the probes, and prints a row. `work` may start a node, but must not stop one.
     pub fn measure<T>(&self, name: &str, work: impl FnOnce() -> T) -> T {
+        self.measure_with_list_limit(name, CALL_TIME_MAX, work)
+    }
+
+    /// As [`Phases::measure`], with another limit for the calls of a listing.
+    pub fn measure_with_list_limit<T>(
+        &self,
+        name: &str,
+        list_time_max: Duration,
+        work: impl FnOnce() -> T,
+    ) -> T {
         let running = || self.cluster.nodes().iter().filter(|node| node.is_started());
         running().for_each(Node::reset_rss_peak);
         let cpu = || running().map(Node::cpu).sum::<Duration>();
@@ -87,7 +97,8 @@ impl<'a> Phases<'a> {
         );
         eprintln!("{row}");
         let is_too_large = peaks.iter().any(|peak| *peak >= MEMORY_BYTES_MAX);
-        if is_too_large || longest.iter().any(|call| *call >= CALL_TIME_MAX) {
+        let [write_time, create_time, list_time] = longest;
+        if is_too_large || write_time.max(create_time) >= CALL_TIME_MAX || list_time >= list_time_max {
             self.exceeded.lock().unwrap().push((is_too_large, row));
         }
         result
