@@ -21,9 +21,9 @@ use rustix::process::{Resource, getrlimit};
 use self::phases::Phases;
 
 const DIR_FILES_MAX: usize = 1000;
-/// On two cores, a listing beside `rm -rf` misses the goal for calls (docs/design/measurements.md). This limit only
-/// detects a regression.
-const REMOVAL_LIST_TIME_MAX: Duration = Duration::from_secs(1);
+/// On two cores, a listing beside a million creations or removals misses the goal for calls
+/// (docs/design/measurements.md). This limit only detects a large regression.
+const BULK_LIST_TIME_MAX: Duration = Duration::from_secs(1);
 
 fn size(variable: &str, brief: usize, full: usize) -> usize {
     std::env::var(variable).map_or(brief_or_full(brief, full), |text| text.parse().expect(variable))
@@ -86,7 +86,8 @@ fn many_files_are_created_listed_and_removed() {
     let phases = Phases::new(&cluster);
     let (node, other, away) = (cluster.node(0), cluster.node(1), cluster.node(2));
 
-    phases.measure(&format!("create {} files", 10 * tenth_files), || {
+    let creation = format!("create {} files", 10 * tenth_files);
+    phases.measure_with_list_limit(&creation, BULK_LIST_TIME_MAX, || {
         write_files(&phases, node, 0..10 * tenth_dirs, dir_files, first);
     });
     time_df(
@@ -121,7 +122,7 @@ fn many_files_are_created_listed_and_removed() {
     let changed = away.path(format!("tree/{}/file0", tenth(4).start));
     assert_eq!(fs::read_to_string(changed).unwrap(), second);
 
-    phases.measure_with_list_limit("`rm -rf`", REMOVAL_LIST_TIME_MAX, || {
+    phases.measure_with_list_limit("`rm -rf`", BULK_LIST_TIME_MAX, || {
         sh(&node.mount, "rm -rf tree; sync .")
     });
     assert!(!other.path("tree").exists());
