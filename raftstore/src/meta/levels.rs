@@ -5,17 +5,21 @@
 //! supports it. Each release adds one level, and all its new rules use that level.
 
 /// The highest feature level that this program supports. No release has it yet.
-pub const FEATURE_LEVEL: u32 = 13;
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// The commit and the feature level of each release, the oldest first.
-pub const RELEASES: [(&str, u32); 6] = [
+pub const RELEASES: [(&str, u32); 7] = [
     ("c512385", 0),
     ("4cc762f", 3),
     ("7ec512a", 6),
     ("f1d4d27", 10),
     ("3448c528", 11),
     ("434a0778", 12),
+    ("b8a4cdfc", 13),
 ];
+
+/// From this feature level on, a silent session resumes although other nodes have read its files.
+pub const LOOKS_LEVEL: u32 = 14;
 
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.
 pub const LISTED_ANSWERS_LEVEL: u32 = 13;
