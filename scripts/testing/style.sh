@@ -68,7 +68,7 @@ check_units() {
     cp -r scripts/systemd/* "$units"
     sed -i 's#/usr/bin/bramble#/bin/true#' "$units"/*.service "$units"/docker.service.d/*.conf
     printf '[Service]\nExecStart=/bin/true\n' >"$units/docker.service"
-    found=$(systemd-analyze verify --man=no "$units"/*.service "$units"/*.path 2>&1) || found="$found (failed)"
+    found=$(systemd-analyze verify --man=no "$units"/*.service "$units"/*.path "$units"/*.socket 2>&1) || found="$found (failed)"
     exposure=$(systemd-analyze security --offline=yes --no-pager "$units/bramble.service" | tail -n 1)
     rm -rf "$units"
     [ -z "$found" ] || die "systemd-analyze verify: $found"

@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # The quick tier tests the crates that keep the data. It leaves these to `rest`.
-LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-status bramble-swarm"
+LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-programs bramble-status bramble-swarm"
 
 # has_module DIRECTORY NAME
 has_module() { [ -e "$1/src/$2.rs" ] || [ -d "$1/src/$2" ]; }

@@ -74,6 +74,8 @@ impl Node {
         command.args(args).stdin(Stdio::null());
         // /tmp can be a tmpfs.
         command.env("BRAMBLE_DISPOSABLE_STORE", "yes");
+        // The test itself holds files on mounts that end, and may run in a service of the real machine.
+        command.env("BRAMBLE_END_PROGRAMS", "no");
         if self.machine_root().exists() {
             command.env("BRAMBLE_MACHINE_ROOT", self.machine_root());
         }

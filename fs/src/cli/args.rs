@@ -275,6 +275,9 @@ pub(super) enum Command {
     /// Send notifications to the kernel. The daemon starts this command.
     #[command(hide = true)]
     NotifyKernel,
+    /// End programs and replace dead mounts. The daemon starts this command, through systemd if it can.
+    #[command(hide = true)]
+    RepairMounts,
     /// Replay the calls of other nodes for inotify. The daemon starts this command.
     #[command(hide = true)]
     ReplayCalls {

@@ -83,6 +83,7 @@ fn name_process(command: &Command) {
     let name = match command {
         Command::ProbeMount { .. } | Command::ProbeWrite { .. } => c"bramble-check",
         Command::BackupWorker { .. } => c"bramble-backup",
+        Command::RepairMounts => c"bramble-repair",
         _ => return,
     };
     let _ = rustix::thread::set_name(name);
@@ -180,6 +181,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Scrub { store, now, .. } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
         Command::ReplayCalls { mount } => Ok(replay_process::serve(&mount)?),
+        Command::RepairMounts => Ok(bramble_programs::helper::serve()?),
         Command::NotifyKernel => {
             // Recalls wait for this process. If the lock fails, the daemon has reported that already.
             let _ = daemon::process::memory_lock::lock();

@@ -37,6 +37,7 @@ for kept in /run/bramble/*/; do
         rm -rf --one-file-system "$kept"
     fi
 done
+grep -l -s -F -- "$dir/" /run/bramble/mounts-* | xargs rm -f
 lines mounts | sort -r | while read -r mount; do
     while grep -q -F -- " $mount " /proc/self/mounts && umount -l "$mount"; do :; done
 done

@@ -205,7 +205,7 @@ fn no_container_starts_while_the_tree_is_not_mounted() {
 }
 
 #[test]
-fn containers_that_lose_the_filesystem_are_restarted() {
+fn containers_that_lose_the_filesystem_get_it_back() {
     let cluster = docker_cluster("docker_cut_off", 1);
     let node = cluster.node(0);
     let host = DockerHost::start(&cluster, 0);
@@ -218,26 +218,24 @@ fn containers_that_lose_the_filesystem_are_restarted() {
         "docker service create --detach --no-resolve-image --name web --restart-delay 1s --stop-signal KILL \
          --mount source=site,target=/data,volume-driver=bramble,volume-opt=size=64M {IMAGE} sleep 1000"));
     let tasks = || host.docker(&["ps", "-q", "--filter", "label=com.docker.swarm.task.id"]);
-    let next_task = |old: &str| {
-        wait_for("Swarm to start a task", Duration::from_secs(90), || {
-            tasks().lines().find(|task| *task != old).map(str::to_owned)
-        })
-    };
-    let mut task = next_task("");
+    let task = wait_for("Swarm to start a task", Duration::from_secs(90), || {
+        tasks().lines().next().map(str::to_owned)
+    });
     let run = ["run", "-d", "--network", "none", "--stop-signal", "KILL"];
     for (name, volume) in [("volume", "site:/data"), ("bind", &bind), ("other", "/tmp:/data")] {
         let container = ["--name", name, "-v", volume, IMAGE, "sleep", "1000"];
         host.docker(&[&run[..], &container].concat());
     }
-    let started = |name: &str| host.docker(&["inspect", "-f", "{{.State.StartedAt}}", name]);
-    let other = started("other");
+    let starts = || {
+        ["volume", "bind", "other"].map(|name| host.docker(&["inspect", "-f", "{{.State.StartedAt}}", name]))
+    };
+    let first_starts = starts();
     for how in ["killed", "stopped"] {
         match how {
             "killed" => node.kill9(),
             _ => node.stop(),
         }
         cluster.start(0);
-        task = next_task(&task);
         for name in ["volume", "bind", &task] {
             let read = || outcome(&host.try_docker(&["exec", name, "cat", "/data/page"]));
             assert_eq!(
@@ -245,7 +243,7 @@ fn containers_that_lose_the_filesystem_are_restarted() {
                 "page\n"
             );
         }
-        assert_eq!(tasks(), task, "{how}: the service runs twice");
+        assert_eq!(tasks(), task, "{how}: Swarm has started another task");
     }
     wait_for(
         "the log to name the size that Docker ignores",
@@ -256,9 +254,9 @@ fn containers_that_lose_the_filesystem_are_restarted() {
         },
     );
     assert_eq!(
-        started("other"),
-        other,
-        "a container without the filesystem was restarted"
+        starts(),
+        first_starts,
+        "a container without open files was restarted"
     );
     wait_for("status to end its warning", Duration::from_secs(60), || {
         (!node.status_text().contains("until they are restarted")).then_some(())

@@ -28,6 +28,7 @@ mod copies;
 mod crashes;
 mod damage;
 mod databases;
+mod dead_mounts;
 mod deletions;
 mod docker;
 mod engines;

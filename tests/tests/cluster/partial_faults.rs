@@ -201,7 +201,7 @@ fn an_idle_postgresql_goes_on_unless_another_node_has_read_its_files() {
 }
 
 #[test]
-fn after_a_lost_session_containers_restart_and_an_event_names_other_programs() {
+fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
     let cluster = docker_cluster("fenced_containers", 3);
     cluster.wait_voters();
     let victim = cluster.follower();
@@ -237,7 +237,7 @@ fn after_a_lost_session_containers_restart_and_an_event_names_other_programs() {
 
     cluster.network().cut(victim);
     other.open("kept").write_all_at(b"y", 0).unwrap();
-    // So the next daemon cannot list the containers before it mounts.
+    // So the next daemon must end the containers without Docker.
     host.signal("STOP");
     cluster.network().heal(victim);
     assert!(kept.write_all_at(b"z", 0).is_err(), "the session has survived");
@@ -261,9 +261,15 @@ fn after_a_lost_session_containers_restart_and_an_event_names_other_programs() {
             .all(|start| !first_starts.contains(start))
             .then_some(())
     });
+    let own = format!("(process {})", std::process::id());
+    wait_for("status to name this test", PATIENCE, || {
+        node.status_text().contains(&own).then_some(())
+    });
+    drop(kept);
+    crate::advice::wait_end(node, "containers_cut_off");
     let events = node.cli_ok(&["events"]);
     assert!(
-        events.contains(&format!("(process {})", std::process::id())),
+        events.contains("files on its dead mount: the container"),
         "{events}"
     );
     assert!(node.log_contains("cause=a program has the file open for writing"));

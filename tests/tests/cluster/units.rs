@@ -138,7 +138,7 @@ const KILL_DAEMON: &str = "systemctl kill --signal=KILL --kill-who=main bramble.
 const IS_MOUNTED: &str = "grep -q ' /mnt/cluster ' /proc/mounts";
 
 /// Runs `check` on a machine whose node is ready.
-fn with_service(check: impl FnOnce(&BootedMachine<'_>)) {
+pub(crate) fn with_service(check: impl FnOnce(&BootedMachine<'_>)) {
     let janitor = Janitor::new(Duration::from_secs(400));
     let hardware = machine(&janitor);
     let machine = hardware.boot();

@@ -120,8 +120,9 @@ pub(super) async fn run(
     };
     waiting.abort();
     drop(working);
+    let is_simulated = !device.memory().has_tmpfs();
     let mounted = match ready {
-        Ok(_) => MountedFilesystem::start(&node, &mount, plugin, Arc::clone(&log), predecessor)
+        Ok(_) => MountedFilesystem::start(&node, &mount, plugin, Arc::clone(&log), predecessor, is_simulated)
             .await
             .map_err(EndCause::Error),
         Err(cause) => Err(cause),

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use bramble_backend::mount_log::{FenceCause, MountLog};
 use bramble_backend::{Backend, KernelCache as _, QuorumTimeout, SyncWhat};
-use bramble_base::mount::{mount_point, users};
+use bramble_base::mount::mount_point;
 use bramble_base::task::{self, SpawnBoxed as _};
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_data_dir::config::{Config, MountOption, OnQuorumLoss};
-use bramble_docker::{DockerPlugin, PluginSocket, cut_off, local_volumes};
+use bramble_data_dir::memory_dir::{RUN_DIR, is_run_dir_in_memory};
+use bramble_docker::{DockerPlugin, PluginSocket, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
+use bramble_programs::{ProgramRescue, RescueSettings};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
@@ -25,15 +27,13 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::end::MountStage;
 use super::node::RunningNode;
 use super::predecessor::{self, Predecessor};
+use super::process::variables;
 use super::run_error::RunError;
 
 /// When stopping, the daemon waits no longer than this for each step.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// With `on_quorum_loss = error`, a call fails after this time without a quorum.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
-
-/// The event about a lost session names at most this many programs.
-const NAMED_PROGRAMS_MAX: usize = 5;
 
 /// Interval between checks whether the mount still exists.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,6 +74,9 @@ pub(super) struct MountedFilesystem {
     pub(super) flusher: JoinHandle<()>,
     /// Runs the snapshot schedules and drops abandoned copies, until it is dropped.
     scheduler: JoinSet<()>,
+    vfs: Arc<Vfs>,
+    /// With its task. A simulated machine has no programs to rescue.
+    rescue: Option<(Arc<ProgramRescue>, JoinHandle<()>)>,
 }
 
 impl MountedFilesystem {
@@ -85,6 +88,7 @@ impl MountedFilesystem {
         plugin: PluginSocket,
         log: Arc<MountLog>,
         predecessor: Option<Predecessor>,
+        is_simulated: bool,
     ) -> Result<Self, RunError> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let patience = QuorumTimeout(match node.store().config.on_quorum_loss {
@@ -133,10 +137,10 @@ impl MountedFilesystem {
             Arc::clone(&volumes),
         );
         let docker = plugin.docker();
-        let containers = match &docker {
-            Some(docker) if earlier.is_none() => cut_off::find(docker, mount).await,
-            _ => Vec::new(),
-        };
+        let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin));
+        if let Some(rescue) = rescue.as_ref().filter(|_| earlier.is_none()) {
+            rescue.before_mount().await;
+        }
         let config = &node.store().config;
         let (path, options) = (mount.to_owned(), mount_options(config));
         let parts = MountParts {
@@ -147,6 +151,7 @@ impl MountedFilesystem {
             writers: (!config.mount_options.contains(&MountOption::Noinotify))
                 .then(|| Arc::clone(&node.writers)),
         };
+        let mounted_vfs = Arc::clone(&vfs);
         let mounting = move || match earlier {
             None => fuse::mount(parts, &path, options),
             Some(Predecessor {
@@ -155,23 +160,25 @@ impl MountedFilesystem {
             }) => {
                 let kernel = earlier.mount.connection.unwrap_or_default();
                 let kept = (connection, kernel);
-                vfs.drop_earlier_pages(&earlier.mount);
+                mounted_vfs.drop_earlier_pages(&earlier.mount);
                 fuse::continue_mount(parts, &path, options, kept)
             }
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
-        let shown = Arc::clone(&node.mount().cut_off);
+        let rescue = rescue.map(|rescue| {
+            let (vfs, log) = (Arc::clone(&vfs), Arc::clone(&log));
+            let locked = move || (!log.is_fenced()).then(|| vfs.locked_files());
+            (Arc::clone(&rescue), rescue.start(Box::new(locked)))
+        });
+        let given_up = Arc::clone(&node.mount().given_up_containers);
         let scheduler = start_scheduler(node, Arc::clone(&volumes));
         let name = &node.store().config.name;
-        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, Arc::clone(&shown)).await;
-        if let Some(docker) = docker.clone() {
+        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, given_up).await;
+        if let Some(docker) = docker {
             let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
             let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(volume)) if DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden));
             task::spawn(local_volumes::watch(docker, is_known, found));
-        }
-        if let Some(docker) = docker {
-            task::spawn(cut_off::restart_all(docker, mount.to_owned(), containers, shown));
         }
         Ok(Self {
             plugin,
@@ -180,6 +187,8 @@ impl MountedFilesystem {
             log,
             scheduler,
             flusher,
+            vfs,
+            rescue,
         })
     }
 
@@ -239,33 +248,29 @@ impl MountedFilesystem {
     /// Ends a [fenced](MountLog::fence) mount, and reports why.
     pub(super) async fn abort(mut self, node: &RunningNode) {
         let ((cause, ino), mount) = (self.log.fenced().await, self.handle.path().to_owned());
-        let aborting = tokio::task::spawn_blocking(move || {
-            let programs = users::programs_below(&mount);
-            if let Err(error) = mount_point::abort(&mount) {
-                tracing::warn!(%error, "cannot abort the mount: it ends with this daemon");
-            }
-            programs
-        });
-        let programs = aborting.await.unwrap_or_default();
-        let vfs = node.mount().vfs.lock().upgrade();
-        if let Some(vfs) = vfs {
-            let file = vfs.describe_file(ino).await;
-            tracing::warn!(?file, %cause, ?programs, "ending the mount, because its session has ended; the leader's log says why");
+        self.end_rescue();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || mount_point::abort(&mount)).await {
+            tracing::warn!(%error, "cannot abort the mount: it ends with this daemon");
         }
-        let mut event = "lost its session, and mounted the filesystem again".to_owned();
-        if let Some(named) = programs.chunks(NAMED_PROGRAMS_MAX).next() {
-            event += &format!(
-                ". Restart the programs outside of containers: {}",
-                named.join(", ")
-            );
-        }
-        node.commands().events.record(EventKind::Repair, &event);
+        let file = self.vfs.describe_file(ino).await;
+        tracing::warn!(?file, %cause, "ending the mount, because its session has ended; the leader's log says why");
+        let event = "lost its session, and mounted the filesystem again";
+        node.commands().events.record(EventKind::Repair, event);
         self.stop_plugin().await;
         self.abandon();
     }
 
+    /// Leaves the next daemon what it must know about the programs of this mount.
+    fn end_rescue(&mut self) {
+        if let Some((rescue, task)) = self.rescue.take() {
+            task.abort();
+            rescue.note_end(self.vfs.locked_files(), self.log.is_fenced());
+        }
+    }
+
     /// Unmounts, and commits all changes.
-    pub(super) async fn stop(self, mount: &Path) {
+    pub(super) async fn stop(mut self, mount: &Path) {
+        self.end_rescue();
         let Self {
             plugin,
             handle,
@@ -303,6 +308,21 @@ impl MountedFilesystem {
         flusher.abort();
         backend.close();
     }
+}
+
+fn new_rescue(node: &RunningNode, mount: &Path, plugin: &PluginSocket) -> Arc<ProgramRescue> {
+    let events = Arc::clone(&node.commands().events);
+    Arc::new(ProgramRescue::new(RescueSettings {
+        mount_point: mount.to_owned(),
+        record_directory: RUN_DIR.into(),
+        is_record_in_memory: is_run_dir_in_memory(),
+        // A wrong value must not end the programs that its author wanted to keep.
+        includes_machine: variables::ends_programs().unwrap_or(false),
+        docker: plugin.docker(),
+        clock: Arc::new(SystemClock),
+        shown: Arc::clone(&node.mount().lost_programs),
+        report: Box::new(move |text| events.record(EventKind::Repair, text)),
+    }))
 }
 
 fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {

@@ -9,9 +9,8 @@ use bramble_base::human::{human_bytes, parse};
 use bramble_base::task;
 use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket, StartObstacle, SwarmState};
 use bramble_volumes::{NewVolume, Volumes, VolumesError};
+use parking_lot::Mutex;
 use raftstore::meta::VolumeHold;
-
-use super::cut_off::CutOffContainers;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Attempts to start a container. After them, `status` names it.
@@ -25,11 +24,25 @@ enum WatchError {
     Volumes(#[from] VolumesError),
 }
 
+/// The names of the containers that neither Docker nor this daemon could start, for `status`.
+#[derive(Debug, Default)]
+pub struct GivenUpContainers(Mutex<Vec<String>>);
+
+impl GivenUpContainers {
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let names = self.0.lock().join(" ");
+        (!names.is_empty()).then(|| {
+            format!("containers cannot start with their volumes or networks: `docker start {names}` says why")
+        })
+    }
+}
+
 pub(super) struct ContainerWatch {
     docker: DockerSocket,
     volumes: Arc<Volumes>,
     mount: PathBuf,
-    shown: Arc<CutOffContainers>,
+    shown: Arc<GivenUpContainers>,
     /// Holds whose volumes had no active container in the last round.
     idle_holds: Vec<(String, VolumeHold)>,
     /// Failed starts by the container's id.
@@ -45,7 +58,7 @@ impl ContainerWatch {
         docker: DockerSocket,
         volumes: Arc<Volumes>,
         mount: &Path,
-        shown: Arc<CutOffContainers>,
+        shown: Arc<GivenUpContainers>,
     ) -> Self {
         Self {
             docker,
@@ -103,7 +116,7 @@ impl ContainerWatch {
                 tracing::debug!(container = container.name(), %error, "cannot check a stopped container");
             }
         }
-        *self.shown.given_up.lock() = given_up;
+        *self.shown.0.lock() = given_up;
         for container in active {
             if self.compared.insert(container.id.clone()) {
                 self.compare_limits(&container).await?;

@@ -7,7 +7,6 @@
 
 mod announce;
 mod container_watch;
-pub mod cut_off;
 mod driver;
 pub mod local_volumes;
 mod plugin;
@@ -19,6 +18,7 @@ mod store;
 mod tests;
 mod tree;
 
+pub use container_watch::GivenUpContainers;
 pub use plugin::DockerPlugin;
 pub use socket::PluginSocket;
 pub use tree::describe;

@@ -10,8 +10,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
 use super::announce::Announcer;
-use super::container_watch::ContainerWatch;
-use super::cut_off::CutOffContainers;
+use super::container_watch::{ContainerWatch, GivenUpContainers};
 use super::driver::{LocalNode, VolumeDriver};
 use super::server;
 use super::socket::{PluginSocket, SocketFile};
@@ -71,7 +70,7 @@ impl DockerPlugin {
         volumes: Arc<Volumes>,
         mount: &Path,
         node: &str,
-        shown: Arc<CutOffContainers>,
+        shown: Arc<GivenUpContainers>,
     ) -> Option<Self> {
         let local = LocalNode {
             node: node.to_owned(),

@@ -67,6 +67,12 @@ struct LockHolderState {
     turn: Arc<Turn<()>>,
 }
 
+impl LockHolderState {
+    fn is_of_program(&self, holder: &LockHolder) -> bool {
+        self.handle == PID_FILE_HANDLE || (self.handle != NO_HANDLE && holder.kind != LockKind::Execution)
+    }
+}
+
 #[derive(Debug)]
 struct Waiter {
     id: u64,
@@ -96,6 +102,8 @@ struct LockTableState {
     open: OpenHandles,
     /// The newest session of this node that has ended.
     last_ended_session: SessionId,
+    /// The inodes whose locks programs have lost with that session.
+    lost: BTreeSet<Ino>,
     waiting: HashMap<Ino, LockQueue>,
     next_id: u64,
 }
@@ -325,16 +333,26 @@ impl LockTable {
         if let Some((ino, _)) = inner.open.iter().find(|(_, open)| open.writes) {
             self.log.fence(FenceCause::Writer, ino);
         }
-        for (holder, held) in &mut inner.held {
-            let is_of_program = held.handle == PID_FILE_HANDLE
-                || (held.handle != NO_HANDLE && holder.kind != LockKind::Execution);
-            if held.session.take_if(|under| *under <= session).is_some() && is_of_program {
+        let LockTableState { held, lost, .. } = &mut *inner;
+        for (holder, held) in held {
+            if held.session.take_if(|under| *under <= session).is_some() && held.is_of_program(holder) {
+                lost.insert(holder.ino);
                 self.log.fence(FenceCause::Lock, holder.ino);
             }
         }
         inner
             .held
             .retain(|_, held| held.users > 0 || held.session.is_some());
+    }
+
+    /// The inodes on which programs may hold locks, or have lost them.
+    pub(super) fn locked_files(&self) -> BTreeSet<Ino> {
+        let inner = self.lock();
+        let held = inner.held.iter();
+        let held = held.filter(|(holder, held)| held.session.is_some() && held.is_of_program(holder));
+        held.map(|(holder, _)| holder.ino)
+            .chain(inner.lost.iter().copied())
+            .collect()
     }
 
     pub(super) fn written_files(&self) -> Vec<Ino> {

@@ -179,6 +179,12 @@ impl Vfs {
         self.locks.written_files()
     }
 
+    /// The inodes on which programs of this node may hold locks, or have lost them with a session.
+    #[must_use]
+    pub fn locked_files(&self) -> std::collections::BTreeSet<Ino> {
+        self.locks.locked_files()
+    }
+
     pub fn release_dir(&self, ino: Ino, handle: u64) {
         self.listings.closed(ino, handle);
         self.directory_locks.closed(handle);

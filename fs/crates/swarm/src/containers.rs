@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::path_users::{DRIVER, DockerMount};
+
+const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// An item of Docker's list of containers.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -74,7 +77,7 @@ impl Container {
     pub fn is_task(&self) -> bool {
         self.labels
             .as_ref()
-            .is_some_and(|labels| labels.contains_key("com.docker.swarm.task.id"))
+            .is_some_and(|labels| labels.contains_key(TASK_LABEL))
     }
 }
 
@@ -86,15 +89,68 @@ pub enum StartObstacle {
     SwarmNetwork,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunPhase {
+    Running,
+    /// Its supervisor starts or stops it, or waits to start it again.
+    Changing,
+    Down,
+}
+
+/// The present or the last run of a container or of a service. Its times are those of the wall clock.
+#[derive(Debug, Clone, Copy)]
+pub struct LastRun {
+    pub phase: RunPhase,
+    pub started_ms: i64,
+    pub ended_ms: i64,
+    /// It has ended with an error, or could not start. A stop is no failure.
+    pub has_failed: bool,
+    /// It is meant to run once.
+    pub is_job: bool,
+}
+
 /// The output of `docker inspect` for a container.
 #[derive(Debug, Deserialize)]
 pub struct ContainerDetails(Value);
 
 impl ContainerDetails {
-    /// Differs after each start of the container.
     #[must_use]
-    pub fn started_at(&self) -> String {
-        self.0["State"]["StartedAt"].to_string()
+    pub fn name(&self) -> String {
+        self.0["Name"]
+            .as_str()
+            .unwrap_or_default()
+            .trim_start_matches('/')
+            .to_owned()
+    }
+
+    /// `None` unless Swarm runs the container.
+    #[must_use]
+    pub fn task_id(&self) -> Option<&str> {
+        self.0["Config"]["Labels"][TASK_LABEL].as_str()
+    }
+
+    #[must_use]
+    pub fn last_run(&self) -> LastRun {
+        let state = &self.0["State"];
+        let time_ms = |name: &str| {
+            let time = state[name].as_str().and_then(parse_rfc3339).unwrap_or_default();
+            time.sec * 1000 + i64::from(time.nsec / 1_000_000)
+        };
+        // A stop ends a program with SIGINT, SIGKILL or SIGTERM.
+        let is_plain_end = matches!(state["ExitCode"].as_i64(), Some(0 | 130 | 137 | 143));
+        LastRun {
+            phase: match state["Status"].as_str() {
+                Some("running" | "paused") => RunPhase::Running,
+                Some("restarting" | "stopping" | "removing") => RunPhase::Changing,
+                _ => RunPhase::Down,
+            },
+            started_ms: time_ms("StartedAt"),
+            ended_ms: time_ms("FinishedAt"),
+            has_failed: !is_plain_end || state["Error"].as_str().is_some_and(|error| !error.is_empty()),
+            // `docker run --rm` and `docker compose run`.
+            is_job: self.0["HostConfig"]["AutoRemove"] == true
+                || self.0["Config"]["Labels"]["com.docker.compose.oneoff"] == "True",
+        }
     }
 
     /// `None` unless the container has a restart policy, and its last start has failed. The filesystem is at `mount`.

@@ -1,6 +1,7 @@
 //! Talks to Docker over its socket.
 
 mod mounts;
+pub(crate) mod runs;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -181,31 +182,12 @@ impl DockerSocket {
         }
     }
 
-    /// Docker gives the container ten seconds.
-    pub async fn stop_container(&self, id: &str) -> Result<(), DockerError> {
-        self.call(Method::POST, &format!("/containers/{id}/stop?t=10"), None)
-            .await
-            .map(drop)
-    }
-
-    /// Restarts a container. Docker gives it ten seconds to stop.
-    pub async fn restart_container(&self, id: &str) -> Result<(), DockerError> {
-        let path = format!("/containers/{id}/restart?t=10");
-        self.call(Method::POST, &path, None).await.map(drop)
-    }
-
     pub async fn inspect_container(&self, id: &str) -> Result<ContainerDetails, DockerError> {
         self.get(&format!("/containers/{id}/json")).await
     }
 
     pub async fn start_container(&self, id: &str) -> Result<(), DockerError> {
         self.call(Method::POST, &format!("/containers/{id}/start"), None)
-            .await
-            .map(drop)
-    }
-
-    pub async fn kill_container(&self, id: &str) -> Result<(), DockerError> {
-        self.call(Method::POST, &format!("/containers/{id}/kill"), None)
             .await
             .map(drop)
     }

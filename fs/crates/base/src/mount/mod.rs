@@ -3,7 +3,6 @@
 pub mod mount_point;
 pub mod mount_table;
 pub mod probe;
-pub mod users;
 
 /// An extended attribute that no file has. The threads that serve the mount answer a request for it
 /// themselves, without the layers below. The daemon's watchdog sends such requests.

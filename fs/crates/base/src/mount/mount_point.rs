@@ -320,9 +320,8 @@ fn find_mount(table: &str, path: &Path) -> Option<String> {
 
 /// The device of the topmost mount on `path`, if it is a Bramble mount.
 fn find_device(table: &str, path: &Path) -> Option<u64> {
-    find_mount(table, path).filter(|kind| kind == MOUNT_TYPE)?;
-    let (major, minor) = find_device_numbers(table, path)?.split_once(':')?;
-    Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
+    let topmost = mounted_on(table, path).last()?;
+    topmost.device_number().filter(|_| topmost.kind == MOUNT_TYPE)
 }
 
 /// The device of the topmost mount on `path`, as sysfs writes it: `0:42`.

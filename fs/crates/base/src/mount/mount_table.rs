@@ -17,6 +17,8 @@ pub struct MountEntry<'t> {
     escaped_root: &'t str,
     pub escaped_point: &'t str,
     pub mount_options: &'t str,
+    /// Such as `shared:1 master:2`.
+    propagation: &'t str,
     /// The type of the filesystem.
     pub kind: &'t str,
     escaped_source: &'t str,
@@ -26,7 +28,7 @@ pub struct MountEntry<'t> {
 impl<'t> MountEntry<'t> {
     fn parse(line: &'t str) -> Option<Self> {
         let (mount, filesystem) = line.split_once(" - ")?;
-        let (mut mount, mut filesystem) = (mount.split(' '), filesystem.split(' '));
+        let (mut mount, mut filesystem) = (mount.splitn(7, ' '), filesystem.split(' '));
         Some(Self {
             id: mount.next()?,
             parent_id: mount.next()?,
@@ -34,10 +36,36 @@ impl<'t> MountEntry<'t> {
             escaped_root: mount.next()?,
             escaped_point: mount.next()?,
             mount_options: mount.next()?,
+            propagation: mount.next().unwrap_or_default(),
             kind: filesystem.next()?,
             escaped_source: filesystem.next()?,
             filesystem_options: filesystem.next()?,
         })
+    }
+
+    /// The device as `st_dev` has it.
+    #[must_use]
+    pub fn device_number(&self) -> Option<u64> {
+        let (major, minor) = self.device.split_once(':')?;
+        Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
+    }
+
+    /// Whether the mount itself has an option such as `ro`.
+    #[must_use]
+    pub fn has_option(&self, option: &str) -> bool {
+        self.mount_options.split(',').any(|own| own == option)
+    }
+
+    /// Whether it exchanges later mounts with its peers.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.propagation.contains("shared:")
+    }
+
+    /// Whether it receives the later mounts of another one.
+    #[must_use]
+    pub fn is_slave(&self) -> bool {
+        self.propagation.contains("master:")
     }
 
     /// The directory within the filesystem that the mount shows.

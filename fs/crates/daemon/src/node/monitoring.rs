@@ -60,13 +60,14 @@ impl DaemonState for ThisDaemon {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.start_warnings.clone();
-        warnings.extend(self.mount.cut_off.warning());
+        warnings.extend(self.mount.lost_programs.container_warning());
         warnings.extend(self.mount.local_volumes.warning());
         warnings
     }
 
     fn volume_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.mount.cut_off.start_warning());
+        let mut warnings = Vec::from_iter(self.mount.given_up_containers.warning());
+        warnings.extend(self.mount.lost_programs.program_warnings());
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));

@@ -12,10 +12,11 @@ pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
 const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
 
 const FILE: &str = "/etc/bramble/environment";
-const NAMES: [&str; 7] = [
+const NAMES: [&str; 8] = [
     "BRAMBLE_LOG",
     web::WEB_VARIABLE,
     "BRAMBLE_DOCKER_WAIT",
+    "BRAMBLE_END_PROGRAMS",
     "BRAMBLE_STORE",
     "BRAMBLE_DISPOSABLE_STORE",
     "BRAMBLE_MACHINE_ROOT",
@@ -82,8 +83,17 @@ pub fn docker_wait() -> Result<Duration, VariableError> {
     })
 }
 
+/// Whether the daemon may end and start the programs outside of containers that have lost the mount.
+pub(crate) fn ends_programs() -> Result<bool, VariableError> {
+    read("BRAMBLE_END_PROGRAMS", "yes or no", |text| {
+        parse::boolean(text)
+            .ok()
+            .or(parse::bare(text).is_empty().then_some(true))
+    })
+}
+
 pub(crate) fn warnings() -> impl Iterator<Item = String> {
-    let errors = [log_filter().err(), docker_wait().err()];
+    let errors = [log_filter().err(), docker_wait().err(), ends_programs().err()];
     errors
         .into_iter()
         .flatten()

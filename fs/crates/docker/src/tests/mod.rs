@@ -1,6 +1,5 @@
 //! Tests the plugin over its socket, with volumes in memory.
 
-mod cut_off;
 mod environment;
 mod memory;
 mod protocol;

@@ -9,6 +9,7 @@ use crate::document::{MemberStatus, Status};
 
 /// The first words of two warnings. Nodes of all versions send their warnings as plain text.
 const CUT_OFF_WORDS: &str = "these containers cannot use the filesystem";
+const LOST_PROGRAMS_WORDS: &str = "these programs have lost the filesystem";
 const SHADOWED_WORDS: &str = "Docker has volumes on this machine's own disk";
 
 pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
@@ -182,6 +183,11 @@ fn warning(name: &str, prefix: &str, text: &str) -> Finding {
             FindingKind::ContainersCutOff,
             format!("Containers on {name} cannot use the filesystem until they are restarted"),
         )
+    } else if text.starts_with(LOST_PROGRAMS_WORDS) {
+        (
+            FindingKind::ContainersCutOff,
+            format!("Programs on {name} have lost the filesystem"),
+        )
     } else if text.starts_with(SHADOWED_WORDS) {
         (
             FindingKind::VolumeShadowed,
@@ -202,7 +208,11 @@ mod tests {
     #[test]
     fn the_warnings_about_containers_begin_with_the_known_words() {
         for (source, words) in [
-            (include_str!("../../../docker/src/cut_off.rs"), CUT_OFF_WORDS),
+            (include_str!("../../../programs/src/report.rs"), CUT_OFF_WORDS),
+            (
+                include_str!("../../../programs/src/report.rs"),
+                LOST_PROGRAMS_WORDS,
+            ),
             (
                 include_str!("../../../docker/src/local_volumes.rs"),
                 SHADOWED_WORDS,

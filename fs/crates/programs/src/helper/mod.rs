@@ -1,0 +1,135 @@
+//! The process that ends programs and replaces dead mounts for the daemon.
+//!
+//! The daemon's sandbox forbids signals to other users, and other mount namespaces. So systemd starts this process for
+//! each connection to `bramble-repair.socket`. A daemon without that socket starts it as its own child.
+
+mod replace;
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use bramble_base::mount::probe::THIS_PROGRAM;
+use rustix::io::Errno;
+use rustix::process::{Signal, pidfd_send_signal};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::replace::Replacement;
+use crate::processes::ProcessKey;
+
+/// The name of the command that calls [`serve`].
+const COMMAND: &str = "repair-mounts";
+const SOCKET: &str = "/run/bramble-repair.socket";
+/// Enough for 100,000 processes.
+const MESSAGE_BYTES_MAX: u64 = 8 << 20;
+/// The helper looks up directories in the new mount, which waits while the node has no quorum.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HelperRequest {
+    End(Vec<ProcessKey>),
+    Replace(Replacement),
+}
+
+/// The reason of a refusal.
+type HelperAnswer = Result<(), String>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HelperError {
+    #[error("{0}")]
+    Refused(String),
+    #[error("`bramble {COMMAND}` does not answer: {0}")]
+    Silent(#[from] io::Error),
+}
+
+/// Runs the helper. Standard input is the socket to the daemon.
+///
+/// # Errors
+/// If the daemon sends garbage. The end of the connection is no error.
+pub fn serve() -> io::Result<()> {
+    let mut socket = BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
+    while let Some(request) = receive(&mut socket)? {
+        let answer: HelperAnswer = match request {
+            HelperRequest::End(processes) => {
+                signal_all(&processes, Signal::KILL).map_err(|error| format!("cannot end a process: {error}"))
+            }
+            HelperRequest::Replace(replacement) => replacement.run().map_err(|error| error.to_string()),
+        };
+        send(socket.get_ref(), &answer)?;
+    }
+    Ok(())
+}
+
+/// Goes on after an error, and returns the first one.
+fn signal_all(processes: &[ProcessKey], signal: Signal) -> Result<(), Errno> {
+    let living = processes.iter().filter_map(|process| process.open());
+    let errors = living.filter_map(|process| pidfd_send_signal(process, signal).err());
+    let errors = Vec::from_iter(errors.filter(|error| *error != Errno::SRCH));
+    errors.first().map_or(Ok(()), |error| Err(*error))
+}
+
+fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    socket.write_all(&line)
+}
+
+fn receive<T: DeserializeOwned>(socket: &mut BufReader<UnixStream>) -> io::Result<Option<T>> {
+    let mut line = Vec::new();
+    socket.take(MESSAGE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    Ok((!line.is_empty())
+        .then(|| serde_json::from_slice(&line))
+        .transpose()?)
+}
+
+/// The daemon's end. The helper starts with the first request, and ends when this is dropped.
+#[derive(Default)]
+pub(crate) struct Helper {
+    socket: Option<BufReader<UnixStream>>,
+    child: Option<Child>,
+}
+
+impl Helper {
+    /// Blocks.
+    pub(crate) fn ask(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
+        // After an error, the socket is closed, so no late answer can pass for that of the next request.
+        let mut socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => self.connect()?,
+        };
+        send(socket.get_ref(), request)?;
+        let answer: HelperAnswer =
+            receive(&mut socket)?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
+        self.socket = Some(socket);
+        answer.map_err(HelperError::Refused)
+    }
+
+    fn connect(&mut self) -> io::Result<BufReader<UnixStream>> {
+        self.end_child();
+        let socket = UnixStream::connect(SOCKET).or_else(|_| {
+            let (own, theirs) = UnixStream::pair()?;
+            let mut command = Command::new(THIS_PROGRAM);
+            self.child = Some(command.arg(COMMAND).stdin(OwnedFd::from(theirs)).spawn()?);
+            io::Result::Ok(own)
+        })?;
+        socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        socket.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+        Ok(BufReader::new(socket))
+    }
+
+    /// The child ends when it finds its socket closed. A signal could end it between the two steps of a replacement.
+    fn end_child(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            drop(std::thread::Builder::new().spawn(move || child.wait()));
+        }
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        self.end_child();
+    }
+}

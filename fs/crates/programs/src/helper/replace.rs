@@ -1,0 +1,256 @@
+//! Puts the new mount in the place of the dead copies in one mount table.
+//!
+//! The processes that use this table can rename their directories and create links meanwhile. So each path is opened once
+//! without following links, and the helper then checks what it has opened.
+
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bramble_base::mount::mount_table::{self, MountEntry};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxAttributes, StatxFlags, makedev};
+use rustix::io::Errno;
+use rustix::mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
+use rustix::process::Signal;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde::{Deserialize, Serialize};
+
+use super::signal_all;
+use crate::copies::{DeadCopy, dead_copies};
+use crate::processes::ProcessKey;
+
+const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const PAUSE_CHECKS_MAX: u32 = 200;
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Replacement {
+    /// A process that has the table.
+    pub(crate) process: ProcessKey,
+    /// The processes that must not see the bare directory below a copy.
+    pub(crate) paused: Vec<ProcessKey>,
+    pub(crate) dead_devices: Vec<u64>,
+    pub(crate) mount_point: PathBuf,
+    pub(crate) new_device: u64,
+    /// The mount points that a container had at its start.
+    pub(crate) declared: Vec<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplaceError {
+    #[error("{0:?} has another mount inside")]
+    InnerMount(String),
+    #[error("the mount on {0:?} is gone")]
+    LostMount(PathBuf),
+    #[error("{0:?} showed a directory that is gone, or has another name now")]
+    OtherDirectory(String),
+    #[error("a new mount on {0:?} could not keep its options")]
+    Options(String),
+    #[error("the mounts have changed meanwhile")]
+    Changed,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<Errno> for ReplaceError {
+    fn from(errno: Errno) -> Self {
+        Self::Io(errno.into())
+    }
+}
+
+struct OpenTable {
+    root: OwnedFd,
+    namespace: OwnedFd,
+    /// Root in that namespace could lift the restrictions of a new mount.
+    has_own_users: bool,
+}
+
+impl Replacement {
+    /// Replaces all copies that it can, and returns the first error. The process must have only one thread.
+    pub(super) fn run(&self) -> Result<(), ReplaceError> {
+        let path = |file| self.process.path(file);
+        let open = OpenTable {
+            root: rustix::fs::open(path("root"), PLACE, Mode::empty())?,
+            namespace: open_namespace(&path("ns/mnt"))?,
+            has_own_users: path("ns/user").read_link()? != Path::new("/proc/self/ns/user").read_link()?,
+        };
+        let table = mount_table::read(&path("mountinfo"))?;
+        self.process.stat().ok_or(ReplaceError::Changed)?;
+        // A failed lookup in a dead mount removes the mounts inside it. They may have hidden a part of the tree.
+        let is_lost = |point: &&PathBuf| {
+            mount_table::mounted_on(&table, point).next().is_none() && !leads_to_mount(&open.root, point)
+        };
+        if let Some(point) = self.declared.iter().find(is_lost) {
+            return Err(ReplaceError::LostMount(point.clone()));
+        }
+        let copies = dead_copies(&table, &self.dead_devices);
+        let results = Vec::from_iter(copies.iter().map(|copy| self.replace(copy, &open)));
+        results.into_iter().collect()
+    }
+
+    fn replace(&self, copy: &DeadCopy<'_>, open: &OpenTable) -> Result<(), ReplaceError> {
+        let (entry, point) = (&copy.entry, copy.entry.point());
+        let limits = restrictions(entry);
+        if copy.has_inner_mounts {
+            return Err(ReplaceError::InnerMount(point));
+        }
+        if entry.has_option("idmapped") || (open.has_own_users && !limits.is_empty()) {
+            return Err(ReplaceError::Options(point));
+        }
+        let dead = open_within(&open.root, &point)?;
+        let found = describe(&dead)?;
+        if found.stx_mnt_id.to_string() != entry.id {
+            return Err(ReplaceError::Changed);
+        }
+        let new = self.clone_directory(entry, found.stx_ino)?;
+        set_options(&new, limits, propagation(entry))?;
+
+        let own_namespace = open_namespace(Path::new("/proc/self/ns/mnt"))?;
+        let own_descriptors = rustix::fs::open("/proc/self/fd", PLACE, Mode::empty())?;
+        enter(&open.namespace)?;
+        // umount(2) takes only a path, and the other namespace may have no /proc.
+        let unmount = || {
+            rustix::process::fchdir(&own_descriptors)?;
+            rustix::mount::unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)
+        };
+        let tucked = attach(&new, &dead, MoveMountFlags::MOVE_MOUNT_BENEATH).map(|()| unmount());
+        let result = match tucked {
+            // Linux before 6.5 cannot mount beneath another mount.
+            Err(Errno::INVAL) => {
+                enter(&own_namespace)?;
+                let paused = pause(&self.paused);
+                let unmounted = enter(&open.namespace).and_then(|()| unmount());
+                let swapped = unmounted
+                    .and_then(|()| attach(&new, &open_within(&open.root, &point)?, MoveMountFlags::empty()));
+                enter(&own_namespace)?;
+                let is_bare = unmounted.is_ok() && swapped.is_err();
+                signal_all(&paused, if is_bare { Signal::KILL } else { Signal::CONT }).and(swapped)
+            }
+            tucked => tucked.flatten(),
+        };
+        enter(&own_namespace)?;
+        Ok(result?)
+    }
+
+    /// Returns a new mount of the directory or file that the dead copy shows. That has the same inode number in each mount.
+    fn clone_directory(&self, entry: &MountEntry<'_>, inode: u64) -> Result<OwnedFd, ReplaceError> {
+        let tree = rustix::fs::open(&self.mount_point, PLACE, Mode::empty())?;
+        let device = describe(&tree).map(|root| makedev(root.stx_dev_major, root.stx_dev_minor))?;
+        if device != self.new_device {
+            return Err(ReplaceError::Changed);
+        }
+        let root = entry.root();
+        // The kernel marks each name that has left its cache.
+        let path = root.strip_suffix("//deleted").unwrap_or(&root);
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let directory = match open_resolved(&tree, Path::new(path), resolve) {
+            Ok(directory) if describe(&directory)?.stx_ino == inode => directory,
+            Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {
+                return Err(ReplaceError::OtherDirectory(entry.point()));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let flags =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        Ok(rustix::mount::open_tree(directory, "", flags)?)
+    }
+}
+
+fn open_namespace(link: &Path) -> Result<OwnedFd, Errno> {
+    rustix::fs::open(link, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
+}
+
+fn enter(namespace: &OwnedFd) -> Result<(), Errno> {
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))
+}
+
+fn open_resolved(root: &OwnedFd, path: &Path, resolve: ResolveFlags) -> Result<OwnedFd, Errno> {
+    rustix::fs::openat2(root, path, PLACE, Mode::empty(), resolve)
+}
+
+fn open_within(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
+    open_resolved(
+        root,
+        Path::new(path),
+        ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+    )
+}
+
+/// A runtime follows the links of the image, as from /var/run to /run.
+fn leads_to_mount(root: &OwnedFd, path: &Path) -> bool {
+    let found = open_resolved(root, path, ResolveFlags::IN_ROOT).and_then(|place| describe(&place));
+    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Sends no request, so it works on a dead mount.
+fn describe(place: &OwnedFd) -> Result<Statx, Errno> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    rustix::fs::statx(place, "", flags, StatxFlags::INO | StatxFlags::MNT_ID)
+}
+
+fn attach(mount: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
+    let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    rustix::mount::move_mount(mount, "", place, "", flags | by_descriptors)
+}
+
+/// Stops the processes that run, and returns them.
+fn pause(processes: &[ProcessKey]) -> Vec<ProcessKey> {
+    let runs = |process: &ProcessKey| process.stat().is_some_and(|stat| !stat.is_stopped);
+    let running = Vec::from_iter(processes.iter().copied().filter(runs));
+    let _ = signal_all(&running, Signal::STOP);
+    for _ in (0..PAUSE_CHECKS_MAX).take_while(|_| running.iter().any(runs)) {
+        std::thread::sleep(PAUSE_CHECK_INTERVAL);
+    }
+    running
+}
+
+fn restrictions(entry: &MountEntry<'_>) -> MountAttrFlags {
+    let all = [
+        ("ro", MountAttrFlags::MOUNT_ATTR_RDONLY),
+        ("nosuid", MountAttrFlags::MOUNT_ATTR_NOSUID),
+        ("nodev", MountAttrFlags::MOUNT_ATTR_NODEV),
+        ("noexec", MountAttrFlags::MOUNT_ATTR_NOEXEC),
+        ("nosymfollow", MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
+    ];
+    let present = all.into_iter().filter(|(option, _)| entry.has_option(option));
+    present.map(|(_, flag)| flag).collect()
+}
+
+/// A clone begins as a peer of the machine's mount, so the later mounts of a container would appear there.
+fn propagation(entry: &MountEntry<'_>) -> MountPropagationFlags {
+    if entry.is_slave() {
+        MountPropagationFlags::DOWNSTREAM
+    } else if entry.is_shared() {
+        MountPropagationFlags::SHARED
+    } else {
+        MountPropagationFlags::PRIVATE
+    }
+}
+
+/// Only adds restrictions. The mount has them before any process can reach it.
+fn set_options(mount: &OwnedFd, added: MountAttrFlags, propagation: MountPropagationFlags) -> io::Result<()> {
+    let options = libc::mount_attr {
+        attr_set: added.bits().into(),
+        attr_clr: 0,
+        propagation: propagation.bits().into(),
+        userns_fd: 0,
+    };
+    // SAFETY: the kernel only reads the empty string and `options`, whose size it gets.
+    #[expect(unsafe_code, reason = "no crate that we use has mount_setattr")]
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            mount.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            &raw const options,
+            size_of_val(&options),
+        )
+    };
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}
