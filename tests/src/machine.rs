@@ -187,7 +187,9 @@ pub struct BootedMachine<'a> {
 }
 
 impl BootedMachine<'_> {
-    fn command(&self, script: &str) -> Command {
+    /// Returns a command that runs a script in the machine.
+    #[must_use]
+    pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new("nsenter");
         command
             .args(["--all", "--target", &self.init.to_string()])
@@ -302,6 +304,30 @@ impl BootedMachine<'_> {
         );
         run("ip", add.split(' '));
         self.run("ip link set eth0 up");
+    }
+
+    /// Pulls the cable at the switch, or plugs it in again.
+    pub fn set_cable(&self, switch: &str, is_plugged: bool) {
+        let place = if is_plugged { "master bridge" } else { "nomaster" };
+        run(
+            "ip",
+            format!("-n {switch} link set port{} {place}", self.init).split(' '),
+        );
+    }
+
+    /// Whether a server listens on this TCP port of the machine.
+    #[must_use]
+    pub fn listens_on(&self, port: u16) -> bool {
+        let tables =
+            ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/{}/net/{table}", self.init)));
+        let listens = |socket: &str| {
+            let mut fields = socket.split_whitespace();
+            fields
+                .nth(1)
+                .is_some_and(|own| own.ends_with(&format!(":{port:04X}")))
+                && fields.nth(1) == Some("0A")
+        };
+        tables.iter().flatten().any(|table| table.lines().any(listens))
     }
 
     /// The second part of [`BootedMachine::connect`].

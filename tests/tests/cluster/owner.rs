@@ -2,7 +2,7 @@
 
 mod blackouts;
 mod example;
-mod home;
+pub mod home;
 mod manual;
 mod outages;
 pub mod page;

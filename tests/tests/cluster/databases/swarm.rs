@@ -1,112 +1,123 @@
-//! Real databases in a real Swarm judge each fault. The test neither stops nor helps an old server.
+//! Real databases in a real Swarm judge each fault, beside ordinary programs. The test neither stops nor helps an old
+//! server, and compares `status` with what the programs do.
 
+mod faults;
+mod figures;
+mod hosts;
+mod judge;
+mod neighbours;
 mod services;
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use bramble_tests::docker::{DockerHost, make_swarm};
 use bramble_tests::images::DATABASES;
-use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, Seed, bramble, outcome, read_or_empty, wait_for, wait_for_ok};
+use bramble_tests::{Seed, wait_for_ok};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 
+use self::faults::{SwarmFault, TAKEOVER_S};
+use self::hosts::Host;
+use self::judge::{ProgramKey, StatusJudge, findings_on};
 use self::services::Service;
-use crate::damage::FrozenDevice;
-use crate::upgrades::{Installation, previous_program};
+use crate::owner::home::{Home, Pi, stack_dir};
+use crate::upgrades::previous_program;
 
 const PATIENCE: Duration = Duration::from_secs(240);
+const PAUSE: Duration = Duration::from_secs(1);
 const ROW_INTERVAL: Duration = Duration::from_millis(500);
-const UPLOAD_INTERVAL: Duration = Duration::from_secs(3);
-/// A cable that is out for this long stays out until all successors have confirmed a row.
-const TAKEOVER_S: u64 = 19;
+/// Between two uploads, two visits, and two rounds of probes.
+const SLOW_INTERVAL: Duration = Duration::from_secs(3);
+const ALL: [usize; 3] = [0, 1, 2];
 
-/// The numbers are seconds.
-#[derive(Debug, Clone, Copy)]
-enum SwarmFault {
-    Cable(u64),
-    /// The time counts from the start of the successors.
-    StalledDocker(u64),
-    StalledDevice(u64),
-    DaemonRestart {
-        crashes: bool,
-    },
-    PowerCut(u64),
-    Reboot,
-    ServiceUpdate,
+fn home() -> Home {
+    let home = Home::with_image(DATABASES, Duration::from_secs(3 * 3600));
+    std::fs::copy(
+        stack_dir().join("neighbours.sh"),
+        home.dir().join("srv/neighbours.sh"),
+    )
+    .unwrap();
+    home
+}
+
+/// Forms the cluster and its Swarm.
+fn machines<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> Vec<Host<'a>> {
+    for (pi, unit) in pis
+        .iter()
+        .flat_map(|pi| [(pi, "podman.service"), (pi, "podman.socket")])
+    {
+        let path = format!("usr/lib/systemd/system/{unit}");
+        std::fs::copy(format!("/{path}"), pi.machine.initial_file(&path)).unwrap();
+    }
+    let booted = pis.iter().zip(home.form_cluster(pis, "bramble"));
+    booted.map(|(pi, booted)| Host::new(home, pi, booted)).collect()
+}
+
+fn others(node: usize) -> [usize; 2] {
+    [(node + 1) % 3, (node + 2) % 3]
 }
 
 struct Trial<'a> {
-    cluster: &'a Cluster,
-    hosts: Vec<DockerHost>,
+    hosts: Vec<Host<'a>>,
     services: &'a [Service],
+    with_neighbours: &'a [usize],
 }
 
 impl<'a> Trial<'a> {
     /// All databases begin on the node `first`.
-    fn begin(cluster: &'a Cluster, services: &'a [Service], first: usize) -> Self {
-        cluster.wait_voters();
-        let hosts = Vec::from_iter((0..3).map(|index| DockerHost::boot(cluster, index)));
-        hosts.iter().for_each(|host| host.import(DATABASES));
-        make_swarm(cluster, &hosts);
+    fn begin(
+        hosts: Vec<Host<'a>>,
+        services: &'a [Service],
+        first: usize,
+        with_neighbours: &'a [usize],
+    ) -> Self {
         let trial = Self {
-            cluster,
             hosts,
             services,
+            with_neighbours,
         };
-        // As `bramble bootstrap` does.
-        trial.manage(0, &["swarm", "update", "--dispatcher-heartbeat", "2s"]);
         let set_others = |availability| {
-            for other in others(first) {
-                trial.manage(
-                    0,
-                    &[
-                        "node",
-                        "update",
-                        "--availability",
-                        availability,
-                        &cluster.node(other).name,
-                    ],
-                );
+            for other in others(first).map(|other| &trial.hosts[other].name) {
+                trial.hosts[first].insist(&format!(
+                    "docker node update --availability {availability} {other}"
+                ));
             }
         };
         set_others("pause");
         services
             .iter()
-            .for_each(|service| service.deploy(cluster.node(first), &trial.hosts[first]));
+            .for_each(|service| service.deploy(&trial.hosts[first]));
+        trial.neighbourhoods().for_each(neighbours::install);
         services
             .iter()
             .for_each(|service| _ = trial.await_row(service, &[first]));
         set_others("active");
+        trial.await_all();
         trial
     }
 
-    /// Swarm refuses commands during its elections.
-    fn manage(&self, host: usize, args: &[&str]) -> String {
-        wait_for_ok("Swarm", PATIENCE, || outcome(&self.hosts[host].try_docker(args)))
+    fn neighbourhoods(&self) -> impl Iterator<Item = &Host<'a>> {
+        self.with_neighbours.iter().map(|index| &self.hosts[*index])
     }
 
     /// Returns the one of `nodes` whose server has confirmed a new row.
     fn await_row(&self, service: &Service, nodes: &[usize]) -> usize {
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
-            if let Some(node) = nodes
-                .iter()
-                .find(|node| service.insert_on(self.cluster.node(**node)))
-            {
+            if let Some(node) = nodes.iter().find(|node| service.insert_on(&self.hosts[**node])) {
                 return *node;
             }
             sleep(ROW_INTERVAL);
         }
         let script = format!(
-            "docker service ps --no-trunc {0}; for id in $(docker ps -aq -n 2 -f name={0}); do docker logs -n 8 $id; done",
+            "exec 2>&1; docker service ps --no-trunc {0}; for id in $(docker ps -aq -n 2 -f name={0}); do docker logs -n 8 $id; done",
             service.name
         );
         let reports = nodes
             .iter()
-            .map(|node| describe(&self.hosts[*node].try_shell("/".as_ref(), &script)));
+            .map(|node| self.hosts[*node].try_run(&script).unwrap_or_else(|error| error));
         panic!(
             "{} does not work:\n{}",
             service.name,
@@ -114,9 +125,10 @@ impl<'a> Trial<'a> {
         );
     }
 
-    fn containers(&self, host: usize) -> Vec<String> {
-        let names = self.hosts[host].docker(&["ps", "--format", "{{.Names}}"]);
-        names.lines().map(String::from).collect()
+    /// The names of the containers of Swarm's tasks.
+    fn tasks_on(&self, host: usize) -> Result<Vec<String>, String> {
+        let names = self.hosts[host].try_run("docker ps --filter is-task=true --format '{{.Names}}'")?;
+        Ok(names.lines().map(String::from).collect())
     }
 
     /// Waits until Swarm has all its nodes, and has ended each surplus container.
@@ -127,162 +139,109 @@ impl<'a> Trial<'a> {
             .map(|service| if service.is_global() { 3 } else { 1 })
             .sum();
         wait_for_ok("one container for each task", PATIENCE, || {
-            sleep(Duration::from_secs(1));
-            let nodes = self.manage(0, &["node", "ls", "--format", "{{.Status}}"]);
-            let mut args = vec![
-                "service",
-                "ps",
-                "--quiet",
-                "--no-trunc",
-                "--filter",
-                "desired-state=running",
-            ];
-            args.extend(self.services.iter().map(|service| service.name.as_str()));
-            let (tasks, running) = (
-                self.manage(0, &args),
-                [0, 1, 2].map(|host| self.containers(host)).concat(),
-            );
+            sleep(PAUSE);
+            let nodes = self.hosts[0].try_run("docker node ls --format '{{.Status}}'")?;
+            let tasks = self.hosts[0].try_run(
+                "docker service ps --quiet --no-trunc --filter desired-state=running $(docker service ls -q)",
+            )?;
+            let running = [self.tasks_on(0)?, self.tasks_on(1)?, self.tasks_on(2)?].concat();
             let is_wanted = |name: &String| tasks.lines().any(|task| name.ends_with(task));
             let is_calm = nodes.matches("Ready").count() == 3
                 && running.len() == count
                 && running.iter().all(is_wanted);
-            is_calm.then_some(()).ok_or((nodes, running))
+            is_calm.then_some(()).ok_or(format!("{nodes:?} {running:?}"))
         });
     }
 
     fn await_services(&self) {
-        self.cluster.wait_healthy();
         self.services
             .iter()
-            .for_each(|service| _ = self.await_row(service, &[0, 1, 2]));
+            .for_each(|service| _ = self.await_row(service, &ALL));
         self.await_calm();
         for service in self.services {
-            for nodes in [0, 1, 2].chunks(if service.is_global() { 1 } else { 3 }) {
+            for nodes in ALL.chunks(if service.is_global() { 1 } else { 3 }) {
                 self.await_row(service, nodes);
             }
         }
     }
 
-    fn boot(&mut self, index: usize) {
-        self.hosts[index].clear_run();
-        self.cluster.node(index).imitate_boot();
-        self.cluster.start(index);
-        let _ = self.cluster.node(index).cli_ok(&["wait"]);
-        self.hosts[index] = DockerHost::boot(self.cluster, index);
+    /// Waits until each probe passes, and each node says OK.
+    fn await_all(&self) {
+        self.await_services();
+        wait_for_ok("all programs, and the status OK", PATIENCE, || {
+            sleep(PAUSE);
+            let (failing, findings) = (self.failing(), Vec::from_iter(self.hosts.iter().map(findings_on)));
+            let is_ok =
+                failing.is_empty() && findings.iter().all(|own| own.as_ref().is_some_and(Vec::is_empty));
+            is_ok.then_some(()).ok_or((failing, findings))
+        });
     }
 
-    fn inject(&mut self, fault: SwarmFault, victim: usize) {
-        let (node, network, [other, _]) = (self.cluster.node(victim), self.cluster.network(), others(victim));
-        let last = |seconds| sleep(Duration::from_secs(seconds));
-        match fault {
-            SwarmFault::Cable(seconds) => {
-                network.cut(victim);
-                assert!(!network.reaches(other, victim));
-                last(seconds);
-                for service in self.services.iter().filter(|_| seconds >= TAKEOVER_S) {
-                    self.await_row(service, &others(victim));
-                }
-                network.heal(victim);
-            }
-            SwarmFault::StalledDocker(seconds) => {
-                self.hosts[victim].signal("STOP");
-                wait_for("Swarm to give the node up", PATIENCE, || {
-                    last(1);
-                    let state = self.manage(
-                        other,
-                        &["node", "inspect", "--format", "{{.Status.State}}", &node.name],
-                    );
-                    state.contains("down").then_some(())
-                });
-                last(seconds);
-                self.hosts[victim].signal("CONT");
-            }
-            SwarmFault::StalledDevice(seconds) => {
-                let device = node.store.parent().unwrap();
-                let (_frozen, probe) = (FrozenDevice::new(device), device.join("probe"));
-                let write = std::thread::spawn(|| std::fs::write(probe, "x"));
-                last(seconds);
-                assert!(!write.is_finished(), "the device has not stalled");
-            }
-            SwarmFault::DaemonRestart { crashes: true } => _ = node.crash(),
-            SwarmFault::DaemonRestart { crashes: false } => _ = node.restart(),
-            SwarmFault::PowerCut(seconds) => {
-                network.cut(victim);
-                self.cluster
-                    .cut_power_with(&[victim], || self.hosts[victim].kill9());
-                last(seconds);
-                network.heal(victim);
-                self.boot(victim);
-            }
-            SwarmFault::Reboot => {
-                self.hosts[victim].stop();
-                node.stop();
-                self.boot(victim);
-            }
-            SwarmFault::ServiceUpdate => {
-                let old = [0, 1, 2].map(|host| self.containers(host));
-                for service in self.services {
-                    self.manage(
-                        other,
-                        &[
-                            "service",
-                            "update",
-                            "--force",
-                            "--detach",
-                            "--no-resolve-image",
-                            &service.name,
-                        ],
-                    );
-                }
-                wait_for("new containers", PATIENCE, || {
-                    last(1);
-                    let is_new =
-                        |host: usize| self.containers(host).iter().all(|name| !old[host].contains(name));
-                    (0..3).all(is_new).then_some(())
-                });
-            }
-        }
+    fn failing(&self) -> Vec<ProgramKey> {
+        let absent = self
+            .services
+            .iter()
+            .filter(|service| !self.hosts.iter().any(|host| service.listens_on(host)));
+        let neighbours = self.with_neighbours.iter().flat_map(|index| {
+            let names = neighbours::failing_on(&self.hosts[*index]);
+            names.into_iter().map(|name| (name, Some(*index)))
+        });
+        absent
+            .map(|service| (service.name.clone(), None))
+            .chain(neighbours)
+            .collect()
     }
 
-    /// Plays the fault on the node of `target`. Clients on all nodes use each server that they find there.
-    fn play(&mut self, fault: SwarmFault, target: &Service) {
-        let (cluster, services, begun) = (self.cluster, self.services, Instant::now());
-        let (victim, is_over) = (self.await_row(target, &[0, 1, 2]), &AtomicBool::new(false));
+    /// Plays the fault on the node of `target`. Clients on all nodes use each server that they find there, and the other
+    /// nodes visit the files.
+    fn play(&self, fault: SwarmFault, target: &Service) {
+        let (begun, victim) = (Instant::now(), self.await_row(target, &ALL));
+        let (is_over, fault_end, mut judge) =
+            (&AtomicBool::new(false), OnceLock::new(), StatusJudge::default());
         eprintln!(
             "{fault:?} on {}, which runs {}",
-            cluster.node(victim).name,
-            target.name
+            self.hosts[victim].name, target.name
         );
+        let repeat = |interval, work: &mut dyn FnMut()| {
+            while !is_over.load(Ordering::Relaxed) {
+                work();
+                sleep(interval);
+            }
+        };
         scope(|scope| {
-            for service in services {
+            for service in self.services {
+                let interval = if service.is_global() {
+                    SLOW_INTERVAL
+                } else {
+                    ROW_INTERVAL
+                };
                 // An idle server gets no row, but its successor does.
-                for node in cluster
-                    .nodes()
+                for host in self
+                    .hosts
                     .iter()
-                    .filter(|node| service.is_busy || !service.listens_on(node))
+                    .filter(|host| service.is_busy || !service.listens_on(host))
                 {
-                    scope.spawn(move || {
-                        while !is_over.load(Ordering::Relaxed) {
-                            service.insert_on(node);
-                            sleep(if service.is_global() {
-                                UPLOAD_INTERVAL
-                            } else {
-                                ROW_INTERVAL
-                            });
-                        }
-                    });
+                    scope.spawn(move || repeat(interval, &mut || _ = service.insert_on(host)));
                 }
             }
+            for host in others(victim).map(|other| &self.hosts[other]) {
+                scope.spawn(move || repeat(SLOW_INTERVAL, &mut || neighbours::visit(host)));
+            }
+            scope.spawn(|| {
+                repeat(SLOW_INTERVAL, &mut || {
+                    judge.round(&self.hosts, || self.failing(), fault_end.get().copied())
+                });
+            });
             let faults = scope.spawn(|| {
                 sleep(4 * ROW_INTERVAL);
                 self.inject(fault, victim);
-                self.await_services();
+                fault_end.get_or_init(Instant::now);
+                self.await_all();
                 // A server can run on damaged files. Only its recovery reads them.
                 for host in &self.hosts {
                     // `docker kill` fails for a container that has just ended by itself.
-                    host.shell(
-                        "/".as_ref(),
-                        "all=$(docker ps -q); docker kill $all || docker wait $all",
+                    host.run(
+                        "all=$(docker ps -q --filter is-task=true); docker kill $all || docker wait $all",
                     );
                 }
             });
@@ -291,82 +250,81 @@ impl<'a> Trial<'a> {
             played.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         });
         self.await_services();
-        let check = |service: &Service| service.check_on(cluster.node(self.await_row(service, &[0, 1, 2])));
-        let rows: usize = services.iter().map(check).sum();
-        let logs = cluster.nodes().iter().map(|node| read_or_empty(&node.log));
-        let fences: usize = logs.map(|log| log.matches("ending the mount").count()).sum();
+        let check = |service: &Service| service.check_on(&self.hosts[self.await_row(service, &ALL)]);
+        let rows: usize = self.services.iter().map(check).sum();
+        self.neighbourhoods().for_each(neighbours::check);
+        let turns = neighbours::check_turns(&self.hosts[victim]);
+        let slowest = judge.longest.iter().max_by_key(|(_, time)| **time);
         eprintln!(
-            "passed after {:.0?}; so far {rows} confirmed rows and {fences} ended mounts",
-            begun.elapsed()
+            "passed after {:.0?}; the longest failure: {slowest:.0?}; so far {rows} confirmed rows, {turns} holders of the lock \
+             and {} fences",
+            begun.elapsed(),
+            self.fences()
         );
     }
-}
 
-fn others(node: usize) -> [usize; 2] {
-    [(node + 1) % 3, (node + 2) % 3]
-}
-
-fn options() -> Options {
-    Options {
-        docker: true,
-        parents: true,
-        device_mib: Some(4096),
-        ..Options::with_servers()
+    fn fences(&self) -> usize {
+        let logs = self
+            .hosts
+            .iter()
+            .map(|host| host.run("journalctl --unit bramble --output cat"));
+        logs.map(|log| log.matches("ending the mount").count()).sum()
     }
 }
 
 #[test]
-fn databases_survive_a_pulled_cable_and_a_stalled_docker() {
-    let (cluster, services) = (Cluster::own("judged", options()), Service::all());
-    let mut trial = Trial::begin(&cluster, &services, 1);
+fn databases_and_their_neighbours_survive_a_pulled_cable_and_a_stalled_docker() {
+    let (home, services) = (home(), Service::all());
+    let pis = home.three_pis();
+    let trial = Trial::begin(machines(&home, &pis), &services, 1, &[1, 2]);
     trial.play(SwarmFault::Cable(TAKEOVER_S), &services[0]);
+    assert!(trial.fences() > 0);
     trial.play(SwarmFault::StalledDocker(15), &services[1]);
 }
 
 #[test]
-#[ignore = "takes half an hour"]
-fn databases_survive_forty_faults() {
-    let (cluster, services, mut seed) = (
-        Cluster::own("judged_long", options()),
-        Service::all(),
-        Seed::new(),
-    );
+#[ignore = "takes an hour"]
+fn databases_and_their_neighbours_survive_forty_faults() {
+    let (home, services, mut seed) = (home(), Service::all(), Seed::new());
     let mut faults = Vec::from([5, 8, 12, TAKEOVER_S, 200].map(SwarmFault::Cable));
-    for round in 0..5 {
+    for round in 0..3 {
         faults.extend([
             SwarmFault::Cable(seed.random_range(5..40)),
             SwarmFault::StalledDocker(seed.random_range(5..20)),
             SwarmFault::StalledDevice(seed.random_range(5..40)),
+            SwarmFault::FrozenDaemon(seed.random_range(5..40)),
+            SwarmFault::StoppedDaemon(seed.random_range(0..40)),
             SwarmFault::DaemonRestart {
                 crashes: round % 2 == 0,
             },
+            SwarmFault::DockerRestart,
             SwarmFault::PowerCut(seed.random_range(0..20)),
             SwarmFault::Reboot,
+            SwarmFault::RebootOfAll,
             SwarmFault::ServiceUpdate,
         ]);
     }
+    faults.extend([0, 35].map(SwarmFault::Removal));
     faults.shuffle(&mut *seed);
-    let mut trial = Trial::begin(&cluster, &services, seed.random_range(0..3));
+    let pis = home.three_pis();
+    let trial = Trial::begin(machines(&home, &pis), &services, seed.random_range(0..3), &ALL);
     for fault in faults {
         trial.play(fault, &services[seed.random_range(0..services.len())]);
     }
 }
 
-/// Only an updated node fences its programs. Its leader and the nodes of the successors may be older.
+/// Only an updated node brings its programs back. Its leader and the nodes of the successors may be older.
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn databases_survive_a_pulled_cable_between_older_nodes() {
-    let installed = Installation::new(&previous_program());
-    let program = Some(installed.path());
-    let (cluster, services) = (
-        Cluster::own("judged_mixed", Options { program, ..options() }),
-        Service::all(),
-    );
-    cluster.node(1).stop();
-    installed.install(&bramble());
-    cluster.start(1);
-    cluster.wait_healthy();
-    let version = |index: usize| cluster.node(index).status().0["version"].clone();
-    Trial::begin(&cluster, &services, 1).play(SwarmFault::Cable(TAKEOVER_S), &services[0]);
+    let (home, services) = (home(), Service::all());
+    std::fs::copy(previous_program(), home.dir().join("srv/program")).unwrap();
+    let pis = home.three_pis();
+    let hosts = machines(&home, &pis);
+    hosts[1].run("dpkg --install /srv/bramble.deb; systemctl restart bramble");
+    let version = |index: usize| hosts[index].insist("bramble status --json | grep -m 1 '\"version\"'");
     assert!(others(1).into_iter().all(|old| version(old) != version(1)));
+    let trial = Trial::begin(hosts, &services, 1, &[1]);
+    trial.play(SwarmFault::Cable(TAKEOVER_S), &services[0]);
+    assert!(trial.fences() > 0);
 }

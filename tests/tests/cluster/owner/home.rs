@@ -26,6 +26,8 @@ pub struct Home {
     pub switch: String,
     /// The root directory of the machines' Debian, if it is not that of the real machine.
     system: Option<PathBuf>,
+    /// Each machine's Docker gets this one of the [`images`].
+    image: &'static str,
 }
 
 pub struct Pi<'a> {
@@ -58,8 +60,22 @@ impl Home {
         self.janitor.dir()
     }
 
+    /// The machines get the image and the files of a WordPress.
     pub fn new() -> Self {
-        let janitor = Janitor::new(Duration::from_secs(3600));
+        let home = Self::with_image(images::PHP, Duration::from_secs(3600));
+        let dir = home.dir();
+        sh(dir, "mkdir site");
+        fs::copy(stack_dir().join("blog.yml"), dir.join("srv/blog.yml")).unwrap();
+        wordpress::unpack(&dir.join("site"), &wordpress::packages());
+        fs::write(dir.join("site/html/posts.php"), LIST_POSTS).unwrap();
+        fs::write(dir.join("site/html/slow.php"), SLOW_PAGE).unwrap();
+        sh(dir, "tar -C site -czf srv/site.tar.gz html db");
+        home
+    }
+
+    /// The janitor ends the machines after `limit`.
+    pub fn with_image(image: &'static str, limit: Duration) -> Self {
+        let janitor = Janitor::new(limit);
         let Network::Namespaces { switch } = Network::namespaces(&janitor, 0) else {
             unreachable!()
         };
@@ -76,23 +92,17 @@ impl Home {
             ],
         );
         let dir = janitor.dir();
-        sh(dir, "mkdir srv image site");
+        sh(dir, "mkdir srv image");
         let package = std::env::var_os("BRAMBLE_TEST_PACKAGE");
         let package = package.map_or_else(|| package::build(&dir.join("package")), PathBuf::from);
         fs::copy(package, dir.join("srv/bramble.deb")).unwrap();
-        fs::copy(stack_dir().join("blog.yml"), dir.join("srv/blog.yml")).unwrap();
-        images::fill(images::PHP, &dir.join("image"));
-        wordpress::unpack(&dir.join("site"), &wordpress::packages());
-        fs::write(dir.join("site/html/posts.php"), LIST_POSTS).unwrap();
-        fs::write(dir.join("site/html/slow.php"), SLOW_PAGE).unwrap();
-        sh(
-            dir,
-            "tar -C image -cf srv/image.tar .; tar -C site -czf srv/site.tar.gz html db",
-        );
+        images::fill(image, &dir.join("image"));
+        sh(dir, "tar -C image -cf srv/image.tar .");
         Self {
             janitor,
             switch,
             system: None,
+            image,
         }
     }
 
@@ -100,7 +110,8 @@ impl Home {
         [("first", 1), ("second", 2), ("third", 3)].map(|(label, host)| self.blank(label, host))
     }
 
-    /// Installs `/srv/PACKAGE.deb` on blank machines, and forms a cluster with a Swarm and the virtual address.
+    /// Installs `/srv/PACKAGE.deb` on blank machines, and forms a cluster with a Swarm and the virtual address. A
+    /// machine with the file `/srv/program` runs that in place of the package's program.
     pub fn form_cluster<'a>(&self, pis: &'a [Pi<'a>], package: &str) -> Vec<BootedMachine<'a>> {
         let mut nodes: Vec<BootedMachine<'a>> = Vec::new();
         for pi in pis {
@@ -110,7 +121,8 @@ impl Home {
             };
             let node = self.first_boot(pi);
             node.run(&format!(
-                "dpkg --install /srv/{package}.deb; bramble bootstrap {place} --vip {VIP}/24 --disk {0} --yes-erase {0}",
+                "dpkg --install /srv/{package}.deb; [ ! -e /srv/program ] || cp /srv/program /usr/bin/bramble
+                 bramble bootstrap {place} --vip {VIP}/24 --disk {0} --yes-erase {0}",
                 pi.stick
             ));
             nodes.push(node);
@@ -173,11 +185,13 @@ impl Home {
         booted
     }
 
-    /// Boots a blank machine, and gives its Docker the image of the site.
+    /// Boots a blank machine, and gives its Docker the image.
     pub fn first_boot<'a>(&self, pi: &'a Pi<'a>) -> BootedMachine<'a> {
         let booted = self.boot(pi);
-        booted
-            .run("systemctl enable --now docker; docker import /srv/image.tar php; sync -f /var/lib/docker");
+        booted.run(&format!(
+            "systemctl enable --now docker; docker import /srv/image.tar {}; sync -f /var/lib/docker",
+            self.image
+        ));
         booted
     }
 

@@ -1,16 +1,12 @@
 //! The services that judge, and their clients.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::net::TcpStream;
-use std::os::fd::AsFd as _;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use bramble_tests::docker::DockerHost;
-use bramble_tests::gluster::beside;
 use bramble_tests::images::DATABASES;
-use bramble_tests::{Node, outcome, sh};
+
+use super::hosts::Host;
 
 /// The shell commands of a program's clients. They get `$port`, and `$dir` with the program's files.
 pub(super) struct Program {
@@ -115,80 +111,58 @@ impl Service {
 
     fn directory(&self) -> String {
         format!(
-            "{}/{}",
+            "/mnt/cluster/{}/{}",
             if self.has_volume { "volumes" } else { "plain" },
             self.name
         )
     }
 
-    pub(super) fn deploy(&self, node: &Node, host: &DockerHost) {
+    pub(super) fn deploy(&self, host: &Host<'_>) {
         let (name, directory) = (&self.name, self.directory());
         let mount = if self.has_volume {
-            host.docker(&["volume", "create", "--driver", "bramble", name]);
+            host.run(&format!("docker volume create --driver bramble {name}"));
             format!("volume-driver=bramble,source={name}")
         } else {
-            // Swarm fills the template in. The nodes of a test have different mount points.
-            let path = node.path(&directory).display().to_string();
-            format!(
-                "type=bind,source={}",
-                path.replace(&node.name, "{{.Node.Hostname}}")
-            )
+            format!("type=bind,source={directory}")
         };
-        sh(
-            &node.mount,
-            &format!("mkdir -p {directory}; chown 65534 {directory}; touch {directory}/.keep; sync ."),
-        );
-        let command = format!(
-            "service create --detach --no-resolve-image --name {name} --mode {} --network host --user 65534 \
+        host.run(&format!(
+            "mkdir -p {directory}; chown 65534 {directory}; touch {directory}/.keep; sync {directory}
+             docker service create --detach --no-resolve-image --name {name} --mode {} --network host --user 65534 \
              --mount {mount},target=/data --restart-delay 2s --stop-grace-period 60s --stop-signal {} \
              {DATABASES} sh /judged.sh {} {}",
             if self.is_global() { "global" } else { "replicated" },
             self.program.stop_signal,
             self.program.name,
             self.port
-        );
-        host.docker(&Vec::from_iter(command.split(' ')));
+        ));
     }
 
-    pub(super) fn listens_on(&self, node: &Node) -> bool {
-        let netns = File::open(format!("/run/netns/{}", node.netns.as_ref().unwrap())).unwrap();
-        let port = self.port;
-        let probe = std::thread::spawn(move || {
-            rustix::thread::move_into_link_name_space(netns.as_fd(), None).unwrap();
-            TcpStream::connect(("127.0.0.1", port)).is_ok()
-        });
-        probe.join().unwrap()
+    pub(super) fn listens_on(&self, host: &Host<'_>) -> bool {
+        host.with(|machine| machine.listens_on(self.port)) == Some(true)
     }
 
-    fn run_client(&self, node: &Node, limit_s: &str, script: &str) -> Result<String, String> {
-        let mut client = beside(node, "timeout");
-        client.args([
-            limit_s,
-            "sh",
-            "-ec",
-            &format!("ask() {{ {}; }}; {script}", self.program.ask),
-        ]);
-        client
-            .env("port", self.port.to_string())
-            .env("dir", node.path(self.directory()));
-        outcome(&client.output().unwrap())
+    fn run_client(&self, host: &Host<'_>, limit_s: u32, script: &str) -> Result<String, String> {
+        let (port, directory, ask) = (self.port, self.directory(), self.program.ask);
+        host.try_run(&format!(
+            "port={port} dir={directory} timeout {limit_s} sh -e <<'END'\nask() {{ {ask}; }}; {{ {script}; }} </dev/null\nEND"
+        ))
     }
 
-    /// Returns whether a server on `node` has confirmed a new row.
-    pub(super) fn insert_on(&self, node: &Node) -> bool {
-        if !self.listens_on(node) {
+    /// Returns whether a server on `host` has confirmed a new row.
+    pub(super) fn insert_on(&self, host: &Host<'_>) -> bool {
+        if !self.listens_on(host) {
             return false;
         }
         let row = self.next_row.fetch_add(1, Ordering::Relaxed);
-        let answer = self.run_client(node, "30", &format!("n={row}; {}", self.program.insert));
+        let answer = self.run_client(host, 30, &format!("n={row}; {}", self.program.insert));
         answer.is_ok_and(|answer| answer.trim() == row.to_string())
             && self.confirmed.lock().unwrap().insert(row)
     }
 
-    /// Checks the integrity and the rows through the server on `node`. Returns the number of confirmed rows.
-    pub(super) fn check_on(&self, node: &Node) -> usize {
+    /// Checks the integrity and the rows through the server on `host`. Returns the number of confirmed rows.
+    pub(super) fn check_on(&self, host: &Host<'_>) -> usize {
         let (name, confirmed) = (&self.name, self.confirmed.lock().unwrap().clone());
-        let rows = self.run_client(node, "200", self.program.check);
+        let rows = self.run_client(host, 200, self.program.check);
         let rows = rows.unwrap_or_else(|error| panic!("{name} fails its check: {error}"));
         let rows = BTreeSet::from_iter(rows.split_whitespace().map(|row| row.parse().expect(name)));
         let lost = Vec::from_iter(confirmed.difference(&rows));

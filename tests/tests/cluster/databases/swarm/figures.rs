@@ -1,0 +1,123 @@
+//! Measures how soon programs return after a fence, and after a restart of Docker.
+
+use std::time::{Duration, Instant};
+
+use super::faults::signal;
+use super::hosts::Host;
+use super::{home, machines, others};
+
+const RUN: &str = "--network host --user 65534";
+
+/// Prints the milliseconds from the new mount until each group of ten ports has served its page.
+const WATCH: &str = r#"now() { echo $(($(date +%s%N) / 1000000)); }
+    mount_id() { grep -F ' /mnt/cluster ' /proc/self/mountinfo | cut -d ' ' -f 3; }
+    old=$(mount_id); GO_ON
+    while [ "$(mount_id)" = "$old" ] || [ -z "$(mount_id)" ]; do sleep 0.02; done
+    begin=$(now)
+    for group in 910 911 912 913; do (
+        for port in $(seq ${group}0 ${group}9); do
+            until [ "$(busybox nc 127.0.0.1 $port </dev/null 2>/dev/null)" = page ]; do sleep 0.2; done
+        done
+        echo "$group $(($(now) - begin))"
+    ) & done | sort"#;
+
+const GROUPS: [&str; 4] = [
+    "containers that only read",
+    "services of Swarm that only read",
+    "containers that write",
+    "services of Swarm that write",
+];
+
+fn deploy(host: &Host<'_>) {
+    host.run(&format!(
+        r#"mkdir -m 777 /mnt/cluster/site; echo page >/mnt/cluster/site/page
+        for port in $(seq 9100 9139); do
+            server="exec nc -ll -p $port -e cat /data/page"
+            [ $port -lt 9120 ] || server="exec 3>>/data/$port; exec nc -ll -p $port -e sh -c 'echo visit >&3 && cat /data/page'"
+            options="--detach --name web$port {RUN} --mount type=bind,source=/mnt/cluster/site,target=/data"
+            case $port in
+                91[02]?) docker run $options --restart always databases sh -c "$server" ;;
+                *) docker service create $options --no-resolve-image --constraint node.hostname=={} databases sh -c "$server" ;;
+            esac
+        done"#,
+        host.name
+    ));
+    host.insist(
+        "for port in $(seq 9100 9139); do busybox nc 127.0.0.1 $port </dev/null | grep -q page; done",
+    );
+}
+
+#[test]
+#[ignore = "measures, so it needs an idle machine"]
+fn servers_soon_return_after_a_fence() {
+    let home = home();
+    let pis = home.three_pis();
+    let hosts = machines(&home, &pis);
+    let (host, other) = (&hosts[1], &hosts[others(1)[0]]);
+    deploy(host);
+    let readers = || {
+        host.run(
+            "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -q -f 'name=web91[01]' | sort)",
+        )
+    };
+    let before = readers();
+    for round in 1..=3 {
+        host.run(&signal("bramble", "STOP"));
+        other.run("echo successor >>/mnt/cluster/site/9120");
+        let times = host.run(&WATCH.replace("GO_ON", &signal("bramble", "CONT")));
+        for (group, line) in GROUPS.iter().zip(times.lines()) {
+            eprintln!(
+                "fence {round}: ten {group} serve {} ms after the new mount",
+                &line[4..]
+            );
+        }
+        assert_eq!(readers(), before, "a server that only reads was restarted");
+    }
+}
+
+#[test]
+#[ignore = "measures, so it needs an idle machine"]
+fn a_site_soon_returns_after_a_restart_of_docker_on_the_leader() {
+    let home = home();
+    let pis = home.three_pis();
+    let hosts = machines(&home, &pis);
+    hosts[0].run("echo page >/mnt/cluster/page");
+    let addresses = Vec::from_iter(hosts.iter().map(Host::address)).join(" ");
+    let serves =
+        format!("for ip in {addresses}; do busybox nc $ip 9100 </dev/null || true; done 2>&1 | grep -q page");
+    for round in 1..=3 {
+        let name = hosts[0].insist("docker node ls | awk '/Leader/ { print $(NF - 4) }' | grep .");
+        let leader = hosts.iter().position(|host| host.name == name.trim()).unwrap();
+        let other = &hosts[others(leader)[0]];
+        let set_others = |availability| {
+            let names = others(leader).map(|index| hosts[index].name.as_str()).join(" ");
+            other.insist(&format!(
+                "for node in {names}; do docker node update --availability {availability} $node; done"
+            ));
+        };
+        set_others("pause");
+        other.run(&format!(
+            "docker service create --detach --no-resolve-image --name web {RUN} --stop-signal KILL \
+             --mount type=bind,source=/mnt/cluster,target=/data databases nc -ll -p 9100 -e cat /data/page"
+        ));
+        hosts[leader].insist("busybox nc 127.0.0.1 9100 </dev/null | grep -q page");
+        set_others("active");
+        let (mut served_at, mut longest) = (Instant::now(), Duration::ZERO);
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| {
+                hosts[leader].run("systemctl restart docker");
+                other.insist("test $(docker node ls | grep -c 'Ready *Active *[LR]') = 3; sleep 10");
+            });
+            while !restart.is_finished() || served_at.elapsed() > Duration::from_secs(1) {
+                std::thread::sleep(Duration::from_millis(100));
+                if other.try_run(&serves).is_ok() {
+                    longest = longest.max(std::mem::replace(&mut served_at, Instant::now()).elapsed());
+                }
+                assert!(served_at.elapsed() < super::PATIENCE, "the site does not return");
+            }
+        });
+        eprintln!("restart {round} of Docker on Swarm's leader: the site was away for {longest:.1?}");
+        other.insist("docker service rm web");
+        other.insist(&format!("! {{ {serves}; }}"));
+    }
+}

@@ -1,0 +1,64 @@
+//! The three machines of a trial. Clients use them while faults switch them off and on.
+
+use std::process::Command;
+use std::sync::RwLock;
+
+use bramble_tests::machine::BootedMachine;
+use bramble_tests::{outcome, wait_for_ok};
+
+use super::{PATIENCE, PAUSE};
+use crate::owner::home::{Home, Pi};
+
+pub(super) struct Host<'a> {
+    pub(super) name: String,
+    pub(super) home: &'a Home,
+    pi: &'a Pi<'a>,
+    booted: RwLock<Option<BootedMachine<'a>>>,
+}
+
+impl<'a> Host<'a> {
+    pub(super) fn new(home: &'a Home, pi: &'a Pi<'a>, booted: BootedMachine<'a>) -> Self {
+        Self {
+            name: format!("pi-{}", pi.host),
+            home,
+            pi,
+            booted: RwLock::new(Some(booted)),
+        }
+    }
+
+    /// `None` while the machine is off.
+    pub(super) fn with<T>(&self, action: impl FnOnce(&BootedMachine<'a>) -> T) -> Option<T> {
+        self.booted.read().unwrap().as_ref().map(action)
+    }
+
+    pub(super) fn run(&self, script: &str) -> String {
+        self.with(|machine| machine.run(script))
+            .expect("the machine is on")
+    }
+
+    /// Does not keep the machine from being switched off.
+    pub(super) fn try_run(&self, script: &str) -> Result<String, String> {
+        let mut command: Command = self.with(|machine| machine.command(script)).ok_or("it is off")?;
+        outcome(&command.output().unwrap())
+    }
+
+    /// Repeats the script until it succeeds. Swarm refuses commands during its elections.
+    pub(super) fn insist(&self, script: &str) -> String {
+        wait_for_ok(script, PATIENCE, || {
+            self.try_run(script).inspect_err(|_| std::thread::sleep(PAUSE))
+        })
+    }
+
+    pub(super) fn switch_off(&self) -> BootedMachine<'a> {
+        self.booted.write().unwrap().take().expect("the machine is on")
+    }
+
+    pub(super) fn boot(&self) {
+        let booted = self.home.boot(self.pi);
+        *self.booted.write().unwrap() = Some(booted);
+    }
+
+    pub(super) fn address(&self) -> String {
+        format!("10.77.0.{}", self.pi.host)
+    }
+}

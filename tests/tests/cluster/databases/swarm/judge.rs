@@ -1,0 +1,76 @@
+//! Compares `bramble status` with probes that know nothing of Bramble.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::hosts::Host;
+
+/// A program may fail for this long before `status` must say so.
+const GRACE: Duration = Duration::from_secs(30);
+/// These findings only count the faults of the last day.
+const COUNTS: [&str; 2] = ["blackouts", "node_unstable"];
+
+/// The texts of a node's findings, which are empty for OK. `None` if the node has no status.
+pub(super) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
+    let status: Value = serde_json::from_str(&host.try_run("timeout 10 bramble status --json").ok()?).ok()?;
+    let findings = status["findings"].as_array()?.iter();
+    let current = findings.filter(|finding| !COUNTS.iter().any(|name| finding["name"] == *name));
+    Some(current.map(|finding| finding["text"].to_string()).collect())
+}
+
+/// A program's name, and the index of its machine unless Swarm chooses that.
+pub(super) type ProgramKey = (String, Option<usize>);
+
+#[derive(Default)]
+pub(super) struct StatusJudge {
+    failing_since: BTreeMap<ProgramKey, Instant>,
+    /// The longest failure of each program.
+    pub(super) longest: BTreeMap<String, Duration>,
+}
+
+impl StatusJudge {
+    /// `probe` returns the programs that fail. A node that is away cannot name its programs, so `status` must name them
+    /// only after `fault_end`.
+    pub(super) fn round(
+        &mut self,
+        hosts: &[Host<'_>],
+        probe: impl Fn() -> Vec<ProgramKey>,
+        fault_end: Option<Instant>,
+    ) {
+        let (failing, now) = (probe(), Instant::now());
+        self.failing_since.retain(|program, _| failing.contains(program));
+        for program in failing {
+            let longest = self.longest.entry(program.0.clone()).or_default();
+            *longest = (now - *self.failing_since.entry(program).or_insert(now)).max(*longest);
+        }
+        let overdue = Vec::from_iter(
+            self.failing_since
+                .iter()
+                .filter(|(_, since)| now - **since >= GRACE),
+        );
+        if overdue.is_empty() {
+            return;
+        }
+        let statuses = Vec::from_iter(hosts.iter().map(findings_on));
+        // A program may have returned before the status was made.
+        let failing = probe();
+        for (program, since) in overdue
+            .into_iter()
+            .filter(|(program, _)| failing.contains(program))
+        {
+            let must_name = fault_end.is_some_and(|end| now.saturating_duration_since(end) >= GRACE);
+            for (host, findings) in hosts.iter().zip(&statuses) {
+                let Some(findings) = findings else { continue };
+                let is_named = findings.iter().any(|text| text.contains(&program.0));
+                assert!(
+                    is_named || !(must_name || findings.is_empty()),
+                    "{program:?} has failed for {:.0?}, but {} has only these findings: {findings:#?}",
+                    now - *since,
+                    host.name
+                );
+            }
+        }
+    }
+}
