@@ -30,7 +30,7 @@ services:
     volumes: ["html:/data"]
     deploy:
       endpoint_mode: dnsrr
-      restart_policy: { condition: on-failure }
+      restart_policy: { condition: none }
 
   stopped:
     image: php

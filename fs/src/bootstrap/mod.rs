@@ -35,7 +35,7 @@ use bramble_data_dir::move_gate::MoveGate;
 use bramble_data_dir::tls::Credentials;
 use bramble_data_dir::token::JoinToken;
 use bramble_docker::PluginSocket;
-use bramble_status::Status;
+use bramble_status::{Status, StoreDevice};
 use bramble_swarm::{Docker, DockerError, Enroll};
 use clap::Args;
 use raftstore::disk::RealDisk;
@@ -175,6 +175,14 @@ impl Bootstrap<'_> {
             self.make(&store, token.as_ref())?;
         } else {
             self.check_store(&store, token.as_ref())?;
+        }
+        if let Some(device) = StoreDevice::under(&store) {
+            let advice = if device.has_system {
+                ". `bramble move --disk DISK` moves it to a disk of its own"
+            } else {
+                ""
+            };
+            say(&format!("the store is on {device}{advice}"));
         }
         service::start(self.machine, args.start, &store, &args.docker_plugin, &say)?;
         if is_new {
@@ -361,9 +369,15 @@ impl Bootstrap<'_> {
     /// Prints the command that adds the next machine, with a new token.
     fn print_join_command(&self, store: &Path, config: &Config) -> CommandResult {
         let token = admin::new_token(store, TOKEN_VALID)?;
+        let disk = StoreDevice::under(store).map_or("", |device| device.disk_option());
+        let hint = if disk.is_empty() {
+            ""
+        } else {
+            "`lsblk` there shows the name of its DISK. "
+        };
         say(&format!(
-            "\nTo add another machine, run this there:\n\n    bramble bootstrap --peer {} --token \
-             {token}\n\nThe token admits one machine and is valid for a day. `bramble token{}` prints \
+            "\nTo add another machine, run this there:\n\n    bramble bootstrap --peer {}{disk} --token \
+             {token}\n\n{hint}The token admits one machine and is valid for a day. `bramble token{}` prints \
              another one.",
             config.listen,
             store_option(store)

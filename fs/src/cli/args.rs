@@ -203,6 +203,9 @@ pub(super) enum Command {
         /// For docker.service: wait until Docker has stopped on all machines that shut down.
         #[arg(long, hide = true, requires = "shutdown", conflicts_with = "undo")]
         docker_stopped: bool,
+        /// For bramble-drain.service: Docker stops, and the machine stays on.
+        #[arg(long, hide = true, requires = "shutdown", conflicts_with_all = ["undo", "docker_stopped"])]
+        only_docker: bool,
     },
     /// Start the newly installed program on all nodes, one after the other.
     ///
@@ -360,13 +363,17 @@ pub(super) enum NodeCommand {
     /// With four nodes or more, the others first copy the node's data. If this takes more than some seconds,
     /// the command says so. Then repeat it when `bramble status` shows no node that is copying.
     ///
+    /// The command first drains the node's machine in Swarm, and waits until its tasks run elsewhere. So run it on a
+    /// manager. It prints the commands that take the machine out of the Swarm.
+    ///
     /// If several nodes are dead, remove them first, one after the other.
     Rm {
         #[command(flatten)]
         store: StoreArg,
         /// Name or id of the node.
         node: String,
-        /// Remove the node even if it has the only good copy of some data. That data is then lost.
+        /// Remove the node even if it has the only good copy of some data. That data is then lost. Also go on if Swarm's tasks
+        /// cannot move away.
         #[arg(long)]
         force: bool,
         /// Only say what this would do to space and safety.

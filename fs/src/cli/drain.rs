@@ -1,12 +1,14 @@
 //! `bramble drain`: moves leadership, the virtual address and Swarm's tasks away before a node is shut down.
 
+pub(super) mod docker_stop;
+pub(super) mod removal;
 pub(super) mod shutdown;
 mod swarm;
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use bramble_base::human::parse;
 use bramble_status::{MemberStatus, Status};
 use raftstore::clock::{Clock as _, SystemClock};
@@ -38,17 +40,7 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
             .iter()
             .flat_map(|machine| machine.warnings(status.as_ref())),
     );
-    if !warnings.is_empty() {
-        warnings
-            .iter()
-            .for_each(|warning| eprintln!("WARNING: {warning}"));
-        // A script may drain all nodes for a shutdown.
-        if terminal::ask("Drain this node all the same? (yes/no)")
-            .is_some_and(|answer| parse::boolean(&answer) != Ok(true))
-        {
-            bail!("this node was not drained");
-        }
-    }
+    ensure!(is_confirmed(&warnings, "Drain"), "this node was not drained");
     admin::set_draining(store, true)?;
     println!(
         "this node is draining: the virtual address and leadership move to other nodes, its data stays here"
@@ -77,6 +69,16 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         .explain("files that were just written may be lost if this node is switched off now")?;
     println!("all changes that programs made here are on the devices of a majority");
     moved_tasks
+}
+
+/// Prints the warnings. Only a person gets a question, because a script may drain all nodes for a shutdown.
+fn is_confirmed(warnings: &[String], verb: &str) -> bool {
+    warnings
+        .iter()
+        .for_each(|warning| eprintln!("WARNING: {warning}"));
+    warnings.is_empty()
+        || terminal::ask(&format!("{verb} this node all the same? (yes/no)"))
+            .is_none_or(|answer| parse::boolean(&answer) == Ok(true))
 }
 
 /// Visitors must leave this machine before its web server stops.

@@ -1,6 +1,7 @@
-//! Lists the commands in `bramble --help` by task. clap has headings only for options.
+//! Helps to find a command. `bramble --help` lists them by task, although clap has headings only for options.
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["demo", "bootstrap", "token", "import", "vip", "card"]),
@@ -30,4 +31,40 @@ pub(super) fn grouped(program: Command) -> Command {
     template +=
         &format!("\n{header}Options:{header:#}\n{{options}}\n\nAdd --help to a command for its details.");
     program.help_template(template)
+}
+
+/// clap suggests by spelling. For `restore`, that is `recover`, which gives the other nodes up.
+pub(super) fn with_own_suggestions(mut error: clap::Error) -> clap::Error {
+    let suggests_recover = matches!(
+        error.get(ContextKind::SuggestedSubcommand),
+        Some(ContextValue::Strings(names)) if names.iter().any(|name| name == "recover")
+    );
+    if suggests_recover
+        && error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String("restore".into()))
+    {
+        let commands = ["undelete", "volume restore", "backup restore"].map(String::from);
+        error.insert(
+            ContextKind::SuggestedSubcommand,
+            ContextValue::Strings(commands.into()),
+        );
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::super::args::Cli;
+
+    #[test]
+    fn restore_leads_to_undelete() {
+        let said = |word| {
+            let error = Cli::try_parse_from(["bramble", word, "file"]).unwrap_err();
+            super::with_own_suggestions(error).to_string()
+        };
+        let text = said("restore");
+        assert!(text.contains("'undelete'") && !text.contains("recover"), "{text}");
+        assert!(said("recovr").contains("'recover'"));
+    }
 }

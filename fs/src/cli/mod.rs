@@ -54,7 +54,9 @@ use crate::{bootstrap, import, output, vip};
 #[must_use]
 pub fn main() -> ExitCode {
     bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
-    let matches = help::grouped(Cli::command()).get_matches();
+    let matches = help::grouped(Cli::command())
+        .try_get_matches()
+        .unwrap_or_else(|error| help::with_own_suggestions(error).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     name_process(&cli.command);
     let (outcome, failure) = match cli.command {
@@ -166,9 +168,11 @@ fn dispatch(command: Command) -> CommandResult {
             undo,
             shutdown: true,
             docker_stopped,
+            only_docker,
             ..
         } => match (undo, docker_stopped) {
-            (true, _) => drain::shutdown::after_boot(&store),
+            (true, _) => drain::shutdown::after_docker_started(&store),
+            _ if only_docker => drain::docker_stop::before_docker_stops_alone(&store),
             (false, false) => drain::shutdown::before_docker_stops(&store),
             (false, true) => drain::shutdown::after_docker_stopped(&store),
         },

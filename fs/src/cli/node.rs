@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use bramble_daemon::end::removal_note;
 use bramble_daemon::offline::set_address::{self, ChangedAddress};
 use bramble_daemon::process::variables;
 use bramble_data_dir::address::NodeAddress;
@@ -19,6 +20,7 @@ use bramble_status::Urgency;
 use raftstore::disk::RealDisk;
 use tokio::time::Instant;
 
+use super::drain::removal::RemovalDrain;
 use crate::command::CommandResult;
 use crate::command::admin::{
     TIMEOUT, ask, ask_within, detailed_status, explained_health, fetch_status, fresh_docker, is_healthy,
@@ -99,11 +101,16 @@ pub(super) fn remove(store: &Path, node: String, force: bool, dry_run: bool) -> 
     if dry_run {
         return Ok(());
     }
+    let drain = RemovalDrain::begin(store, &node, force)?;
     let request = RemoveNodeRequest { node, force };
     let message = ask(store, TIMEOUT, async |mut client| {
         Ok(client.remove_node(request).await?.into_inner().message)
-    })?;
+    });
+    let message = message.inspect_err(|_| drain.iter().for_each(|drain| drain.end_if_refused(store)))?;
     println!("{message}");
+    if let Some(drain) = drain {
+        eprintln!("{}", drain.way_out());
+    }
     eprintln!(
         "If its machine or its card has left your house, also replace the keys: see `bramble rekey --help`."
     );
@@ -112,11 +119,15 @@ pub(super) fn remove(store: &Path, node: String, force: bool, dry_run: bool) -> 
 
 /// Cancels the removal of a node.
 pub(super) fn keep(store: &Path, node: String) -> CommandResult {
+    let drain = RemovalDrain::of_leaving(store, &node);
     let request = KeepNodeRequest { node };
     let message = ask(store, TIMEOUT, async |mut client| {
         Ok(client.keep_node(request).await?.into_inner().message)
     })?;
     println!("{message}");
+    if let Some(drain) = drain {
+        drain.end();
+    }
     Ok(())
 }
 
@@ -201,6 +212,10 @@ pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
             let why = error.to_string();
             if matches!(error, DaemonError::Removed(_)) {
                 println!("WARNING: not waiting for the filesystem: {why}");
+                return;
+            }
+            if removal_note::exists(store) {
+                println!("WARNING: not waiting for the filesystem: this node was removed from the cluster");
                 return;
             }
             if begun.elapsed() >= limit {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use bramble_backup::BackupCall;
 use bramble_backup::client::{BackupDaemon as _, MountedTree, ResticRepository, VersionStamp};
-use bramble_base::human::calendar::{parse_end_of_day, shown_time};
+use bramble_base::human::calendar::shown_time;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_table};
 use bramble_proto::VolumeList as ListRequest;
@@ -37,8 +37,8 @@ pub(super) struct UndeleteArgs {
     /// Only list the versions.
     #[arg(long, conflicts_with_all = ["copy", "replace"])]
     list: bool,
-    /// Take the last version that was saved up to the end of this day in UTC.
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = parse_end_of_day)]
+    /// Take the last version that was saved up to the end of this day in UTC. It can also be `yesterday` or `today`.
+    #[arg(long, value_name = "YYYY-MM-DD", value_parser = crate::command::day::end_of_day)]
     date: Option<i64>,
     /// Take the version with this id from --list, or from the snapshot with this name.
     #[arg(long, conflicts_with = "date")]

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod all_nodes;
 pub(crate) mod daemon_error;
+pub(crate) mod day;
 pub(crate) mod new_node;
 pub(crate) mod own_address;
 pub(crate) mod runtime;

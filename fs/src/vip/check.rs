@@ -125,6 +125,10 @@ async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
         // A connection to systemd's socket would start Docker again.
         bail!("Docker is stopped");
     }
+    // Visitors must leave before Docker ends their connections.
+    if docker.is_stop_announced() {
+        bail!("Docker is stopping");
+    }
     docker.ping().await.map_err(|error| match error {
         DockerError::Refused(answer) => anyhow!("Docker is not healthy: it answers {answer:?}"),
         error => error.into(),
@@ -297,6 +301,12 @@ mod tests {
         }
         assert!(ask_docker(Some(dir.path().join("none"))).await.is_err());
         assert!(ask_docker(None).await.is_ok());
+        let stopping = DockerSocket::new(&dir.path().join("none"), true);
+        let pid_file = bramble_swarm::pid_file(stopping.path());
+        tokio::fs::write(pid_file, "1").await.unwrap();
+        stopping.announce_stop(true).unwrap();
+        let refusal = ask_docker(Some(stopping.path().into())).await.unwrap_err();
+        assert_eq!(refusal.to_string(), "Docker is stopping");
     }
 
     #[test]

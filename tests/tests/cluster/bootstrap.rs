@@ -552,6 +552,10 @@ fn a_disk_with_data_is_refused_and_a_confirmed_one_is_used() {
         said.contains("making a filesystem") && said.contains("this node is ready"),
         "{said}"
     );
+    assert!(
+        said.contains(&format!("the store is on {device}\n")) && said.contains(" --disk DISK --token "),
+        "{said}"
+    );
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     assert!(mounts.contains(&format!("{device} {}", node.store.parent().unwrap().display())));
     sh(&node.mount, "echo kept >file; sync file");

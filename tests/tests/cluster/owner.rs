@@ -25,8 +25,9 @@ use crate::store_move::{STORE_DEVICE, move_to};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(1);
-/// A service that is starting is no finding.
 const SETTLE_TIME: Duration = Duration::from_secs(160);
+/// For so long, `status` may say OK while the site is dead.
+const WRONG_TIME_MAX: Duration = Duration::from_secs(30);
 
 struct Blog<'a> {
     home: &'a Home,
@@ -114,7 +115,7 @@ impl<'a> Blog<'a> {
             let (said, answers) = (Vec::from_iter(nodes.iter().map(status)), self.answers());
             if !answers && said.iter().any(|text| text.starts_with("OK")) {
                 wrong += round.elapsed();
-                assert!(wrong < SETTLE_TIME, "{step}: the site is dead, but {said:?}");
+                assert!(wrong < WRONG_TIME_MAX, "{step}: the site is dead, but {said:?}");
             }
             let is_ok = |(text, node): (&String, &BootedMachine<'_>)| {
                 text.contains("Any one node may fail")
@@ -309,7 +310,8 @@ fn status_says_ok_only_while_the_site_answers() {
 
         nodes.pop().unwrap().cut_power();
         let command = wait_finding(&nodes[0], "node_away").replace("TOKEN", &nodes[0].run("bramble token"));
-        nodes.push(home.install(&pis[3], &command));
+        // `install` adds the option with the real disk.
+        nodes.push(home.install(&pis[3], &command.replace(" --disk DISK", "")));
         nodes[2].run(
             "cd /etc/keepalived; grep 'auth_pass secret' keepalived.conf; grep 'router_id 7' keepalived.conf",
         );

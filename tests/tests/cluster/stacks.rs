@@ -1,5 +1,7 @@
 //! Swarm services whose node dies, and the example stacks.
 
+mod chores;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm};
 use bramble_tests::images::MARIADB;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Seed, brief_or_full, outcome, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, outcome, wait_for, wait_for_ok};
 use rand::Rng as _;
 use serde_json::Value;
 
@@ -238,6 +240,12 @@ fn services_come_up_on_another_node_with_their_data() {
     hosts[first].kill9();
     cluster.node(first).kill9();
     let gone = cluster.node(first).name.clone();
+    // Swarm still lists the dead tasks as running.
+    let said = describe(&cluster.node(others[0]).cli(&["status"]));
+    assert_in_time!(
+        said.contains("It is unknown whether the services") && said.contains("shop_db"),
+        "{said}"
+    );
     let second = wait_for("the service to run elsewhere", Duration::from_secs(120), || {
         runs_on(&hosts[others[0]], "web", Some(&gone))
     });

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_tests::janitor::Janitor;
 use bramble_tests::machine::{BootedMachine, Machine};
-use bramble_tests::{assert_in_time, bramble, full, run, wait_for};
+use bramble_tests::{assert_in_time, bramble, full, run, wait_for, wait_for_value};
 
 use crate::machine_boot::START_TENANT;
 use crate::successors::handover::SKIP_THE_MINUTE;
@@ -41,6 +41,56 @@ pub(crate) fn machine_with_units<'j>(janitor: &'j Janitor, name: &str) -> Machin
         symlink(unit, machine.initial_file(&link)).unwrap();
     }
     machine
+}
+
+#[test]
+fn only_a_planned_stop_of_docker_drains() {
+    let janitor = Janitor::new(Duration::from_secs(300));
+    let hardware = machine(&janitor);
+    for (unit, settings) in [
+        // The service in Docker's place has no Swarm, for which the real command would wait.
+        (
+            "bramble-drain",
+            "ExecStart=\nExecStart=/bin/sh -c 'echo undo >>/run/undos'",
+        ),
+        (
+            "docker",
+            "ExecStartPre=/bin/sh -c 'while [ -e /run/slow ]; do sleep 0.1; done; touch /run/docker.pid'\n\
+             [Unit]\nStartLimitIntervalSec=0",
+        ),
+    ] {
+        let drop_in = hardware.initial_file(&format!("etc/systemd/system/{unit}.service.d/test.conf"));
+        fs::write(drop_in, format!("[Service]\n{settings}\n")).unwrap();
+    }
+    fs::remove_file(hardware.initial_file("etc/systemd/system/multi-user.target.wants/docker.service"))
+        .unwrap();
+    let machine = hardware.boot();
+    machine.run(&format!(
+        "{INIT}; touch /var/lib/bramble/store/docker-used; systemctl start bramble"
+    ));
+    let wait_status = |words: &str| {
+        wait_for(words, PATIENCE, || {
+            Some(machine.run("bramble status || true")).filter(|said| said.contains(words))
+        })
+    };
+    wait_status("systemctl restart docker");
+    machine.run("touch /run/slow; systemctl --no-block start docker");
+    let said = wait_status("one is starting");
+    assert!(!said.contains("systemctl"), "{said}");
+
+    let count = "journalctl --sync; echo $(journalctl | grep -c 'Docker stops without') $(wc -l </run/undos)";
+    for (step, drains_and_undos) in [
+        ("rm /run/slow", "0 1"),
+        ("systemctl restart docker", "1 2"),
+        ("systemctl kill --signal KILL docker", "1 3"),
+        ("systemctl stop docker; systemctl start docker", "2 4"),
+        // The removal of the package stops this unit, too.
+        ("systemctl restart bramble-drain", "2 5"),
+    ] {
+        machine.run(&format!("touch /run/undos; {step}"));
+        wait_for_value(step, PATIENCE, drains_and_undos.to_owned(), || machine.run(count));
+        machine.wait_state("bramble-drain.service", "active");
+    }
 }
 
 #[test]

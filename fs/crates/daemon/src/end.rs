@@ -2,6 +2,8 @@
 //!
 //! `shutdown.rs` carries the decision out for the node, and `run.rs` for the process.
 
+pub mod removal_note;
+
 use bramble_cluster::client::wire::WireError;
 
 use super::process::signals::StopRequest;
@@ -11,7 +13,7 @@ pub(super) const FAILURE_STATUS: i32 = 1;
 /// With this exit status, a daemon asks to be started again.
 pub const RESTART_STATUS: i32 = 75;
 /// With this exit status, systemd does not start the daemon again (`RestartPreventExitStatus` in bramble.service).
-const REPLACE_DEVICE_STATUS: i32 = 78;
+const FINAL_STATUS: i32 = 78;
 
 #[derive(Debug)]
 pub(super) enum EndCause {
@@ -112,7 +114,7 @@ impl DaemonEnd {
             Inherited => Abandon,
             Served | Continuable => Unmount,
         };
-        let removed = || Failure(RunError::LeftQuorum(WireError::Removed.to_string()));
+        let given_up = || Failure(RunError::LeftQuorum(WireError::Removed.to_string()));
         let (process, mount, device) = match (cause, stage) {
             (EndCause::Signal(StopRequest::Restart), Continuable) => (Success, HandOver, Recheck),
             // The next daemon can take over from the last one just as well.
@@ -126,8 +128,9 @@ impl DaemonEnd {
             (EndCause::DeviceFailed, _) => (Restart("go on without the device"), stop, Remember),
             (EndCause::MemoryFull, _) => (Failure(RunError::MemoryFull), stop, Forget),
             // The cluster gave the temporary node up while it was cut off. The next daemon adds another one.
-            (EndCause::Removed { is_temporary: true }, Continuable) => (removed(), Abandon, Remember),
-            (EndCause::Removed { .. }, _) => (removed(), stop, Remember),
+            (EndCause::Removed { is_temporary: true }, Continuable) => (given_up(), Abandon, Remember),
+            (EndCause::Removed { is_temporary: true }, _) => (given_up(), stop, Remember),
+            (EndCause::Removed { is_temporary: false }, _) => (Failure(RunError::Removed), stop, Remember),
             // No daemon follows, so programs must not wait for one.
             (EndCause::Error(error @ RunError::ReplaceDevice(_)), _) => (Failure(error), stop, Remember),
             (EndCause::Error(error), Continuable) => (Failure(error), Abandon, Remember),
@@ -144,7 +147,7 @@ impl DaemonEnd {
         match self.process {
             ProcessEnd::Success => 0,
             ProcessEnd::Restart(_) => RESTART_STATUS,
-            ProcessEnd::Failure(RunError::ReplaceDevice(_)) => REPLACE_DEVICE_STATUS,
+            ProcessEnd::Failure(RunError::ReplaceDevice(_) | RunError::Removed) => FINAL_STATUS,
             ProcessEnd::Failure(_) => FAILURE_STATUS,
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bramble_backend::mount_log::MountLog;
 use bramble_base::task;
+use bramble_cluster::client::wire::WireError;
 use bramble_cluster::session::SessionState;
 use bramble_data_dir::layout::Store;
 use bramble_docker::PluginSocket;
@@ -18,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::end::{DaemonEnd, EndCause, MountStage};
+use super::end::{DaemonEnd, EndCause, MountStage, removal_note};
 use super::mounted::MountedFilesystem;
 use super::node::RunningNode;
 use super::node::environment::{EarlierMount, Environment, InterfaceBytes, Tuning};
@@ -90,6 +91,7 @@ pub(super) async fn run(
         device_warning: device.warning(),
     };
     let (layout, mount) = (store.layout.clone(), store.config.mount.clone());
+    let is_temporary = store.identity.is_temporary;
     let earlier_session = predecessor.as_ref().and_then(Predecessor::session);
     let keep_alives = earlier_session
         .and_then(|session| predecessor::keep_session(&store.layout, store.identity.node_id, session));
@@ -97,6 +99,10 @@ pub(super) async fn run(
         started = RunningNode::start(store, listener, environment) => match started {
             Err(StartError::Storage(StorageError::Repair(error @ RepairError::ReplaceDevice { .. }))) => {
                 return Err(RunError::ReplaceDevice(error));
+            }
+            Err(StartError::Storage(error @ StorageError::Removed(_))) if !is_temporary => {
+                tracing::error!("{error}");
+                return Err(RunError::Removed);
             }
             started => started?,
         },
@@ -114,7 +120,10 @@ pub(super) async fn run(
     let working = has_mount
         .then(|| AbortOnDropHandle::new(task::spawn(failed_starts::note_waiting(device.memory().clone()))));
     let ready = tokio::select! {
-        ready = node.ready() => ready.map_err(|error| EndCause::Error(error.into())),
+        ready = node.ready() => ready.map_err(|error| match error {
+            WireError::Removed => EndCause::Removed { is_temporary },
+            error => EndCause::Error(error.into()),
+        }),
         request = signals.next() => Err(signalled(request)),
         what = next_failure(&mut failure) => Err(diagnose(what, &node, stage, device).await),
     };
@@ -135,6 +144,7 @@ pub(super) async fn run(
             return Ok(end);
         }
     };
+    removal_note::clear(layout.root());
     if let Some(file) = log_file {
         keep_mount(&log, &file, &mounted);
     }
@@ -226,6 +236,10 @@ async fn diagnose(
                 tracing::warn!("the next daemon will repair damaged data");
             }
             return EndCause::Damaged;
+        }
+        DaemonFailure::Removed => {
+            let is_temporary = node.store().identity.is_temporary;
+            return EndCause::Removed { is_temporary };
         }
         DaemonFailure::JournalUnwritable(why) => {
             failed_writes::note_journal(layout, &why);

@@ -68,6 +68,9 @@ pub fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> Result<
                 predecessor::forget_mount();
             }
             logging::print_error(&format!("bramble: {error}"));
+            if matches!(error, RunError::Removed) {
+                super::end::removal_note::write(store);
+            }
             // Only commands on an existing store show the error.
             if store.is_dir()
                 && let Err(error) = memory.note_last_error(&error.to_string())

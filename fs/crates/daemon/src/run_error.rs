@@ -31,6 +31,9 @@ pub enum RunError {
     Mount(#[from] MountError),
     #[error("this node has left the cluster's quorum: {0}")]
     LeftQuorum(String),
+    /// No later daemon can use this store, so systemd must not start one.
+    #[error("{}", WireError::Removed)]
+    Removed,
     /// The daemon must not start again before the administrator has replaced the device.
     #[error(transparent)]
     ReplaceDevice(RepairError),

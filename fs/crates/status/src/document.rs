@@ -308,6 +308,10 @@ pub struct NodeVitals {
     pub covering_mount: Option<String>,
     /// `null` from an older program, and in the first seconds of a daemon.
     pub host: Option<crate::host::HostReport>,
+    /// The services of its last view of Swarm. Unlike `host`, also known while Docker does not answer.
+    pub known_services: Vec<String>,
+    /// `null` from an older program.
+    pub store_device: Option<crate::StoreDevice>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
     /// These texts can contain paths.

@@ -51,6 +51,7 @@ use super::machine::MachineReader;
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
 use super::space::SpaceMeter;
+use super::store_device::StoreDevice;
 use super::wear::{DaemonCounters, WearRecorder};
 
 /// Each part of a health check must succeed within this time.
@@ -111,6 +112,7 @@ pub struct Inspector {
     parts: InspectorParts,
     probe: MountProbe,
     store_in_memory: bool,
+    store_device: Option<StoreDevice>,
     web: Mutex<WebStatus>,
     samples: Mutex<SampleMemory>,
     growth: Mutex<ChunkGrowth>,
@@ -122,6 +124,7 @@ impl Inspector {
         let probe = MountProbe::new(&parts.config.mount, ProbeTarget::Tree);
         Self {
             store_in_memory: volatile::loses_synced_data(parts.layout.root()),
+            store_device: StoreDevice::under(parts.layout.root()),
             parts,
             probe,
             web: Mutex::default(),
@@ -286,6 +289,8 @@ impl Inspector {
             mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
             covering_mount,
             host: parts.daemon.host().report(),
+            known_services: parts.daemon.host().known_services(),
+            store_device: self.store_device.clone(),
             store_in_memory: self.store_in_memory,
             warnings: self
                 .warnings()

@@ -22,6 +22,7 @@ mod probe;
 pub mod process;
 mod snapshot_use;
 pub mod space;
+mod store_device;
 #[cfg(test)]
 mod testing;
 mod text;
@@ -33,4 +34,5 @@ pub use self::findings::FindingKind;
 pub use self::inspect::{DaemonState, Inspector, InspectorParts};
 pub use self::last_seen::LastSeen;
 pub use self::machine::MachineReader;
+pub use self::store_device::StoreDevice;
 pub use commit::set_commit;

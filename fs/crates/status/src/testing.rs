@@ -1,6 +1,6 @@
 //! A status for tests.
 
-use bramble_swarm::SwarmNode;
+use bramble_swarm::{FilesPlace, ServiceFiles, SwarmNode};
 
 use super::document::{ClusterStatus, MemberStatus, NodeStatus, NodeVitals, Status};
 use super::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
@@ -51,7 +51,7 @@ pub fn switch_off(status: &mut Status, index: usize) {
     (node.reachable, node.vitals) = (false, None);
 }
 
-/// Makes all nodes managers of a Swarm with the service `db`. The first has the virtual address and the newest view.
+/// Makes all nodes managers of a Swarm with the service `db` on pi-2. The first has the virtual address and the newest view.
 pub fn add_sites(status: &mut Status) {
     let machine = |node: &MemberStatus| SwarmNode {
         id: format!("id{}", node.id),
@@ -69,13 +69,21 @@ pub fn add_sites(status: &mut Status) {
             running: 1,
             steady: 1,
             machines: 3,
+            running_on: vec!["id2".into()],
+            is_movable: true,
+            files: vec![ServiceFiles {
+                path: "/mnt/cluster/db".into(),
+                place: FilesPlace::Bramble,
+                is_writable: true,
+                ..ServiceFiles::default()
+            }],
             ..ServiceReport::default()
         }],
+        knows_files: true,
     };
     for node in &mut status.cluster.nodes {
         node.vitals.get_or_insert_default().host = Some(HostReport {
             age_ms: node.id,
-            shutdown: None,
             docker: Some(DockerReport {
                 swarm_node_id: Some(machine(node).id),
                 swarm: Some(swarm.clone()),
@@ -86,6 +94,7 @@ pub fn add_sites(status: &mut Status) {
                 is_held: node.id == 1,
                 runs_keepalived: true,
             }),
+            ..HostReport::default()
         });
     }
 }

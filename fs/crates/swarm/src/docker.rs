@@ -11,7 +11,7 @@ use super::path_users::PathUser;
 
 /// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
 pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";
-/// Marks a drain that ends when the machine is off, or at its next boot.
+/// Marks a drain that ends when the machine is down, or at the next start of its Docker.
 pub(crate) const SHUTDOWN_LABEL: &str = "bramble.drained-for-shutdown";
 
 /// What a drain records, so that it can be undone.
@@ -94,6 +94,8 @@ pub struct SwarmNode {
     pub is_reachable: bool,
     /// Whether Swarm considers it dead.
     pub is_down: bool,
+    /// Whether Swarm's leader has yet to hear from it, as after an election. Its tasks then have their earlier states.
+    pub is_unconfirmed: bool,
     /// `active`, `pause` or `drain`.
     pub availability: String,
     pub labels: BTreeMap<String, String>,

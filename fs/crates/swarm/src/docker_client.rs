@@ -2,6 +2,7 @@
 
 mod mounts;
 pub(crate) mod runs;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -94,6 +95,29 @@ impl DockerSocket {
     #[must_use]
     pub fn is_running(&self) -> bool {
         pid_file(&self.socket).exists()
+    }
+
+    /// Whether systemd is about to start this Docker, or has yet to end the drain of its last stop.
+    pub async fn is_starting(&self) -> bool {
+        if self.socket != Path::new(DEFAULT_SOCKET) {
+            return false;
+        }
+        let asked = tokio::process::Command::new("systemctl")
+            .args([
+                "list-jobs",
+                "--no-legend",
+                "docker.service",
+                "bramble-drain.service",
+            ])
+            .stdin(Stdio::null())
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .output();
+        let jobs = asked.await.map(|output| output.stdout).unwrap_or_default();
+        // Each line has the number, the unit, the type and the state of a job.
+        String::from_utf8_lossy(&jobs)
+            .split_whitespace()
+            .any(|word| matches!(word, "start" | "restart"))
     }
 
     /// Makes Docker ask all its volume plugins, as `docker volume ls` does.
@@ -392,6 +416,7 @@ impl From<DockerNode> for SwarmNode {
                 .manager_status
                 .is_some_and(|status| status.reachability == "reachable"),
             is_down,
+            is_unconfirmed: matches!(node.status.state.as_str(), "unknown" | "disconnected"),
             availability: node.spec.availability,
             labels: node.spec.labels.unwrap_or_default(),
         }

@@ -17,6 +17,7 @@ mod path_users;
 pub mod rules;
 mod services;
 mod shutdown;
+mod storage;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -32,4 +33,5 @@ pub use path_users::{DockerMount, PathUser, PathUserKind};
 pub use rules::{NodeSwarmReport, SwarmReport};
 pub use services::{ServiceReplicas, SwarmService};
 pub use shutdown::ShutdownStep;
+pub use storage::{FilesPlace, ServiceFiles};
 pub use tasks::{ReplicaState, SwarmTask};

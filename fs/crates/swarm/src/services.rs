@@ -1,12 +1,14 @@
 //! Swarm's services, as Docker's API describes them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::docker::SwarmNode;
 use super::path_users::{DockerMount, LOCAL_DRIVER};
+use super::storage::{MountKind, ServiceFiles};
 use super::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -15,7 +17,7 @@ const HEALTH_INTERVAL_S: u64 = 30;
 /// From this release of Docker on, the start period has its own default interval.
 const START_INTERVAL_RELEASE: u32 = 27;
 const START_INTERVAL_S: u64 = 5;
-/// A service with such a delay between its tasks is a periodic job.
+/// With such a delay between its tasks, a service stays down for long, and may be a periodic job.
 const PERIODIC_DELAY_NS_MIN: u64 = 60 * SECOND_NS;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -28,8 +30,8 @@ pub struct SwarmService {
     pub image: String,
     /// The memory that Swarm reserves for each task.
     pub reserved_bytes: u64,
-    /// The named, writable volumes that name neither a plugin nor a device.
-    plain_volumes: Vec<String>,
+    /// One for each of the `mounts`.
+    mount_kinds: Vec<MountKind>,
     /// `None` without a health check.
     check_interval_s: Option<u64>,
     start_interval_s: Option<u64>,
@@ -37,7 +39,9 @@ pub struct SwarmService {
     mode: ServiceMode,
     replicas_per_node_max: Option<usize>,
     constraints: Vec<String>,
-    /// A task that ends well has done its job: Swarm does not restart it soon, and no client expects its port.
+    /// Swarm does not soon replace a task that ends with status 0. A database ends so at each shutdown.
+    stays_ended: bool,
+    /// A task that ends well has done its job: Swarm never restarts it, and no client expects its port.
     may_finish: bool,
     /// A new leader of Swarm can start a task that has no network without its published ports.
     may_lose_ports: bool,
@@ -73,7 +77,7 @@ impl From<Value> for SwarmService {
             reserved_bytes: task["Resources"]["Reservations"]["MemoryBytes"]
                 .as_u64()
                 .unwrap_or(0),
-            plain_volumes: mounts.iter().filter_map(plain_volume).collect(),
+            mount_kinds: mounts.iter().map(MountKind::of_service).collect(),
             check_interval_s: has_check.then(|| seconds("Interval").unwrap_or(HEALTH_INTERVAL_S)),
             start_interval_s: seconds("StartInterval"),
             start_period_s: seconds("StartPeriod").unwrap_or(0),
@@ -91,7 +95,8 @@ impl From<Value> for SwarmService {
                 .iter()
                 .map(string)
                 .collect(),
-            may_finish: ports.is_empty() && stays_ended,
+            stays_ended,
+            may_finish: ports.is_empty() && restart["Condition"] == "none",
             may_lose_ports: !has_network && ports.iter().any(|port| port["PublishMode"] == "host"),
         }
     }
@@ -103,13 +108,6 @@ pub(crate) fn string(value: &Value) -> String {
 
 pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn plain_volume(mount: &Value) -> Option<String> {
-    let parsed = parse_mount(mount);
-    let has_device = mount["VolumeOptions"]["DriverConfig"]["Options"]["device"].is_string();
-    let is_plain = (parsed.driver.is_empty() || parsed.is_local_volume()) && !has_device;
-    (is_plain && !parsed.name.is_empty() && mount["ReadOnly"] != true).then_some(parsed.name)
 }
 
 fn parse_mount(mount: &Value) -> DockerMount {
@@ -141,6 +139,8 @@ pub struct ServiceReplicas {
     pub steady: usize,
     /// The worst state among the wanted replicas.
     pub state: ReplicaState,
+    /// Whether the stuck replicas have all ended with status 0, and the restart policy leaves them so.
+    pub has_ended: bool,
     /// The seconds since that replica has left the state `Running`.
     pub lacking_s: Option<u64>,
     /// The last error of that replica. It can contain paths.
@@ -168,14 +168,17 @@ impl SwarmService {
         self.constraints.iter().all(|rule| node.fulfils(rule))
     }
 
-    /// The volumes that a moved task leaves behind, unless a plugin has them already. Global and pinned services never move.
+    /// Global and pinned services never move.
     #[must_use]
-    pub fn plain_volumes_if_movable(&self, nodes: &[SwarmNode]) -> &[String] {
-        let places = nodes.iter().filter(|node| self.allows(node)).count();
-        match self.mode {
-            ServiceMode::Replicated(_) if places > 1 => &self.plain_volumes,
-            _ => &[],
-        }
+    pub fn is_movable(&self, nodes: &[SwarmNode]) -> bool {
+        matches!(self.mode, ServiceMode::Replicated(_))
+            && nodes.iter().filter(|node| self.allows(node)).count() > 1
+    }
+
+    /// The place of each mount. `bramble` is the mount point of the filesystem.
+    pub fn files(&self, bramble: &Path) -> impl Iterator<Item = ServiceFiles> {
+        let mounts = self.mounts.iter().zip(&self.mount_kinds);
+        mounts.map(move |(mount, kind)| kind.files(mount, bramble))
     }
 
     /// Docker's own count includes the tasks of dead machines, and takes a finished job for a missing replica. `now_s`
@@ -190,7 +193,8 @@ impl SwarmService {
         tasks.sort_by_key(|task| (&task.slot, task.is_wanted(), task.created_s, task.version));
 
         let is_up = |id: &String| nodes.iter().any(|node| node.id == *id && !node.is_down);
-        let (mut replicas, mut running_on, mut finished, mut placed) = (Vec::new(), Vec::new(), 0, 0);
+        let (mut replicas, mut running_on) = (Vec::new(), Vec::new());
+        let (mut finished, mut ended, mut placed) = (0, 0, 0);
         for slot in tasks.chunk_by(|one, other| one.slot == other.slot) {
             let Some((current, earlier)) = slot.split_last() else {
                 continue;
@@ -211,8 +215,11 @@ impl SwarmService {
                 continue;
             }
             let (mut state, for_s) =
-                ReplicaHistory { current, earlier }.judge(self.may_finish, self.start_period_s, now_s);
-            if current.state == "running" && current.is_wanted() {
+                ReplicaHistory { current, earlier }.judge(self.stays_ended, self.start_period_s, now_s);
+            if self.stays_ended && last_run.state == "complete" {
+                state = ReplicaState::Stuck;
+                ended += 1;
+            } else if current.state == "running" && current.is_wanted() {
                 if !is_up(&current.node_id) {
                     state = ReplicaState::Starting;
                 } else if self.may_lose_ports && !current.has_ports {
@@ -236,6 +243,10 @@ impl SwarmService {
             ServiceMode::Job => 0,
         }
         .saturating_sub(finished);
+        let failing = replicas
+            .iter()
+            .filter(|replica| replica.0 > ReplicaState::Starting);
+        let has_only_ended = failing.count() == ended;
         // Replicas beyond the wanted number may wait. A replica without a task is new, or has no machine.
         replicas.sort_unstable();
         let without_task = if machine_ids.is_empty() {
@@ -253,6 +264,7 @@ impl SwarmService {
                 .filter(|replica| replica.0 == ReplicaState::Running)
                 .count(),
             state,
+            has_ended: has_only_ended && ended > 0 && state == ReplicaState::Stuck,
             lacking_s: (state != ReplicaState::Running).then_some(for_s),
             error: error.to_owned(),
             machine_ids,

@@ -42,8 +42,8 @@ pub(super) struct RestoreArgs {
     /// Go on when the cluster is nearly full, also if the rest of the backup may not fit.
     #[arg(long)]
     no_space_check: bool,
-    /// Take the last backup up to the end of this day in UTC [default: the newest backup].
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = calendar::parse_end_of_day)]
+    /// Take the last backup up to the end of this day in UTC. It can also be `yesterday` or `today` [default: the newest backup].
+    #[arg(long, value_name = "YYYY-MM-DD", value_parser = crate::command::day::end_of_day)]
     date: Option<i64>,
     /// Take the backup with this id from `bramble backup ls`.
     #[arg(long, conflicts_with = "date")]

@@ -16,7 +16,7 @@ use super::{poll, wait_for_address_to_move};
 use crate::command::{CommandResult, admin};
 
 /// Machines that begin their shutdown within this time see each other. A machine that begins earlier only moves its tasks.
-const GATHERING_TIME: Duration = Duration::from_secs(2);
+pub(super) const GATHERING_TIME: Duration = Duration::from_secs(2);
 
 /// A busy node can miss a probe. A node that misses so many in a row is off.
 const MISSED_PROBES_MAX: u32 = 3;
@@ -100,9 +100,10 @@ impl StoppingDockers {
     }
 }
 
-/// The drain is still there if no manager has seen this machine off.
-pub(in crate::cli) fn after_boot(store: &Path) -> CommandResult {
+/// Runs after each start of Docker. The drain is still there if no manager has seen this machine down.
+pub(in crate::cli) fn after_docker_started(store: &Path) -> CommandResult {
     let (status, docker) = status_and_docker(store);
+    docker.announce_stop(false)?;
     docker.note_shutdown(None)?;
     swarm::undo_shutdown_drain(status.as_ref())
 }

@@ -1,4 +1,4 @@
-//! Drains this machine in Docker Swarm, and undoes that.
+//! Drains a machine in Docker Swarm, and undoes that.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,10 +25,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(45);
 /// A manager without a majority answers only after 20 s.
 const SHUTDOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+const THIS_NODE: &str = "this node";
+
 pub(super) struct SwarmMachine {
     runtime: Runtime,
     docker: DockerSocket,
     own: SwarmNode,
+    /// For messages.
+    name: String,
     /// From before any change.
     swarm: SwarmView,
     answer_timeout: Duration,
@@ -145,7 +149,14 @@ fn read_swarm(
     let answer = runtime.block_on(async { tokio::time::timeout(limit, read).await });
     let (machines, services, tasks) = answer.map_err(|_| anyhow!("Swarm's managers do not answer"))??;
     Ok((
-        SwarmView::new(machines, &services, &tasks, SystemClock.wall().sec),
+        // A drain asks only where the tasks run, so the place of their files does not matter.
+        SwarmView::new(
+            machines,
+            &services,
+            &tasks,
+            Path::new("/"),
+            SystemClock.wall().sec,
+        ),
         tasks,
     ))
 }
@@ -161,9 +172,30 @@ impl SwarmMachine {
         Self::find_within(docker, SHUTDOWN_ANSWER_TIMEOUT)
     }
 
+    /// Any machine of the Swarm, through this machine's Docker.
+    pub(super) fn find_other(status: &Status, id: &str) -> Result<Self> {
+        let (runtime, docker) = (Runtime::new()?, docker_of(Some(status)));
+        docker.check_running()?;
+        let (swarm, _) = read_swarm(&runtime, &docker, SHUTDOWN_ANSWER_TIMEOUT)?;
+        let own = swarm.machines.iter().find(|machine| machine.id == id);
+        let own = own
+            .ok_or_else(|| anyhow!("Swarm does not list that machine"))?
+            .clone();
+        Ok(Self {
+            name: own.hostname.clone(),
+            own,
+            runtime,
+            docker,
+            swarm,
+            answer_timeout: START_TIMEOUT,
+        })
+    }
+
     fn find_within(docker: DockerSocket, answer_timeout: Duration) -> Result<Self> {
         let runtime = Runtime::new()?;
-        let id = runtime.block_on(docker.own())?.node_id;
+        // The administrator may be restarting this Docker because it hangs.
+        let own = runtime.block_on(async { tokio::time::timeout(answer_timeout, docker.own()).await });
+        let id = own.map_err(|_| anyhow!("Docker does not answer"))??.node_id;
         if id.is_empty() {
             bail!("this machine is not in a Swarm: run the command without --swarm");
         }
@@ -175,6 +207,7 @@ impl SwarmMachine {
             own: own
                 .ok_or_else(|| anyhow!("Swarm does not list this machine"))?
                 .clone(),
+            name: THIS_NODE.into(),
             runtime,
             docker,
             swarm,
@@ -225,17 +258,17 @@ impl SwarmMachine {
     pub(super) fn set_availability(&self, availability: &str, origin: Option<DrainOrigin>) -> CommandResult {
         self.runtime
             .block_on(self.docker.set_availability(&self.own.id, availability, origin))?;
-        println!("Swarm: this node's availability is {availability}");
+        println!("Swarm: {}'s availability is {availability}", self.name);
         Ok(())
     }
 
-    fn restore_availability(&self) -> CommandResult {
+    pub(super) fn restore_availability(&self) -> CommandResult {
         match self.own.availability_before_drain() {
             Some(before) => return self.set_availability(before, None),
             None if self.own.is_active() => {}
             None => println!(
-                "Swarm: this node's availability stays {}. `bramble drain --undo --swarm` makes it active",
-                self.own.availability
+                "Swarm: {}'s availability stays {}. `bramble drain --undo --swarm` on it makes it active",
+                self.name, self.own.availability
             ),
         }
         Ok(())
@@ -243,6 +276,12 @@ impl SwarmMachine {
 
     /// Returns once the tasks have stopped here, and run elsewhere.
     pub(super) fn drain(&self, is_shutdown: bool) -> CommandResult {
+        self.begin_drain(is_shutdown)?;
+        self.await_tasks()
+            .map_err(|error| anyhow!("{error}\n`bramble drain --undo` lets them run here again"))
+    }
+
+    pub(super) fn begin_drain(&self, is_shutdown: bool) -> CommandResult {
         let before = match self.own.availability.as_str() {
             "drain" => self.own.availability_before_drain(),
             now => Some(now),
@@ -255,17 +294,29 @@ impl SwarmMachine {
             });
             self.set_availability("drain", origin)?;
         }
+        Ok(())
+    }
+
+    /// Fails if a service has not returned on another machine.
+    pub(super) fn await_tasks(&self) -> CommandResult {
+        let place = if self.name == THIS_NODE { "here" } else { "there" };
         let mut awaited = Vec::new();
         let moved = poll(TASKS_TIMEOUT, || {
             let (swarm, tasks) = read_swarm(&self.runtime, &self.docker, self.answer_timeout)?;
-            let is_stopping = tasks
+            // Swarm never hears of the end of a task on a machine that is down.
+            let is_up = swarm
+                .machines
                 .iter()
-                .any(|task| task.is_active() && task.node_id == self.own.id);
+                .any(|machine| machine.id == self.own.id && !machine.is_down);
+            let is_stopping = is_up
+                && tasks
+                    .iter()
+                    .any(|task| task.is_active() && task.node_id == self.own.id);
             let mut services = swarm.services;
             services.retain(|service| {
                 service.machines > 0 && self.moving_services().any(|moving| moving.name == service.name)
             });
-            awaited = Vec::from_iter(is_stopping.then(|| "tasks still run here".to_owned()));
+            awaited = Vec::from_iter(is_stopping.then(|| format!("tasks still run {place}")));
             let starting = services
                 .iter()
                 .filter(|service| service.state() == ReplicaState::Starting);
@@ -274,7 +325,7 @@ impl SwarmMachine {
         });
         match moved {
             Ok(Some(services)) => {
-                println!("Swarm: no tasks run here any more");
+                println!("Swarm: no tasks run {place} any more");
                 return check_returned(&services);
             }
             Ok(None) => println!(
@@ -291,12 +342,12 @@ impl SwarmMachine {
 fn check_returned(services: &[ServiceReport]) -> CommandResult {
     let lost = services
         .iter()
-        .filter(|service| service.state() != ReplicaState::Running);
+        .filter(|service| service.state() != ReplicaState::Running && !service.has_ended);
     let lines = String::from_iter(lost.map(|service| format!("\n{}: {}", service.name, service.error)));
     if lines.is_empty() {
         return Ok(());
     }
     Err(anyhow!(
-        "these services have not returned on another machine. `bramble drain --undo` lets them run here again:{lines}"
+        "these services have not returned on another machine:{lines}"
     ))
 }

@@ -42,6 +42,13 @@ fn the_update_steps_and_the_other_operations_lose_no_post() {
         blog.settle("a node that was off", &nodes);
 
         page.run(
+            "apt install docker.io",
+            &nodes[..1],
+            &[("apt install", "apt install --no-upgrade --no-install-recommends")],
+        );
+        blog.settle("a restart of Docker", &nodes);
+
+        page.run(
             "bramble move",
             &nodes[..1],
             &[("/dev/sdb", &format!("{0} --yes-erase {0}", pis[0].ssd))],

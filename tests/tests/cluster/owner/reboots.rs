@@ -1,11 +1,13 @@
-//! A reboot leaves no stopped container, no drained machine, and no pile of tasks on one machine.
+//! A reboot or a restart of Docker leaves no stopped container, no drained machine, and no pile of tasks on one machine.
+
+use std::time::{Duration, Instant};
 
 use bramble_tests::machine::BootedMachine;
-use bramble_tests::{Seed, brief_or_full, wait_for_ok};
+use bramble_tests::{Seed, assert_in_time, brief_or_full, wait_for_ok};
 
 use super::blackouts::boot_all;
 use super::home::Home;
-use super::{PATIENCE, PAUSE, example, on_all_at_once};
+use super::{Blog, PATIENCE, PAUSE, example, on_all_at_once};
 
 const SERVICES: usize = 9;
 const PLAIN_CONTAINER: &str = "docker network create --driver overlay --attachable proxy
@@ -85,4 +87,87 @@ fn a_reboot_leaves_nothing_behind() {
     nodes[2].run("systemctl restart docker; docker inspect -f '{{.State.Error}}' plain | grep network");
     nodes[0].run("docker node update --availability active pi-3");
     settled_tasks(&nodes);
+}
+
+/// The longest time without a page, from the start of `chore` until the cluster has settled.
+fn longest_gap(
+    blog: &Blog<'_>,
+    nodes: &[BootedMachine<'_>],
+    step: &str,
+    chore: impl FnOnce() + Send,
+) -> Duration {
+    std::thread::scope(|scope| {
+        let settled = scope.spawn(|| {
+            let begun = Instant::now();
+            chore();
+            eprintln!("{step}: the command took {:.1?}", begun.elapsed());
+            blog.settle(step, nodes);
+        });
+        let (mut answered, mut gap) = (Instant::now(), Duration::ZERO);
+        while !settled.is_finished() {
+            if blog.answers() {
+                gap = gap.max(std::mem::replace(&mut answered, Instant::now()).elapsed());
+            }
+            std::thread::sleep(PAUSE / 4);
+        }
+        eprintln!("{step}: no page for {gap:.1?}");
+        gap
+    })
+}
+
+#[test]
+#[ignore = "boots three machines with Docker and WordPress"]
+fn a_restart_of_docker_moves_the_tasks_first() {
+    let home = Home::new();
+    let pis = home.three_pis();
+    let nodes = home.form_cluster(&pis, "bramble");
+    let blog = Blog::new(&home);
+    blog.deploy(&nodes[0]);
+    let on_leader = |step: &str, script: &str| {
+        let is_leader = "docker node inspect -f '{{.ManagerStatus.Leader}}' self | grep true";
+        let leader = example::find(&nodes, is_leader);
+        let set_others = |availability| {
+            for host in (1..=3).filter(|host| *host != leader + 1) {
+                nodes[leader].run(&format!(
+                    "docker node update --availability {availability} pi-{host}"
+                ));
+            }
+        };
+        set_others("pause");
+        nodes[leader].run(
+            "docker ps | grep blog_db || docker service update --detach --no-resolve-image --force blog_db",
+        );
+        example::find(&nodes[leader..=leader], "docker ps | grep blog_db");
+        set_others("active");
+        example::place_address(&nodes, leader);
+        blog.settle("the database on Swarm's leader", &nodes);
+        longest_gap(&blog, &nodes, step, || drop(nodes[leader].run(script)))
+    };
+    let gap = std::thread::scope(|scope| {
+        let _author = blog.keep_publishing(scope);
+        blog.settle("the first start", &nodes);
+        let gap = on_leader("a restart", "systemctl restart docker");
+        // This unit moves nothing if it stops alone.
+        on_leader(
+            "a restart without the drain",
+            "systemctl stop bramble-drain; systemctl restart docker",
+        );
+        on_leader(
+            "a crash",
+            "systemctl kill --kill-who main --signal KILL docker; sleep 5",
+        );
+        longest_gap(&blog, &nodes, "a restart on all machines", || {
+            std::thread::scope(|scope| {
+                for node in &nodes {
+                    scope.spawn(|| {
+                        node.run(
+                            "systemctl restart docker; journalctl -u bramble-drain | grep 'tasks stay where'",
+                        )
+                    });
+                }
+            });
+        });
+        gap
+    });
+    assert_in_time!(gap < Duration::from_secs(10), "{gap:?}");
 }

@@ -46,7 +46,8 @@ fn status_and_drain_go_by_the_records_of_swarm() {
             "slow is starting",
         ],
     );
-    assert!(!said.contains("The service slow"), "{said}");
+    assert_eq!(said.matches("The service slow").count(), 1, "{said}");
+    assert!(said.contains("The service slow is starting"), "{said}");
     node.run("bramble status --verbose | grep 'first health check of slow (20 s)'; docker service rm slow crashing broken large");
 
     node.run(&format!(

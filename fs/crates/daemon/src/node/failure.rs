@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bramble_base::task::{self, SpawnBoxed as _};
-use bramble_cluster::client::wire::WireError;
 use bramble_cluster::journal_check::{JournalCheck, StopReason};
 use openraft::async_runtime::watch::WatchReceiver;
 use raftstore::journal::JournalError;
@@ -29,6 +28,8 @@ pub enum DaemonFailure {
     MetadataDamaged(String),
     /// The store is an older copy. The node must restart, and rejoins under a new id.
     JournalOutdated(String),
+    /// The cluster has removed this node while it was off.
+    Removed,
 }
 
 /// Reports every failure that ends the node.
@@ -73,7 +74,7 @@ pub(crate) fn watch_journal(
         let what = match check.run().await {
             StopReason::Outdated(why) => DaemonFailure::JournalOutdated(why),
             StopReason::Unmarked(why) => DaemonFailure::Fatal(why),
-            StopReason::Removed => DaemonFailure::Fatal(WireError::Removed.to_string()),
+            StopReason::Removed => DaemonFailure::Removed,
         };
         report(&failure, what);
     });

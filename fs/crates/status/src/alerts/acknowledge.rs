@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use bramble_base::human::parse;
 
 use super::commands::{AlertError, typed_rule};
-use crate::document::{Status, Urgency};
+use crate::document::Status;
 use crate::findings::Acknowledgement;
 
 /// With the longest names, these fill less than a shared record.
@@ -36,7 +36,7 @@ pub(super) fn change(
         known.retain(|known| !known.is_about(finding));
         if undo {
             let _ = writeln!(text, "Not acknowledged: {}", finding.text);
-        } else if finding.urgency == Urgency::Act {
+        } else if !finding.can_be_acknowledged() {
             return Err(AlertError::Urgent(finding.text.clone()));
         } else if known.len() >= ACKNOWLEDGEMENTS_MAX {
             return Err(AlertError::TooManyAcknowledgements);
@@ -45,7 +45,13 @@ pub(super) fn change(
             let _ = writeln!(text, "Acknowledged: {}", finding.text);
         }
     }
-    if !undo {
+    if !undo
+        && findings
+            .iter()
+            .all(|finding| Acknowledgement::of(finding).is_for_job)
+    {
+        text += "This lasts as long as the service. It still counts if the service fails.";
+    } else if !undo {
         text += "A finding counts again if it gets worse, or if it ends and returns.";
     }
     Ok(text.trim_end().into())
@@ -56,7 +62,7 @@ pub(super) fn list(status: &Status) -> String {
     let findings = status.all_findings();
     let lines = findings
         .iter()
-        .filter(|finding| finding.urgency < Urgency::Act)
+        .filter(|finding| finding.can_be_acknowledged())
         .map(|finding| {
             let undo = if status.is_acknowledged(finding) {
                 "--undo "

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::shared_records::SharedRecords;
 use bramble_data_dir::layout::Layout;
+use bramble_swarm::ReplicaState;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use raftstore::disk::{Disk as _, SimDisk};
@@ -18,7 +19,8 @@ use super::program::SendError;
 use super::sender::AlertSender;
 use super::*;
 use crate::document::{Status, Urgency, VolumeUse};
-use crate::testing::{switch_off, three, vitals_of};
+use crate::host::ServiceReport;
+use crate::testing::{add_sites, switch_off, three, vitals_of};
 
 /// The clock, the cluster's records, and the receiver of all messages.
 #[derive(Default)]
@@ -553,4 +555,30 @@ fn the_manual_and_the_templates_have_each_alert() {
             assert!(text.contains(name), "{path} lacks {name}");
         }
     }
+}
+
+fn with_service(change: impl Fn(&mut Vec<ServiceReport>)) -> Status {
+    let mut status = three();
+    add_sites(&mut status);
+    let host = vitals_of(&mut status, 0).host.as_mut().unwrap();
+    change(&mut host.docker.as_mut().unwrap().swarm.as_mut().unwrap().services);
+    status
+}
+
+#[tokio::test]
+async fn a_start_sends_nothing_and_a_job_stays_acknowledged_between_its_runs() {
+    let mut lab = Lab::new().await;
+    let starting = with_service(|services| services[0].state = Some(ReplicaState::Starting));
+    assert_eq!(lab.pass(20, &starting).await, "");
+
+    let ended = with_service(|services| {
+        (services[0].state, services[0].steady, services[0].has_ended) = (Some(ReplicaState::Stuck), 0, true);
+    });
+    assert!(lab.pass(3, &ended).await.starts_with("ACT"));
+    lab.acknowledge(&ended, "service_down", false).await.unwrap();
+    for status in [&ended, &with_service(|_| {}), &ended, &with_service(Vec::clear)] {
+        assert_eq!(lab.pass(5, status).await, "");
+    }
+    // This is another service of that name.
+    assert!(lab.pass(3, &ended).await.starts_with("ACT"));
 }

@@ -11,6 +11,7 @@ use super::rules::AlertRule;
 use super::settings::AlertSettings;
 use crate::document::{AlertEvent, Status, Urgency};
 use crate::findings::{Acknowledgement, Finding, FindingKind};
+use crate::host::ServiceVerdict;
 
 /// An alert ends when its finding has been absent for its delay, but at most this long.
 const CALM_S: u64 = 60;
@@ -126,6 +127,7 @@ impl AlertTracker {
             let seen = match findings.iter().find(|finding| known.is_about(finding)) {
                 Some(finding) if known.covers(finding) => Some(Urgency::Look),
                 Some(_) => Some(Urgency::Act),
+                None if known.is_for_job && has_service(status, &known.subject) => Some(Urgency::Look),
                 None => can_tell(status, &(known.name.clone(), known.subject.clone())).then_some(Urgency::Ok),
             };
             let mut timer = before.remove(known).unwrap_or_default();
@@ -264,6 +266,15 @@ fn cause_of(open: &OpenAlert) -> AlertCause {
     (open.name.clone(), open.subject.clone())
 }
 
+fn has_service(status: &Status, name: &str) -> bool {
+    let mut services = status
+        .cluster
+        .swarm()
+        .into_iter()
+        .flat_map(|swarm| &swarm.services);
+    services.any(|service| service.name == name)
+}
+
 /// Whether the absence of a finding means that its cause is over. A worn device does not recover while its node is off.
 fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
     let is_about_node = AlertRule::named(name).is_some_and(|rule| rule.is_about_node(subject));
@@ -273,10 +284,21 @@ fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
         .iter()
         .find(|node| is_about_node && node.name == *subject);
     let is_reported = match FindingKind::named(name) {
-        // A Swarm without a leader says nothing about its services and machines.
-        Some(FindingKind::ServiceDown | FindingKind::SwarmDegraded | FindingKind::SwarmDown) => {
-            status.cluster.swarm().is_some() || status.cluster.has_no_swarm()
+        Some(FindingKind::ServiceDown)
+            if status
+                .cluster
+                .services_with(ServiceVerdict::Unknown)
+                .contains(&subject) =>
+        {
+            false
         }
+        // A Swarm without a leader says nothing about its services and machines.
+        Some(
+            FindingKind::ServiceDown
+            | FindingKind::VolumeLocal
+            | FindingKind::SwarmDegraded
+            | FindingKind::SwarmDown,
+        ) => status.cluster.swarm().is_some() || status.cluster.has_no_swarm(),
         _ => true,
     };
     is_reported

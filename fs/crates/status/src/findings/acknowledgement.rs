@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::finding::Finding;
-use crate::document::{Status, Urgency};
+use crate::document::Status;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
@@ -12,6 +12,8 @@ pub struct Acknowledgement {
     pub subject: String,
     fingerprint: u32,
     extent_max: u64,
+    /// A job ends again after each run, so this lasts as long as its service.
+    pub(crate) is_for_job: bool,
 }
 
 impl Acknowledgement {
@@ -21,6 +23,7 @@ impl Acknowledgement {
             subject: finding.common_subject().into(),
             fingerprint: finding.fingerprint,
             extent_max: finding.extent.saturating_add(finding.extent_margin),
+            is_for_job: finding.may_be_intended(),
         }
     }
 
@@ -31,7 +34,7 @@ impl Acknowledgement {
     }
 
     pub(crate) fn covers(&self, finding: &Finding) -> bool {
-        self.is_about(finding) && finding.urgency < Urgency::Act && finding.extent <= self.extent_max
+        self.is_about(finding) && finding.can_be_acknowledged() && finding.extent <= self.extent_max
     }
 }
 

@@ -28,6 +28,8 @@ pub struct Finding {
     pub(super) extent: u64,
     #[serde(skip)]
     pub(super) extent_margin: u64,
+    #[serde(skip)]
+    may_be_intended: bool,
 }
 
 impl Finding {
@@ -43,6 +45,7 @@ impl Finding {
             fingerprint: 0,
             extent: 0,
             extent_margin: 0,
+            may_be_intended: false,
         }
     }
 
@@ -55,6 +58,20 @@ impl Finding {
             self.urgency = Urgency::Act;
         }
         self
+    }
+
+    /// Only the administrator knows whether this is an outage. So he can acknowledge it at any urgency.
+    pub(super) fn unless_intended(mut self) -> Self {
+        self.may_be_intended = true;
+        self
+    }
+
+    pub(crate) fn can_be_acknowledged(&self) -> bool {
+        self.urgency < Urgency::Act || self.may_be_intended
+    }
+
+    pub(super) fn may_be_intended(&self) -> bool {
+        self.may_be_intended
     }
 
     pub(super) fn advise(mut self, advice: impl Into<String>) -> Self {

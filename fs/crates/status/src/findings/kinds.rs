@@ -188,12 +188,12 @@ finding_kinds! {
         monitor "Swarm lacks a machine or a manager" "`bramble status` says what to do.",
         zabbix AVERAGE availability "36a684b9ee274f50b6e6fa83c9f289e1" "5dd9c8b80995405691f68f661ecffd28";
     ServiceDown "service_down" of Service, after 60, over "The service {} lacks no replicas now.",
-        manual "A service [fails again and again, finds no machine, or does not \
-            start](OPERATIONS.md#do-the-sites-run)",
+        manual "A service [fails again and again, finds no machine, does not start, has ended, or lacks its \
+            files](OPERATIONS.md#do-the-sites-run)",
         monitor "A service lacks replicas" "`bramble status` names it.",
         zabbix HIGH availability "fce585c070f04c3b9a89beba3e8b0d48" "92029ce0425b4421a85aa3aa4e038771";
-    VolumeLocal "volume_local" of Service, after 600, over "The service {} uses no volume outside of Bramble now.",
-        manual "A service that can move [keeps a volume on one machine](VOLUMES.md#move-a-local-volume-in)",
+    VolumeLocal "volume_local" of Service, after 600, over "The service {} keeps no files outside of Bramble now.",
+        manual "A service that can move [keeps files outside of Bramble](VOLUMES.md#move-a-local-volume-in)",
         monitor "A service keeps files outside of Bramble" "`bramble status` says how to move them in.",
         zabbix AVERAGE notice "fc9c7f12c2f74e2f93788ad80479f6f9" "56edbb4827994b4e8005a6b41c8e2ef9";
     AddressDown "address_down" of Cluster, after 600, over "The virtual address works again.",
@@ -213,6 +213,8 @@ finding_kinds! {
     NodeDrained "node_drained" of Node;
     NodeLeaving "node_leaving" of Node;
     NodeWarning "node_warning" of Node;
+    ServiceStarting "service_starting" of Cluster;
+    ServiceUnknown "service_unknown" of Cluster;
     WitnessStandingIn "witness_standing_in" of Node;
     TooFewNodes "too_few_nodes" of Cluster;
     VersionDiffers "version_differs" of Node;

@@ -13,6 +13,7 @@ mod kinds;
 mod machines;
 mod nodes;
 pub(crate) mod pace;
+mod services;
 #[cfg(test)]
 mod sites_tests;
 mod swarm;
@@ -61,6 +62,7 @@ impl Status {
         if has_quorum {
             findings.extend(pace::all(self));
             findings.extend(swarm::all(&self.cluster));
+            findings.extend(services::all(&self.cluster));
             findings.extend(address::all(&self.cluster));
             findings.extend(cluster::one_data_node(self).or_else(|| cluster::too_small(self)));
             findings.extend(

@@ -1,7 +1,8 @@
 //! Tests the findings about the mount, Docker, Swarm, the virtual address and blackouts.
 
-use bramble_swarm::ReplicaState;
+use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles};
 
+use super::Acknowledgement;
 use crate::Status;
 use crate::events::EventKind;
 use crate::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
@@ -132,12 +133,13 @@ fn the_last_drained_machine_is_urgent() {
 }
 
 #[test]
-fn a_service_is_named_unless_it_is_starting() {
+fn a_service_is_named_unless_it_runs() {
     let mut status = sites();
     let service = &mut swarm(&mut status).services[0];
     (service.running, service.steady, service.lacking_s, service.error) = (0, 0, Some(500), "secret".into());
     service.state = Some(ReplicaState::Starting);
-    check(&status, "", "");
+    check(&status, "LOOK service_starting()", "");
+    assert!(status.headline().starts_with("LOOK: The service db is starting."));
     assert!(status.summary().contains("0 of 1 services run. db is starting."));
     // `None` is the report of an older node.
     for state in [Some(ReplicaState::Crashing), Some(ReplicaState::Unplaced), None] {
@@ -149,7 +151,7 @@ fn a_service_is_named_unless_it_is_starting() {
     (service.running, service.steady, service.wanted, service.machines) = (1, 1, 2, 1);
     check(&status, "LOOK service_down(db)", "the service db");
     swarm(&mut status).services[0].lacking_s = Some(119);
-    check(&status, "", "the service db");
+    check(&status, "LOOK service_starting()", "the service db");
 }
 
 #[test]
@@ -295,4 +297,174 @@ fn a_crowded_machine_is_named_with_a_service_that_can_move() {
             .summary()
             .contains("pi-2 runs 3 tasks, and pi-1 runs 0. `docker service update --force b`")
     );
+}
+
+fn db(status: &mut Status) -> &mut ServiceReport {
+    &mut swarm(status).services[0]
+}
+
+#[test]
+fn a_task_needs_the_mount_on_its_machine() {
+    let mut status = sites();
+    assert!(
+        status
+            .to_text()
+            .contains("db        runs    pi-2      on Bramble (/mnt/cluster/db)\n")
+    );
+    vitals_of(&mut status, 1).mounted = false;
+    check(&status, "ACT service_down(db), LOOK not_mounted(pi-2)", "");
+    status.cluster.nodes.remove(1);
+    assert!(
+        status
+            .summary()
+            .contains("0 of 1 services run. db lacks its files.")
+    );
+    assert_eq!(
+        status.findings()[0].command,
+        "docker node update --availability drain id2"
+    );
+
+    // That machine may be a silent node, whose name differs from its host name.
+    let mut renamed = status.clone();
+    renamed.cluster.nodes[1].name = "other".into();
+    switch_off(&mut renamed, 1);
+    assert!(renamed.summary().contains("The state of db is unknown."));
+    // An older manager does not tell whether the service needs the files.
+    let mut older = status.clone();
+    swarm(&mut older).knows_files = false;
+    docker(&mut older, 1).swarm = None;
+    assert!(older.summary().contains("The state of db is unknown."));
+    db(&mut status).files.clear();
+    assert!(status.summary().contains("1 of 1 services run."));
+}
+
+#[test]
+fn a_machine_without_the_mount_protects_no_service() {
+    let mut status = sites();
+    let mut stranger = swarm(&mut status).machines[0].clone();
+    (stranger.id, stranger.hostname, stranger.is_manager) = ("id4".into(), "pi-4".into(), false);
+    swarm(&mut status).machines.push(stranger);
+    (db(&mut status).machines, db(&mut status).machine_ids) = (2, vec!["id2".into(), "id4".into()]);
+    check(&status, "", "the service db");
+    db(&mut status).files.clear();
+    check(&status, "", "");
+}
+
+#[test]
+fn an_outdated_view_of_swarm_proves_nothing() {
+    let mut status = sites();
+    switch_off(&mut status, 1);
+    check(&status, "LOOK node_away(pi-2), LOOK service_unknown()", "");
+    assert!(
+        status
+            .summary()
+            .contains("2 of 3 managers answer. 0 of 1 services run. The state of db is unknown.")
+    );
+
+    let mut status = sites();
+    swarm(&mut status).machines[1].is_unconfirmed = true;
+    check(&status, "LOOK service_unknown()", "");
+
+    let mut status = sites();
+    for index in 0..3 {
+        check(&status, "", "");
+        host(&mut status, index).waiting_ms = 6000;
+        vitals_of(&mut status, index).known_services = vec!["db".into()];
+    }
+    check(&status, "LOOK service_unknown()", "Swarm's services");
+    assert!(
+        status
+            .headline()
+            .contains("whether the service db runs, because no manager")
+    );
+
+    let mut status = sites();
+    status.cluster.waiting_for = Some(String::new());
+    assert!(status.summary().contains("The state of db is unknown."));
+}
+
+#[test]
+fn only_the_end_of_a_service_can_be_acknowledged() {
+    let mut status = sites();
+    let service = db(&mut status);
+    (service.steady, service.state, service.has_ended) = (0, Some(ReplicaState::Stuck), true);
+    check(&status, "ACT service_down(db)", "");
+    let finding = &status.findings()[0];
+    assert!(finding.command.contains("--restart-condition any"));
+    status.alerts.acknowledgements.push(Acknowledgement::of(finding));
+    check(&status, "", "");
+    db(&mut status).has_ended = false;
+    check(&status, "ACT service_down(db)", "");
+    assert!(!status.findings()[0].can_be_acknowledged());
+}
+
+#[test]
+fn each_writable_mount_of_a_movable_service_must_follow_it() {
+    let files = |place, is_writable| ServiceFiles {
+        volume: "site".into(),
+        path: "/srv/secret".into(),
+        place,
+        is_writable,
+    };
+    for (mount, is_movable, is_exposed) in [
+        (files(FilesPlace::Machine, true), true, true),
+        (files(FilesPlace::Unknown, true), true, true),
+        // Somebody has made that volume by hand, on one machine.
+        (files(FilesPlace::ByName, true), true, true),
+        (files(FilesPlace::Machine, false), true, false),
+        (files(FilesPlace::Machine, true), false, false),
+        (files(FilesPlace::Server, true), true, false),
+    ] {
+        let mut status = sites();
+        docker(&mut status, 2).device_volumes = vec![files(FilesPlace::Machine, true)];
+        db(&mut status).files.push(mount);
+        db(&mut status).is_movable = is_movable;
+        if is_exposed {
+            check(&status, "LOOK volume_local(db)", "the service db");
+            assert!(
+                status
+                    .headline()
+                    .contains("`bramble import /srv/secret --volume db-secret` on pi-2")
+            );
+        } else {
+            check(&status, "", "");
+        }
+    }
+}
+
+#[test]
+fn a_starting_machine_needs_no_command() {
+    let drain: fn(&mut Status) = |status| {
+        let machine = &mut swarm(status).machines[2];
+        machine.availability = "drain".into();
+        machine.labels = [
+            "bramble.availability-before-drain",
+            "bramble.drained-for-shutdown",
+        ]
+        .map(|label| (label.into(), "active".into()))
+        .into();
+    };
+    let lose_leader: fn(&mut Status) = |status| {
+        (0..3).for_each(|index| docker(status, index).swarm = None);
+        docker(status, 0).swarm_error = Some("secret".into());
+    };
+    for trouble in [
+        |status: &mut Status| stop_docker(status, 2),
+        |status: &mut Status| swarm(status).machines[2].is_down = true,
+        drain,
+        lose_leader,
+    ] {
+        let mut status = sites();
+        trouble(&mut status);
+        for (starting_s, has_command) in [(None, true), (Some(20), false), (Some(400), true)] {
+            host(&mut status, 2).starting_s = starting_s;
+            let text = status.headline();
+            assert!(!text.starts_with("OK"), "{text}");
+            assert_eq!(
+                (text.contains('`'), text.contains("starting")),
+                (has_command, !has_command),
+                "{text}"
+            );
+        }
+    }
 }

@@ -1,14 +1,14 @@
-//! Findings about Docker, Swarm and its services.
+//! Findings about Docker and Swarm.
 
 use std::net::SocketAddr;
 
 use bramble_base::human::human_list;
-use bramble_swarm::{ReplicaState, SwarmNode};
+use bramble_swarm::SwarmNode;
 
 use super::cluster::NODES_MIN;
 use super::{Finding, FindingKind};
 use crate::document::{ClusterStatus, MemberStatus};
-use crate::host::{LocalFiles, ServiceReport, SwarmView};
+use crate::host::SwarmView;
 
 const DOCKER_LOG: &str = "journalctl -u docker";
 
@@ -28,8 +28,6 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
                     .filter_map(|machine| of_machine(cluster, swarm, machine)),
             );
             findings.extend(few_managers(swarm));
-            findings.extend(swarm.services.iter().filter_map(lacking));
-            findings.extend(cluster.local_files(swarm).filter_map(|files| not_shared(&files)));
         }
         None => findings.extend(no_leader(cluster)),
     }
@@ -39,6 +37,10 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
 
 fn of_docker(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
     let (name, docker) = (&node.name, node.docker()?);
+    if docker.error.is_some() && node.is_starting() {
+        let text = format!("{name} is starting, and its Docker does not answer yet");
+        return Some(Finding::new(FindingKind::DockerDown, name, text).about("starting"));
+    }
     if let Some(error) = &docker.error {
         let is_last = !cluster
             .nodes
@@ -72,6 +74,13 @@ fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
     let text = "No manager of Swarm works, so Swarm starts no container";
     let managers_may_work = cluster.nodes.iter().any(MemberStatus::is_host_unknown);
     let (node, error) = cluster.swarm_error()?;
+    // The advice below would split a Swarm whose managers are only late.
+    let starting = cluster.nodes.iter().filter(|node| node.is_starting());
+    let starting = human_list(starting.map(|node| &node.name));
+    if !starting.is_empty() {
+        let text = format!("Swarm has no leader yet, because Docker is starting on {starting}");
+        return Some(Finding::new(FindingKind::SwarmDown, "", text).about("starting"));
+    }
     let finding = Finding::new(FindingKind::SwarmDown, "", format!("{text}: {error}"));
     // Without this option, Docker stops the manager, and then refuses to choose between two addresses.
     let address = node
@@ -93,7 +102,7 @@ fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
 
 fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -> Option<Finding> {
     let node = cluster.node_on(machine);
-    let name = node.map_or(&machine.hostname, |node| &node.name);
+    let name = cluster.name_of(machine);
     if machine.is_down || (machine.is_manager && !machine.is_reachable) {
         return lost_machine(cluster, machine, name, node);
     }
@@ -101,6 +110,12 @@ fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -
     // A node that `bramble drain` has drained has its own finding.
     if machine.is_active() || (!is_last && node.is_none_or(|node| node.draining)) {
         return None;
+    }
+    let is_restarting = |node: &MemberStatus| !node.reachable || node.stops_docker() || node.is_starting();
+    if machine.is_drained_for_shutdown() && node.is_some_and(is_restarting) {
+        let text =
+            format!("{name} is stopping or starting its Docker, and its drain in Swarm ends by itself");
+        return Some(Finding::new(FindingKind::NodeDrained, name, text).about("restart"));
     }
     let (command, place) = match machine.availability_before_drain() {
         Some("active") if machine.is_manager => ("bramble drain --undo".to_owned(), name.as_str()),
@@ -137,6 +152,9 @@ fn lost_machine(
     match node {
         // Another finding names the cause.
         Some(node) if !node.reachable || of_docker(cluster, node).is_some() => None,
+        Some(node) if node.is_starting() => {
+            Some(finding(format!("{name} is starting, and Swarm does not reach it yet")).about("starting"))
+        }
         Some(_) => Some(
             finding(format!("Swarm cannot reach {name}"))
                 .advise(format!("`{DOCKER_LOG}` on {name} says why"))
@@ -154,7 +172,7 @@ fn lost_machine(
 }
 
 fn few_managers(swarm: &SwarmView) -> Option<Finding> {
-    let missing = NODES_MIN.saturating_sub(swarm.managers().1);
+    let missing = NODES_MIN.saturating_sub(swarm.managers());
     let workers = swarm
         .machines
         .iter()
@@ -170,76 +188,6 @@ fn few_managers(swarm: &SwarmView) -> Option<Finding> {
         .advise(format!("Run `{command}` on a manager"))
         .run(command)
     })
-}
-
-fn lacking(service: &ServiceReport) -> Option<Finding> {
-    let ServiceReport {
-        name,
-        steady,
-        wanted,
-        error,
-        ..
-    } = service;
-    let show_tasks = format!("docker service ps --no-trunc {name}");
-    // Swarm repeats a failed start by itself. A forced update would only interrupt the next one.
-    let (trouble, command, effect) = match service.state() {
-        ReplicaState::Running | ReplicaState::Starting => return None,
-        ReplicaState::Portless => (
-            "runs without its published port",
-            format!("docker service update --detach --force {name}"),
-            "starts it again",
-        ),
-        ReplicaState::Unplaced => ("waits for a machine that can take it", show_tasks, "says why"),
-        ReplicaState::Crashing => ("fails again and again", show_tasks, "says why"),
-        ReplicaState::Stuck => ("does not start", show_tasks, "says why"),
-    };
-    let text = format!("The service {name} {trouble}: {steady} of {wanted} replicas work");
-    let cause = if error.is_empty() {
-        String::new()
-    } else {
-        format!(". The last error: {error}")
-    };
-    Some(
-        Finding::new(FindingKind::ServiceDown, name, format!("{text}{cause}"))
-            .in_public(text)
-            .urgent_if(*steady == 0)
-            .extent(wanted.saturating_sub(*steady) as u64, 0)
-            .advise(format!("On a manager, `{command}` {effect}"))
-            .run(command),
-    )
-}
-
-fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
-    let ((node, directory), others) = files.copies.split_first()?;
-    let (name, volume, service) = (&node.name, files.volume, &files.services.first()?.name);
-    let mut text = format!(
-        "The service {service} keeps its volume {volume} only on {name}, outside of Bramble. On another machine, it starts \
-         without these files"
-    );
-    if !others.is_empty() {
-        let names = Vec::from_iter(others.iter().map(|(node, _)| &node.name));
-        text += &format!(
-            ". Another volume of this name is on {}: check which has the right files",
-            human_list(names)
-        );
-    }
-    let stopped = String::from_iter(
-        files
-            .services
-            .iter()
-            .map(|service| format!(" {}=0", service.name)),
-    );
-    // With the same name, `docker volume rm` would remove the local volume on one machine, and the new one on another.
-    let command = format!("bramble import {} --volume {volume}-shared", directory.display());
-    Some(
-        Finding::new(FindingKind::VolumeLocal, service, text)
-            .about(volume)
-            .advise(format!(
-                "Run `{command}` on {name}. When it asks, run `docker service scale{stopped}` on a manager. Then give the volume \
-                 \"driver: bramble\" and \"name: {volume}-shared\" in its stack file, and deploy that again"
-            ))
-            .run(command),
-    )
 }
 
 fn outdated_volumes(node: &MemberStatus) -> Option<Finding> {

@@ -3,9 +3,15 @@
 use bramble_swarm::{ShutdownStep, SwarmNode};
 
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
+use super::verdict::ServiceVerdict;
 use crate::document::{ClusterStatus, MemberStatus};
 
 const MANAGERS: &str = "Swarm's managers";
+const SERVICES: &str = "Swarm's services";
+/// A manager answers at once while Swarm has a leader. One that stays silent so long may have an outdated view.
+const WAITING_MS_MAX: u64 = 5000;
+/// A start of Docker that takes longer needs the administrator.
+const STARTING_S_MAX: u64 = 300;
 
 impl MemberStatus {
     pub(crate) fn host(&self) -> Option<&HostReport> {
@@ -20,6 +26,18 @@ impl MemberStatus {
     #[must_use]
     pub fn shutdown_step(&self) -> Option<ShutdownStep> {
         self.host()?.shutdown
+    }
+
+    /// Whether Docker has announced its stop, alone or with the machine.
+    #[must_use]
+    pub fn stops_docker(&self) -> bool {
+        self.host()
+            .is_some_and(|host| host.shutdown.is_some() || host.is_docker_stopping)
+    }
+
+    pub(crate) fn is_starting(&self) -> bool {
+        let starting_s = self.host().and_then(|host| host.starting_s);
+        starting_s.is_some_and(|starting_s| starting_s <= STARTING_S_MAX)
     }
 
     pub(crate) fn address(&self) -> Option<AddressReport> {
@@ -46,7 +64,7 @@ impl MemberStatus {
         (self.reachable || self.lacks_device) && self.host().is_none()
     }
 
-    fn is_in_no_swarm(&self) -> bool {
+    pub(super) fn is_in_no_swarm(&self) -> bool {
         self.host().is_some()
             && self
                 .docker()
@@ -56,35 +74,54 @@ impl MemberStatus {
     fn may_take_address(&self) -> bool {
         let is_ready = self.address().is_some_and(|address| address.runs_keepalived)
             && self.vitals.as_ref().is_some_and(|vitals| vitals.mounted)
-            && self.docker().is_none_or(|docker| docker.error.is_none());
+            && self.docker().is_none_or(|docker| docker.error.is_none())
+            && !self.stops_docker();
         !self.draining && (is_ready || self.is_host_unknown())
     }
 }
 
 impl SwarmView {
-    /// The reachable ones, and all.
-    pub(crate) fn managers(&self) -> (usize, usize) {
-        let managers = || self.machines.iter().filter(|machine| machine.is_manager);
-        (
-            managers().filter(|machine| machine.is_reachable).count(),
-            managers().count(),
-        )
+    #[must_use]
+    pub fn managers(&self) -> usize {
+        self.machines.iter().filter(|machine| machine.is_manager).count()
     }
 }
 
 impl ClusterStatus {
-    /// The newest view of a manager.
+    /// The newest view of a manager that still answers.
     #[must_use]
     pub fn swarm(&self) -> Option<&SwarmView> {
-        let views = self
-            .nodes
-            .iter()
-            .filter_map(|node| Some((node.host()?.age_ms, node.docker()?.swarm.as_ref()?)));
-        views.min_by_key(|(age_ms, _)| *age_ms).map(|(_, view)| view)
+        let views = self.nodes.iter().filter_map(|node| {
+            let host = node.host().filter(|host| host.waiting_ms <= WAITING_MS_MAX)?;
+            Some((host.age_ms, host.docker.as_ref()?.swarm.as_ref()?))
+        });
+        // Findings must not come and go with the version of the node that has asked last.
+        let newest = views.min_by_key(|(age_ms, view)| (!view.knows_files, *age_ms));
+        newest.map(|(_, view)| view)
+    }
+
+    /// A dead machine and its replacement can both be listed.
+    #[must_use]
+    pub fn machine_of(&self, node: &MemberStatus) -> Option<&SwarmNode> {
+        let machines = self.swarm()?.machines.iter();
+        machines
+            .filter(|machine| self.node_on(machine).is_some_and(|other| other.id == node.id))
+            .min_by_key(|machine| machine.is_down)
+    }
+
+    pub(crate) fn name_of<'a>(&'a self, machine: &'a SwarmNode) -> &'a String {
+        self.node_on(machine).map_or(&machine.hostname, |node| &node.name)
+    }
+
+    /// Swarm notices a dead machine and a stopped Docker later than the nodes do.
+    fn answering<'a>(&'a self, swarm: &'a SwarmView) -> impl Iterator<Item = &'a SwarmNode> {
+        let machines = swarm.machines.iter();
+        machines.filter(|machine| self.node_on(machine).is_none_or(MemberStatus::may_run_tasks))
     }
 
     /// Without an answer from its Docker, only the name or the address identifies a node.
-    pub(crate) fn node_on(&self, machine: &SwarmNode) -> Option<&MemberStatus> {
+    #[must_use]
+    pub fn node_on(&self, machine: &SwarmNode) -> Option<&MemberStatus> {
         self.nodes.iter().find(|node| match node.swarm_node_id() {
             Some(id) if !id.is_empty() => *id == machine.id,
             _ => {
@@ -127,6 +164,7 @@ impl ClusterStatus {
         match self.swarm() {
             Some(swarm) => parts.extend(self.unprotected_in_swarm(swarm, failures)),
             None if self.swarm_error().is_some() => parts.push(MANAGERS.into()),
+            None if !self.services_with(ServiceVerdict::Unknown).is_empty() => parts.push(SERVICES.into()),
             None => {}
         }
         if count(|node| node.address().is_some()) > 0 && count(MemberStatus::may_take_address) <= failures {
@@ -137,19 +175,12 @@ impl ClusterStatus {
 
     fn unprotected_in_swarm(&self, swarm: &SwarmView, failures: usize) -> Vec<String> {
         let mut parts = Vec::new();
-        // Swarm notices a stopped Docker later than its node does.
-        let running = || {
-            swarm.machines.iter().filter(|machine| {
-                self.node_on(machine)
-                    .and_then(MemberStatus::docker)
-                    .is_none_or(|docker| docker.error.is_none())
-            })
-        };
-        if running().filter(|machine| machine.is_reachable).count() <= swarm.managers().1 / 2 + failures {
+        let running = || self.answering(swarm);
+        if running().filter(|machine| machine.is_reachable).count() <= swarm.managers() / 2 + failures {
             parts.push(MANAGERS.into());
         }
         if running().filter(|machine| machine.takes_tasks()).count() <= failures {
-            parts.push("Swarm's services".into());
+            parts.push(SERVICES.into());
         } else {
             let without_memory = swarm.without_memory();
             let exposed = swarm.services.iter().filter(|service| {
@@ -171,12 +202,17 @@ impl ClusterStatus {
     /// A line for Swarm and one for the virtual address, if the cluster has them.
     pub(crate) fn host_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
+        let services = self.services_sentences();
         if let Some(swarm) = self.swarm() {
-            let (reachable, managers) = swarm.managers();
-            let services = swarm.services_sentences();
+            let reachable = self
+                .answering(swarm)
+                .filter(|machine| machine.is_manager && machine.is_reachable);
+            let (reachable, managers) = (reachable.count(), swarm.managers());
             lines.push(format!(
                 "Swarm: {reachable} of {managers} managers answer.{services}"
             ));
+        } else if !services.is_empty() {
+            lines.push(format!("Swarm: no manager answers.{services}"));
         }
         let holders = self.nodes.iter().filter(|node| node.holds_address());
         lines.extend(holders.filter_map(|node| {

@@ -1,25 +1,16 @@
-//! Judges where Swarm's tasks run: whether their files could follow them, whether they would fit, and how they are spread.
+//! Judges where Swarm's tasks run: whether they would fit on the other machines, and how they are spread.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use bramble_base::human::human_list;
 use bramble_swarm::SwarmNode;
 
 use super::report::{ServiceReport, SwarmView};
-use crate::document::{ClusterStatus, MemberStatus};
+use crate::document::ClusterStatus;
 
 /// A machine is crowded if it runs this many tasks more than twice those of another one.
 const CROWDING_TASKS: usize = 3;
-
-/// A volume that stays on one machine when its service moves.
-pub(crate) struct LocalFiles<'a> {
-    pub(crate) volume: &'a str,
-    pub(crate) services: Vec<&'a ServiceReport>,
-    /// Each of these nodes has its own directory. One that runs a task comes first.
-    pub(crate) copies: Vec<(&'a MemberStatus, &'a Path)>,
-}
 
 impl SwarmView {
     /// The service of each running task.
@@ -71,40 +62,6 @@ impl SwarmView {
 }
 
 impl ClusterStatus {
-    fn local_copies<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = (&'a MemberStatus, &'a Path)> {
-        self.nodes
-            .iter()
-            .filter_map(move |node| Some((node, node.docker()?.own_disk_volumes.get(volume)?.as_path())))
-    }
-
-    pub(super) fn has_local_files(&self, service: &ServiceReport) -> bool {
-        service
-            .plain_volumes
-            .iter()
-            .any(|volume| self.local_copies(volume).next().is_some())
-    }
-
-    pub(crate) fn local_files<'a>(&'a self, swarm: &'a SwarmView) -> impl Iterator<Item = LocalFiles<'a>> {
-        let volumes = BTreeSet::from_iter(swarm.services.iter().flat_map(|service| &service.plain_volumes));
-        volumes.into_iter().map(|volume| {
-            let mut services = Vec::from_iter(
-                swarm
-                    .services
-                    .iter()
-                    .filter(|service| service.plain_volumes.contains(volume)),
-            );
-            services.sort_by_key(|service| &service.name);
-            let runs_task = |id| services.iter().any(|service| service.running_on.contains(id));
-            let mut copies = Vec::from_iter(self.local_copies(volume));
-            copies.sort_by_key(|(node, _)| !node.swarm_node_id().is_some_and(runs_task));
-            LocalFiles {
-                volume,
-                services,
-                copies,
-            }
-        })
-    }
-
     pub(super) fn placement_lines(&self) -> Vec<String> {
         let Some(swarm) = self.swarm() else {
             return Vec::new();
@@ -134,8 +91,7 @@ impl ClusterStatus {
                 && self.nodes_without_image(service).is_empty()
                 && !self.has_local_files(service)
         })?;
-        let [crowded, idle] =
-            [crowded, idle].map(|machine| self.node_on(machine).map_or(&machine.hostname, |node| &node.name));
+        let [crowded, idle] = [crowded, idle].map(|machine| self.name_of(machine));
         Some(format!(
             "{crowded} runs {most} tasks, and {idle} runs {least}. `docker service update --force {}` restarts that service where \
              there is room.",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use bramble_swarm::{ReplicaState, ShutdownStep, SwarmNode};
+use bramble_swarm::{ReplicaState, ServiceFiles, ShutdownStep, SwarmNode};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -18,6 +18,12 @@ pub struct HostReport {
     pub address: Option<AddressReport>,
     /// `null` unless the machine has Docker, and shuts down.
     pub shutdown: Option<ShutdownStep>,
+    /// Whether Docker stops or has stopped on request, while the machine goes on.
+    pub is_docker_stopping: bool,
+    /// For how long systemd has been starting Docker, as after a boot.
+    pub starting_s: Option<u64>,
+    /// For how long the node has been waiting for Docker's next answer about Swarm.
+    pub waiting_ms: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +42,8 @@ pub struct DockerReport {
     pub outdated_volumes: Vec<String>,
     /// The directory of each named volume on the own disk of a machine of a Swarm.
     pub own_disk_volumes: BTreeMap<String, PathBuf>,
+    /// The local volumes with a `device` on a machine of a Swarm.
+    pub device_volumes: Vec<ServiceFiles>,
     /// The tags, digests and ids of the images on a machine of a Swarm. `null` if they are unknown or too many.
     pub images: Option<Vec<String>>,
 }
@@ -46,6 +54,8 @@ pub struct SwarmView {
     pub machines: Vec<SwarmNode>,
     /// The services that should run.
     pub services: Vec<ServiceReport>,
+    /// An older node reports no `files`, and leaves out the services that have ended.
+    pub knows_files: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -76,6 +86,12 @@ pub struct ServiceReport {
     pub reserved_bytes: u64,
     /// Writable volumes for which a movable service names no plugin.
     pub plain_volumes: Vec<String>,
+    /// Whether Swarm may start it on another machine.
+    pub is_movable: bool,
+    /// Whether it is stuck only because tasks have ended with status 0, and its restart policy leaves them so.
+    pub has_ended: bool,
+    /// Its mounts, without those of the system.
+    pub files: Vec<ServiceFiles>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -1,13 +1,18 @@
 //! Reports on Swarm's services, and says whether another machine could start them.
 
+use std::path::Path;
+
 use bramble_base::human::human_list;
-use bramble_swarm::{ReplicaState, SwarmNode, SwarmService, SwarmTask, has_image};
+use bramble_swarm::{FilesPlace, ReplicaState, SwarmNode, SwarmService, SwarmTask, has_image};
 
 use super::report::{ServiceReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
 
 /// A report has the services in the worst states.
 const SERVICES_MAX: usize = 512;
+const MOUNTS_MAX: usize = 32;
+/// A sentence names so many services.
+const NAMES_SHOWN: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
 /// An older node reports no state, but the time without a replica.
 const LACKING_S_MIN: u64 = 120;
@@ -15,12 +20,31 @@ const LACKING_S_MIN: u64 = 120;
 const FIRST_CHECK_S_MAX: u64 = 4;
 
 impl SwarmView {
-    /// `now_s` is the time of the wall clock.
+    /// `mount` is the mount point of the filesystem, and `now_s` the time of the wall clock.
     #[must_use]
-    pub fn new(machines: Vec<SwarmNode>, services: &[SwarmService], tasks: &[SwarmTask], now_s: i64) -> Self {
+    pub fn new(
+        machines: Vec<SwarmNode>,
+        services: &[SwarmService],
+        tasks: &[SwarmTask],
+        mount: &Path,
+        now_s: i64,
+    ) -> Self {
         let report = |service: &SwarmService| {
             let replicas = service.replicas(tasks, &machines, now_s);
             let error = replicas.error.replace(char::is_control, " ");
+            let mut files = Vec::from_iter(
+                service
+                    .files(mount)
+                    .filter(|files| files.place != FilesPlace::System),
+            );
+            // The limit must not drop the only mount that stays behind.
+            files.sort_by_key(|files| !files.is_writable || files.place == FilesPlace::Bramble);
+            files.truncate(MOUNTS_MAX);
+            let is_movable = service.is_movable(&machines);
+            let plain = files
+                .iter()
+                .filter(|files| is_movable && files.is_writable && files.place == FilesPlace::ByName);
+            let plain_volumes = plain.map(|files| files.volume.clone()).collect();
             (replicas.wanted > 0).then(|| ServiceReport {
                 name: service.name.clone(),
                 wanted: replicas.wanted,
@@ -40,40 +64,20 @@ impl SwarmView {
                     .max()
                     .unwrap_or(0),
                 reserved_bytes: service.reserved_bytes,
-                plain_volumes: service.plain_volumes_if_movable(&machines).to_vec(),
+                plain_volumes,
+                is_movable,
+                has_ended: replicas.has_ended,
+                files,
             })
         };
         let mut services: Vec<_> = services.iter().filter_map(report).collect();
         services.sort_by(|a, b| (b.state, &a.name).cmp(&(a.state, &b.name)));
         services.truncate(SERVICES_MAX);
-        Self { machines, services }
-    }
-
-    /// How many services run, and which do not.
-    pub(super) fn services_sentences(&self) -> String {
-        let names = |is_so: fn(ReplicaState) -> bool| {
-            let services = self.services.iter().filter(|service| is_so(service.state()));
-            Vec::from_iter(services.map(|service| &service.name))
-        };
-        let (running, all) = (
-            names(|state| state == ReplicaState::Running).len(),
-            self.services.len(),
-        );
-        let mut text = if all > 0 {
-            format!(" {running} of {all} services run.")
-        } else {
-            String::new()
-        };
-        let starting = names(|state| state == ReplicaState::Starting);
-        if !starting.is_empty() {
-            let verb = if starting.len() == 1 { "is" } else { "are" };
-            text += &format!(" {} {verb} starting.", human_list(starting));
+        Self {
+            machines,
+            services,
+            knows_files: true,
         }
-        let missing = names(|state| state > ReplicaState::Starting);
-        if !missing.is_empty() {
-            text += &format!(" Replicas are missing for {}.", human_list(missing));
-        }
-        text
     }
 
     pub(crate) fn slow_check_hint(&self) -> Option<String> {
@@ -91,6 +95,13 @@ impl SwarmView {
             )
         })
     }
+}
+
+/// Joins the names of services for a sentence.
+pub(crate) fn service_names(names: &[&String]) -> String {
+    let more = names.len().saturating_sub(NAMES_SHOWN);
+    let shown = names.iter().take(NAMES_SHOWN).map(ToString::to_string);
+    human_list(shown.chain((more > 0).then(|| format!("{more} more"))))
 }
 
 impl ServiceReport {
@@ -117,9 +128,19 @@ impl ClusterStatus {
         self.nodes.iter().filter(lacks_image).collect()
     }
 
-    /// Whether `failures` failures can leave no machine that starts the service without a download.
+    /// Whether `failures` failures can leave no machine that starts the service with its files, and without a download.
     pub(super) fn lacks_machines(&self, service: &ServiceReport, failures: usize) -> bool {
-        service.machines <= failures + self.nodes_without_image(service).len()
+        let without_image = self.nodes_without_image(service);
+        let is_unfit = |machine: &&SwarmNode| {
+            let node = self.node_on(machine);
+            without_image
+                .iter()
+                .any(|other| Some(other.id) == node.map(|node| node.id))
+                || self.uses_bramble(service) && !node.is_some_and(MemberStatus::has_mount)
+        };
+        let machines = self.swarm().into_iter().flat_map(|swarm| &swarm.machines);
+        let allowed = machines.filter(|machine| service.machine_ids.contains(&machine.id));
+        service.machines <= failures + allowed.filter(is_unfit).count()
     }
 
     /// The advice for each service that a missing image leaves unprotected. The page omits it: it can name a private registry.

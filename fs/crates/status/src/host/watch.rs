@@ -9,6 +9,7 @@ use bramble_base::task;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmNode, SwarmState};
+use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -27,6 +28,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 struct HostReading {
     began_at: Duration,
     docker: Option<DockerReport>,
+    /// Since when systemd has been starting Docker.
+    starting_at: Option<Duration>,
     ip: Option<IpAddr>,
 }
 
@@ -37,6 +40,9 @@ pub struct HostWatch {
     clock: Arc<dyn Clock>,
     wanted: Notify,
     last: watch::Sender<Option<HostReading>>,
+    /// When the open question about Swarm was sent.
+    asked_at: Mutex<Option<Duration>>,
+    known_services: Mutex<Vec<String>>,
 }
 
 impl HostWatch {
@@ -54,18 +60,26 @@ impl HostWatch {
             clock,
             wanted: Notify::new(),
             last: watch::Sender::default(),
+            asked_at: Mutex::default(),
+            known_services: Mutex::default(),
         }
     }
 
     /// `None` until the first reading.
     pub(crate) fn report(&self) -> Option<HostReport> {
         let reading = self.last.borrow().clone()?;
+        let since = |time| self.clock.monotonic().saturating_sub(time);
         Some(HostReport {
-            age_ms: self
-                .clock
-                .monotonic()
-                .saturating_sub(reading.began_at)
-                .as_millis() as u64,
+            age_ms: since(reading.began_at).as_millis() as u64,
+            waiting_ms: self
+                .asked_at
+                .lock()
+                .map_or(0, |time| since(time).as_millis() as u64),
+            starting_s: reading.starting_at.map(|time| since(time).as_secs()),
+            is_docker_stopping: self
+                .docker
+                .as_ref()
+                .is_some_and(|docker| docker.is_stop_announced()),
             docker: reading.docker,
             shutdown: self.docker.as_ref().and_then(|docker| docker.shutdown_step()),
             // The address moves within seconds, so all nodes must look at the same moment.
@@ -75,6 +89,11 @@ impl HostWatch {
                 runs_keepalived: runs_keepalived(),
             }),
         })
+    }
+
+    /// The services of this manager's last view, also from before a boot.
+    pub(crate) fn known_services(&self) -> Vec<String> {
+        self.known_services.lock().clone()
     }
 
     /// Returns once a new reading shows a machine that a shutdown has drained. Only a manager sees one.
@@ -104,11 +123,22 @@ impl HostWatch {
     }
 
     pub async fn run(self: Arc<Self>) {
+        if self.docker.is_some() {
+            let noted = self.on_store(noted_services).await;
+            *self.known_services.lock() = noted.unwrap_or_default();
+        }
         loop {
             let began_at = self.clock.monotonic();
             let docker = self.read_docker().await;
+            let starting_at = self.read_start(docker.as_ref(), began_at).await;
             let ip = self.on_store(configured_ip).await;
-            self.last.send_replace(Some(HostReading { began_at, docker, ip }));
+            self.last.send_replace(Some(HostReading {
+                began_at,
+                docker,
+                starting_at,
+                ip,
+            }));
+            *self.asked_at.lock() = None;
             tokio::select! {
                 () = task::next_round(CHECK_INTERVAL) => {}
                 () = self.wanted.notified() => {}
@@ -126,19 +156,43 @@ impl HostWatch {
             .unwrap_or_default()
     }
 
+    /// Asks systemd only if its answer can explain something, because each question starts a process.
+    async fn read_start(&self, report: Option<&DockerReport>, now: Duration) -> Option<Duration> {
+        let (docker, report) = (self.docker.as_ref()?, report?);
+        let mut machines = report.swarm.iter().flat_map(|swarm| &swarm.machines);
+        let own = machines.find(|machine| Some(&machine.id) == report.swarm_node_id.as_ref());
+        let has_trouble = report.error.is_some()
+            || report.swarm_error.is_some()
+            || own.is_some_and(|own| !own.takes_tasks());
+        let is_starting = has_trouble && timeout(LIST_TIMEOUT, docker.is_starting()).await == Ok(true);
+        let earlier = self.last.borrow().as_ref().and_then(|last| last.starting_at);
+        is_starting.then(|| earlier.unwrap_or(now))
+    }
+
+    /// `services` is `None` if Docker has no part in the cluster.
+    async fn note_use(&self, services: Option<Vec<String>>) {
+        *self.known_services.lock() = services.clone().unwrap_or_default();
+        self.on_store(move |layout| note_docker_use(layout, services))
+            .await;
+    }
+
     async fn read_docker(&self) -> Option<DockerReport> {
         let docker = self.docker.as_ref()?;
         let mut report = DockerReport {
             socket: docker.path().to_owned(),
             ..DockerReport::default()
         };
+        *self.asked_at.lock() = Some(self.clock.monotonic());
         let asked = in_time(docker, async {
             docker.check_running()?;
             docker.own().await
         });
         let own = match asked.await {
             Ok(own) => own,
-            Err(DockerError::Absent) => return None,
+            Err(DockerError::Absent) => {
+                self.known_services.lock().clear();
+                return None;
+            }
             // During an election, Docker waits 20 s for Swarm's leader. A restart would stop a good manager.
             Err(_) if answers_ping(docker).await => {
                 let last = self.last.borrow().clone().and_then(|last| last.docker);
@@ -154,18 +208,17 @@ impl HostWatch {
             }
             Err(error) => {
                 report.error = Some(error.to_string());
-                return self.on_store(was_docker_used).await.then_some(report);
+                // The administrator deletes the note if he has switched Docker off for good.
+                let noted = self.on_store(noted_services).await;
+                *self.known_services.lock() = noted.clone().unwrap_or_default();
+                return noted.map(|_| report);
             }
         };
-        let is_used = match own.state {
-            SwarmState::Inactive => in_time(docker, docker.containers())
-                .await
-                .map(|all| all.iter().any(|found| found.uses_filesystem(&self.mount))),
-            _ => Ok(true),
-        };
-        if let Ok(is_used) = is_used {
-            self.on_store(move |layout| note_docker_use(layout, is_used))
-                .await;
+        if own.state == SwarmState::Inactive
+            && let Ok(all) = in_time(docker, docker.containers()).await
+        {
+            let is_used = all.iter().any(|found| found.uses_filesystem(&self.mount));
+            self.note_use(is_used.then(Vec::new)).await;
         }
         report.swarm_error = match own.state {
             SwarmState::Inactive => return Some(report),
@@ -178,12 +231,37 @@ impl HostWatch {
             state => Some(format!("its state is {}", state.word())),
         };
         report.swarm_node_id = Some(own.node_id);
-        let (images, volumes) = tokio::join!(
+        let mut services = match &report.swarm {
+            Some(swarm) => swarm
+                .services
+                .iter()
+                .map(|service| service.name.clone())
+                .collect(),
+            None if report.swarm_error.is_some() => self.known_services(),
+            // A worker would never learn that a service was removed.
+            None => Vec::new(),
+        };
+        services.sort_unstable();
+        self.note_use(Some(services)).await;
+        let (images, volumes, device_volumes) = tokio::join!(
             timeout(LIST_TIMEOUT, docker.image_names()),
-            timeout(LIST_TIMEOUT, docker.own_disk_volumes())
+            timeout(LIST_TIMEOUT, docker.own_disk_volumes()),
+            timeout(LIST_TIMEOUT, docker.device_volumes(&self.mount))
         );
-        let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+        // An empty list would say that the services have their volumes on Bramble.
+        let last = self
+            .last
+            .borrow()
+            .clone()
+            .and_then(|last| last.docker)
+            .unwrap_or_default();
+        let volumes = volumes.ok().and_then(Result::ok).unwrap_or(last.own_disk_volumes);
         report.own_disk_volumes = volumes.into_iter().take(VOLUME_NAMES_MAX).collect();
+        report.device_volumes = device_volumes
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or(last.device_volumes);
+        report.device_volumes.truncate(VOLUME_NAMES_MAX);
         report.images = images
             .ok()
             .and_then(Result::ok)
@@ -195,6 +273,7 @@ impl HostWatch {
         let (machines, services, tasks) =
             tokio::try_join!(docker.nodes(), docker.services(), docker.tasks())?;
         // Docker can wait long for a volume plugin. That says nothing about Swarm.
+        *self.asked_at.lock() = None;
         let volumes = timeout(LIST_TIMEOUT, docker.local_volumes()).await;
         let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
         let is_outdated = |volume: &&DockerMount| {
@@ -208,7 +287,13 @@ impl HostWatch {
             .filter(is_outdated)
             .map(|volume| volume.name.clone())
             .collect();
-        report.swarm = Some(SwarmView::new(machines, &services, &tasks, self.clock.wall().sec));
+        report.swarm = Some(SwarmView::new(
+            machines,
+            &services,
+            &tasks,
+            &self.mount,
+            self.clock.wall().sec,
+        ));
         Ok(())
     }
 }
@@ -235,17 +320,19 @@ fn configured_ip(layout: &Layout) -> Option<IpAddr> {
     settings["address"]["ip"].as_str()?.parse().ok()
 }
 
-fn was_docker_used(layout: &Layout) -> bool {
-    files::read(&**layout.disk(), &layout.docker_used()).is_ok()
+/// `None` if Docker has no part in the cluster. An older program leaves the note empty.
+fn noted_services(layout: &Layout) -> Option<Vec<String>> {
+    let note = files::read(&**layout.disk(), &layout.docker_used()).ok()?;
+    Some(String::from_utf8_lossy(&note).lines().map(String::from).collect())
 }
 
-/// After a boot, only this note tells a broken Docker from one that nobody needs.
-fn note_docker_use(layout: &Layout, is_used: bool) {
+/// After a boot, only this note tells a broken Docker from one that nobody needs, and names the services that wait for it.
+fn note_docker_use(layout: &Layout, services: Option<Vec<String>>) {
     let (disk, path) = (&**layout.disk(), layout.docker_used());
-    let noted = match (was_docker_used(layout), is_used) {
-        (false, true) => files::replace_file(disk, &path, b"", 0o600),
-        (true, false) => disk.remove(&path),
-        _ => Ok(()),
+    let noted = match services {
+        _ if services == noted_services(layout) => Ok(()),
+        Some(names) => files::replace_file(disk, &path, names.join("\n").as_bytes(), 0o600),
+        None => disk.remove(&path),
     };
     if let Err(error) = noted {
         tracing::debug!(%error, "cannot note whether Docker is in use");
@@ -284,7 +371,7 @@ mod tests {
             }
         });
         let layout = Layout::new(Arc::new(RealDisk), dir.path());
-        note_docker_use(&layout, true);
+        note_docker_use(&layout, Some(vec!["db".into()]));
         let watch = HostWatch::new(
             Some(Arc::new(docker)),
             layout,
@@ -296,5 +383,8 @@ mod tests {
             report.error.is_none() && report.swarm_error.is_some(),
             "{report:?}"
         );
+        let waiting = watch.asked_at.lock().is_some();
+        assert!(waiting, "the earlier view would still count");
+        assert_eq!(noted_services(&watch.layout), Some(vec!["db".into()]));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use bramble_base::human::{human_bytes, human_millis, human_time};
+use bramble_base::human::{human_bytes, human_millis, human_table, human_time};
 
 use crate::commit::version_text;
 use crate::document::{DeviceStatus, MachineFacts, MeasuredStatus, Status, WearStatus, WebStatus};
@@ -68,6 +68,11 @@ impl Status {
         );
         let _ = writeln!(text, "version   {}\n", self.versions());
         text.push_str(&self.nodes_table());
+        let mut services = cluster.service_rows(true);
+        if !services.is_empty() {
+            services.insert(0, ["SERVICE", "STATE", "MACHINE", "FILES"].map(String::from));
+            let _ = write!(text, "\n{}", human_table(&services, "   "));
+        }
         let _ = writeln!(
             text,
             "\nlog       entries {} to {}, applied {}; journal {} in {} + {} segments, sync {}",
@@ -132,6 +137,15 @@ impl Status {
             );
         }
         let _ = writeln!(text, "page      {}", self.web.line());
+        for node in &self.cluster.nodes {
+            if let Some(device) = node
+                .vitals
+                .as_ref()
+                .and_then(|vitals| vitals.store_device.as_ref())
+            {
+                let _ = writeln!(text, "store     {}: on {device}", node.name);
+            }
+        }
         for node in &self.cluster.nodes {
             if let Some(vitals) = &node.vitals {
                 let _ = writeln!(text, "wear      {}: {}", node.name, vitals.wear.line());

@@ -25,6 +25,7 @@ const REFRESH_S: u32 = 30;
 
 const FINDINGS_SHOWN: usize = 8;
 const NODES_SHOWN: usize = 24;
+const SERVICES_SHOWN: usize = 40;
 
 /// Allows only the page's own style sheet. Browsers that know hashes ignore `unsafe-inline`, and older ones need it.
 pub(super) static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
@@ -45,6 +46,7 @@ pub(super) fn render(status: &Status, utc_offset_s: i64) -> String {
     page.banner();
     page.advice();
     page.nodes();
+    page.services();
     page.load();
     page.space();
     page.events();
@@ -102,12 +104,18 @@ impl<'a> StatusPage<'a> {
         let (word, state) = (self.word(|_| true), self.status.state().unwrap_or_default());
         let (headline, rest) = match self.findings.first() {
             Some(finding) => (finding.public_text(), state.as_str()),
+            None if self.status.backups.repository.is_none() => (
+                state.as_str(),
+                "Backups are off, and replicas do not undo a deletion. `bramble backup --help` says how to begin.",
+            ),
             None => (state.as_str(), "There is nothing to do."),
         };
         self.html.add(
-            "<div class='banner {}'><b>{}</b><div><h1>{}</h1><p>{}</p></div></div>",
-            &[&word, &word, &headline, &rest],
+            "<div class='banner {}'><b>{}</b><div><h1>{}</h1><p>",
+            &[&word, &word, &headline],
         );
+        self.html.prose(rest);
+        self.html.markup("</p></div></div>");
         let acknowledged = self.status.acknowledged_findings();
         for finding in acknowledged.iter().take(FINDINGS_SHOWN) {
             self.note(&format!("Acknowledged: {}", finding.public_text()));
@@ -158,6 +166,24 @@ impl<'a> StatusPage<'a> {
         {
             self.note(&line);
         }
+    }
+
+    fn services(&mut self) {
+        let rows = self.status.cluster.service_rows(false);
+        if rows.is_empty() {
+            return;
+        }
+        self.html.markup(
+            "<h2>Do the sites run? <small><code>bramble status --verbose</code></small></h2>\
+             <div class=card><table class=words><tr><th>Service<th>State<th>Machine<th>Files",
+        );
+        for [name, state, machines, files] in rows.iter().take(SERVICES_SHOWN) {
+            self.html
+                .add("<tr><td>{}<td>{}<td>{}<td>{}", &[name, state, machines, files]);
+        }
+        self.html.markup("</table>");
+        self.more(rows.len(), SERVICES_SHOWN, "bramble status --verbose");
+        self.html.markup("</div>");
     }
 
     fn node(&mut self, node: &MemberStatus) {

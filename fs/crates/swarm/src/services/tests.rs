@@ -2,6 +2,7 @@ use bramble_base::human::calendar::format_time;
 use serde_json::json;
 
 use super::*;
+use crate::FilesPlace;
 
 /// Each task is "NODE STATE DESIRED_STATE", the oldest first, each 45 s after the one before. The node `c` is down.
 fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
@@ -50,7 +51,7 @@ fn replicated(replicas: u32, restart: &str) -> Value {
 
 #[test]
 fn only_tasks_that_should_run_are_missed() {
-    let (server, once) = (replicated(1, "any"), replicated(1, "on-failure"));
+    let (server, once) = (replicated(1, "any"), replicated(1, "none"));
     let global = json!({ "Mode": { "Global": {} } });
     let mut with_port = once.clone();
     with_port["EndpointSpec"]["Ports"] = json!([{ "PublishMode": "host" }]);
@@ -78,7 +79,7 @@ fn only_tasks_that_should_run_are_missed() {
         ),
         (&global, &["c running shutdown"], (0, 1)),
         (&nowhere, &["a shutdown shutdown"], (0, 0)),
-        (&periodic, &["a complete shutdown", "a ready ready"], (0, 0)),
+        (&periodic, &["a complete shutdown", "a ready ready"], (0, 1)),
         (&periodic, &["a failed shutdown", "a ready ready"], (0, 1)),
     ] {
         let found = replicas(spec, tasks);
@@ -87,6 +88,33 @@ fn only_tasks_that_should_run_are_missed() {
             expected,
             "{spec} {tasks:?}"
         );
+    }
+}
+
+#[test]
+fn a_database_that_has_ended_well_is_missed() {
+    let (database, server) = (replicated(1, "on-failure"), replicated(1, "any"));
+    let mut periodic = server.clone();
+    periodic["TaskTemplate"]["RestartPolicy"]["Delay"] = PERIODIC_DELAY_NS_MIN.into();
+    let (complete, waiting) = ("a complete shutdown", "a ready ready");
+    for (spec, tasks, has_ended) in [
+        (&database, &[complete][..], true),
+        (&database, &["a failed shutdown"], false),
+        (&periodic, &[complete, complete, complete, waiting], true),
+        (&server, &[complete, waiting], false),
+        // The ended replica must not hide the other one.
+        (
+            &replicated(2, "on-failure"),
+            &[complete, "b failed shutdown 2"],
+            false,
+        ),
+    ] {
+        let found = replicas(spec, tasks);
+        assert!(
+            found.wanted > 0 && found.state != ReplicaState::Running,
+            "{spec} {tasks:?}"
+        );
+        assert_eq!(found.has_ended, has_ended, "{spec} {tasks:?}");
     }
 }
 
@@ -189,30 +217,55 @@ fn the_first_check_comes_after_the_interval() {
 }
 
 #[test]
-fn only_a_movable_service_leaves_its_writable_local_volumes_behind() {
+fn each_form_of_a_mount_has_its_place() {
+    use FilesPlace::{Bramble, ByName, Machine, Server, System, Unknown};
     let volume = |name, driver| json!({ "Type": "volume", "Source": name, "VolumeOptions": { "DriverConfig": driver } });
-    let mut spec = replicated(1, "any");
-    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([
-        volume("pasted", json!(null)),
-        volume("local", json!({ "Name": "local" })),
-        volume("shared", json!({ "Name": "bramble" })),
-        volume("nfs", json!({ "Options": { "device": ":/export" } })),
-        volume("", json!(null)),
-        { "Type": "volume", "Source": "read", "ReadOnly": true },
-        { "Type": "bind", "Source": "/run/docker.sock" },
-    ]);
+    let local = |kind, flags, device| {
+        volume(
+            "v",
+            json!({ "Options": { "type": kind, "o": flags, "device": device } }),
+        )
+    };
+    let bind = |path| json!({ "Type": "bind", "Source": path });
+    for (mount, place) in [
+        (volume("pasted", json!(null)), ByName),
+        (volume("local", json!({ "Name": "local" })), ByName),
+        (volume("shared", json!({ "Name": "bramble" })), Bramble),
+        (volume("other", json!({ "Name": "rclone" })), Unknown),
+        (volume("", json!(null)), Machine),
+        (local("none", "bind", "/mnt/cluster/site"), Bramble),
+        (local("none", "bind", "/srv/site"), Machine),
+        (local("ext4", "", "/dev/sda1"), Machine),
+        (local("nfs", "addr=nas", ":/export"), Server),
+        (local("cifs", "", "//nas/share"), Server),
+        (local("tmpfs", "", "tmpfs"), System),
+        (bind("/mnt/cluster/site"), Bramble),
+        (bind("/mnt/cluster2"), Machine),
+        (bind("/srv/site"), Machine),
+        (bind("/running"), Machine),
+        (bind("/var/run/docker.sock"), System),
+        (bind("/srv/php/fpm.sock"), System),
+        (bind("/dev/ttyUSB0"), System),
+        (bind("/proc"), System),
+        (bind("/sys/fs/cgroup"), System),
+        (bind("/etc/localtime"), System),
+        (json!({ "Type": "tmpfs" }), System),
+    ] {
+        let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } } } });
+        let files = Vec::from_iter(SwarmService::from(spec).files("/mnt/cluster".as_ref()));
+        assert_eq!((files[0].place, files[0].is_writable), (place, true), "{mount}");
+    }
+}
+
+#[test]
+fn global_and_pinned_services_do_not_move() {
     let nodes = ["a", "b"].map(|id| SwarmNode {
         id: id.into(),
         ..SwarmNode::default()
     });
-    let left = |spec: &Value| {
-        SwarmService::from(json!({ "Spec": spec }))
-            .plain_volumes_if_movable(&nodes)
-            .join(" ")
-    };
-    assert_eq!(left(&spec), "pasted local");
-    let mut global = spec.clone();
-    global["Mode"] = json!({ "Global": {} });
-    spec["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.id == a"]);
-    assert_eq!([left(&global), left(&spec)], ["", ""]);
+    let (free, global) = (replicated(1, "any"), json!({ "Mode": { "Global": {} } }));
+    let mut pinned = free.clone();
+    pinned["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.id == a"]);
+    let moves = |spec| SwarmService::from(json!({ "Spec": spec })).is_movable(&nodes);
+    assert_eq!([free, global, pinned].map(moves), [true, false, false]);
 }

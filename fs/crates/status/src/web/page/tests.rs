@@ -1,7 +1,7 @@
 use bramble_base::human::{DAY_S, HOUR_S};
 
 use super::*;
-use crate::testing::{three, vitals_of};
+use crate::testing::{add_sites, three, vitals_of};
 use crate::web::axis::TimeAxis;
 use crate::web::example::{example, fill_volumes, grow, lose};
 
@@ -59,6 +59,18 @@ fn missing_details_have_a_reason() {
         &render(&three(), 0),
         &["No node reports its load", "has no figures", "records no events"],
     );
+}
+
+#[test]
+fn the_page_lists_each_service_without_its_paths() {
+    let mut status = three();
+    add_sites(&mut status);
+    let page = render(&status, 0);
+    assert_shows(
+        &page,
+        &["<td>db<td>runs<td>pi-2<td>on Bramble</table>", "Backups are off"],
+    );
+    assert!(!page.contains("nothing to do") && !page.contains("/mnt/cluster/db"));
 }
 
 #[test]

@@ -1,0 +1,243 @@
+//! Findings about Swarm's services. Each service that is not proven to run has one.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use bramble_base::human::{human_list, printable};
+use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles};
+
+use super::{Finding, FindingKind};
+use crate::document::ClusterStatus;
+use crate::host::{LocalFiles, ServiceReport, ServiceVerdict, SwarmView, service_names};
+
+pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(swarm) = cluster.swarm() {
+        for service in &swarm.services {
+            findings.extend(if service.has_ended {
+                Some(ended(service))
+            } else {
+                lacking(service)
+            });
+            findings.extend(without_files(cluster, swarm, service));
+            findings.extend(
+                cluster
+                    .outside_files(service)
+                    .map(|files| outside(cluster, swarm, service, &files)),
+            );
+        }
+        findings.extend(cluster.local_files(swarm).filter_map(|files| not_shared(&files)));
+    }
+    findings.extend(unknown(cluster));
+    findings.extend(starting(cluster));
+    findings
+}
+
+/// This has no alert of its own. A start that does not end becomes `service_down`.
+fn starting(cluster: &ClusterStatus) -> Option<Finding> {
+    let names = cluster.services_with(ServiceVerdict::Starting);
+    let text = match names.as_slice() {
+        [] => return None,
+        [name] => format!("The service {name} is starting"),
+        _ => format!("The services {} are starting", service_names(&names)),
+    };
+    Some(Finding::new(FindingKind::ServiceStarting, "", &text).about(&text))
+}
+
+/// The finding about the node or about Swarm has the advice and the alert.
+fn unknown(cluster: &ClusterStatus) -> Option<Finding> {
+    let names = cluster.services_with(ServiceVerdict::Unknown);
+    let what = match names.as_slice() {
+        [] => return None,
+        [name] => format!("the service {name} runs"),
+        _ => format!("the services {} run", service_names(&names)),
+    };
+    let why = match cluster.swarm() {
+        Some(swarm) => {
+            let services = swarm.services.iter();
+            let tasks = services.flat_map(|service| cluster.task_verdicts(swarm, service));
+            let silent = tasks.filter(|(_, verdict)| *verdict == ServiceVerdict::Unknown);
+            let machines = BTreeSet::from_iter(silent.map(|(machine, _)| cluster.name_of(machine)));
+            format!("nothing confirms the tasks on {}", human_list(machines))
+        }
+        None => "no manager of Swarm answers".into(),
+    };
+    let text = format!("It is unknown whether {what}, because {why}");
+    Some(Finding::new(FindingKind::ServiceUnknown, "", &text).about(&text))
+}
+
+fn ended(service: &ServiceReport) -> Finding {
+    let ServiceReport {
+        name, steady, wanted, ..
+    } = service;
+    let command = format!("docker service update --detach --restart-condition any --restart-delay 5s {name}");
+    let text = format!(
+        "The service {name} has ended with status 0, and its restart policy leaves it down: {steady} of {wanted} replicas work"
+    );
+    Finding::new(FindingKind::ServiceDown, name, text)
+        .about("ended")
+        .urgent_if(*steady == 0)
+        .unless_intended()
+        .advise(format!(
+            "On a manager, `{command}` starts it. Change its stack file, too. If it is a job, run `bramble alert ack \
+             service_down {name}`"
+        ))
+        .run(command)
+}
+
+fn without_files(cluster: &ClusterStatus, swarm: &SwarmView, service: &ServiceReport) -> Option<Finding> {
+    let tasks = cluster.task_verdicts(swarm, service);
+    let machines = Vec::from_iter(
+        tasks.filter_map(|(machine, verdict)| (verdict == ServiceVerdict::WithoutFiles).then_some(machine)),
+    );
+    let (name, first) = (&service.name, machines.first()?);
+    let places = human_list(BTreeSet::from_iter(
+        machines.iter().map(|machine| cluster.name_of(machine)),
+    ));
+    let finding = |why: &str| {
+        let text = format!("The service {name} runs without its files on {places}, {why}");
+        Finding::new(FindingKind::ServiceDown, name, text)
+            .about(&places)
+            .urgent_if(machines.len() == service.running_on.len())
+    };
+    Some(match cluster.node_on(first) {
+        // The finding about the mount has the advice.
+        Some(_) => finding("where the filesystem is not mounted"),
+        None => {
+            let command = format!("docker node update --availability drain {}", first.id);
+            finding("which is no node of this cluster")
+                .advise(format!(
+                    "On a manager, `{command}` moves all tasks away from that machine"
+                ))
+                .run(command)
+        }
+    })
+}
+
+fn lacking(service: &ServiceReport) -> Option<Finding> {
+    let ServiceReport {
+        name,
+        steady,
+        wanted,
+        error,
+        ..
+    } = service;
+    let show_tasks = format!("docker service ps --no-trunc {name}");
+    // Swarm repeats a failed start by itself. A forced update would only interrupt the next one.
+    let (trouble, command, effect) = match service.state() {
+        ReplicaState::Running | ReplicaState::Starting => return None,
+        ReplicaState::Portless => (
+            "runs without its published port",
+            format!("docker service update --detach --force {name}"),
+            "starts it again",
+        ),
+        ReplicaState::Unplaced => ("waits for a machine that can take it", show_tasks, "says why"),
+        ReplicaState::Crashing => ("fails again and again", show_tasks, "says why"),
+        ReplicaState::Stuck => ("does not start", show_tasks, "says why"),
+    };
+    let text = format!("The service {name} {trouble}: {steady} of {wanted} replicas work");
+    let cause = if error.is_empty() {
+        String::new()
+    } else {
+        format!(". The last error: {error}")
+    };
+    Some(
+        Finding::new(FindingKind::ServiceDown, name, format!("{text}{cause}"))
+            .in_public(text)
+            .urgent_if(*steady == 0)
+            .extent(wanted.saturating_sub(*steady) as u64, 0)
+            .advise(format!("On a manager, `{command}` {effect}"))
+            .run(command),
+    )
+}
+
+fn outside(
+    cluster: &ClusterStatus,
+    swarm: &SwarmView,
+    service: &ServiceReport,
+    files: &ServiceFiles,
+) -> Finding {
+    let (name, path) = (&service.name, printable(&files.path));
+    let public = match files.volume.as_str() {
+        "" if path.is_empty() => "a volume without a name".into(),
+        "" => "a bind mount".into(),
+        volume if files.place == FilesPlace::Unknown => format!("the volume {volume} of another plugin"),
+        volume => format!("the volume {volume}"),
+    };
+    let text = |what: &str| {
+        format!(
+            "The service {name} writes to {what}, outside of Bramble. On another machine, it may start without these files"
+        )
+    };
+    let finding = Finding::new(
+        FindingKind::VolumeLocal,
+        name,
+        text(if path.is_empty() { &public } else { &path }),
+    )
+    .in_public(text(&public))
+    .about(&format!("{} {path}", files.volume));
+    let acknowledge = format!("bramble alert ack volume_local {name}");
+    let otherwise = format!("If the service does not need that, run `{acknowledge}`");
+    let Some(last) = Path::new(&path).file_name() else {
+        return finding
+            .advise(format!(
+                "Give it a named volume with \"driver: bramble\" in its stack file. {otherwise}"
+            ))
+            .run(format!("docker service inspect --pretty {name}"));
+    };
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-".contains(letter);
+    let volume = format!(
+        "{name}-{}",
+        last.to_string_lossy().replace(|letter| !is_plain(letter), "-")
+    );
+    let command = match path.chars().all(is_plain) {
+        true => format!("bramble import {path} --volume {volume}"),
+        false => format!(
+            "bramble import '{}' --volume {volume}",
+            path.replace('\'', r"'\''")
+        ),
+    };
+    let machine = cluster.task_verdicts(swarm, service).next();
+    let machine = machine.map_or("the machine with the files", |(machine, _)| {
+        cluster.name_of(machine)
+    });
+    finding
+        .advise(format!(
+            "To move a directory in, run `{command}` on {machine}. Then mount that volume with \"driver: bramble\" and \"name: \
+             {volume}\" in the stack file. A mount that the service only reads needs \"read_only: true\". {otherwise}"
+        ))
+        .run(command)
+}
+
+fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
+    let ((node, directory), others) = files.copies.split_first()?;
+    let (name, volume, service) = (&node.name, files.volume, &files.services.first()?.name);
+    let mut text = format!(
+        "The service {service} keeps its volume {volume} only on {name}, outside of Bramble. On another machine, it starts \
+         without these files"
+    );
+    if !others.is_empty() {
+        let names = Vec::from_iter(others.iter().map(|(node, _)| &node.name));
+        text += &format!(
+            ". Another volume of this name is on {}: check which has the right files",
+            human_list(names)
+        );
+    }
+    let stopped = String::from_iter(
+        files
+            .services
+            .iter()
+            .map(|service| format!(" {}=0", service.name)),
+    );
+    // With the same name, `docker volume rm` would remove the local volume on one machine, and the new one on another.
+    let command = format!("bramble import {} --volume {volume}-shared", directory.display());
+    Some(
+        Finding::new(FindingKind::VolumeLocal, service, text)
+            .about(volume)
+            .advise(format!(
+                "Run `{command}` on {name}. When it asks, run `docker service scale{stopped}` on a manager. Then give the volume \
+                 \"driver: bramble\" and \"name: {volume}-shared\" in its stack file, and deploy that again"
+            ))
+            .run(command),
+    )
+}

@@ -1,0 +1,121 @@
+//! Says where the files of Swarm's services are, and which of them cannot follow a task to another machine.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use bramble_base::human::human_list;
+use bramble_swarm::{FilesPlace, ServiceFiles};
+
+use super::report::{ServiceReport, SwarmView};
+use crate::document::{ClusterStatus, MemberStatus};
+
+/// A volume in Docker's own directory, which stays on one machine when its service moves.
+pub(crate) struct LocalFiles<'a> {
+    pub(crate) volume: &'a str,
+    pub(crate) services: Vec<&'a ServiceReport>,
+    /// Each of these nodes has its own directory. One that runs a task comes first.
+    pub(crate) copies: Vec<(&'a MemberStatus, &'a Path)>,
+}
+
+impl ClusterStatus {
+    fn local_copies<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = (&'a MemberStatus, &'a Path)> {
+        self.nodes
+            .iter()
+            .filter_map(move |node| Some((node, node.docker()?.own_disk_volumes.get(volume)?.as_path())))
+    }
+
+    /// Looks up the volume that Docker takes for a name. Only one in Docker's own directory keeps the place `ByName`.
+    fn resolve(&self, files: &ServiceFiles) -> ServiceFiles {
+        if files.place != FilesPlace::ByName || self.local_copies(&files.volume).next().is_some() {
+            return files.clone();
+        }
+        let dockers = self.nodes.iter().filter_map(MemberStatus::docker);
+        let worst = dockers
+            .flat_map(|docker| &docker.device_volumes)
+            .filter(|volume| volume.volume == files.volume)
+            .max_by_key(|volume| volume.place);
+        ServiceFiles {
+            // Without a local volume of this name, Docker has taken the plugin's.
+            place: worst.map_or(FilesPlace::Bramble, |volume| volume.place),
+            path: worst.map(|volume| volume.path.clone()).unwrap_or_default(),
+            ..files.clone()
+        }
+    }
+
+    fn files_of(&self, service: &ServiceReport) -> impl Iterator<Item = ServiceFiles> {
+        service.files.iter().map(|files| self.resolve(files))
+    }
+
+    #[must_use]
+    pub fn uses_bramble(&self, service: &ServiceReport) -> bool {
+        self.files_of(service)
+            .any(|files| files.place == FilesPlace::Bramble)
+    }
+
+    /// The writable mounts that a moved task may not find, beside those of [`ClusterStatus::local_files`].
+    pub(crate) fn outside_files(&self, service: &ServiceReport) -> impl Iterator<Item = ServiceFiles> {
+        self.files_of(service).filter(|files| {
+            service.is_movable
+                && files.is_writable
+                && matches!(files.place, FilesPlace::Machine | FilesPlace::Unknown)
+        })
+    }
+
+    pub(super) fn has_local_files(&self, service: &ServiceReport) -> bool {
+        let mut plain = service.plain_volumes.iter();
+        plain.any(|volume| self.local_copies(volume).next().is_some())
+            || self.outside_files(service).next().is_some()
+    }
+
+    pub(crate) fn local_files<'a>(&'a self, swarm: &'a SwarmView) -> impl Iterator<Item = LocalFiles<'a>> {
+        let volumes = BTreeSet::from_iter(swarm.services.iter().flat_map(|service| &service.plain_volumes));
+        volumes.into_iter().map(|volume| {
+            let mut services = Vec::from_iter(
+                swarm
+                    .services
+                    .iter()
+                    .filter(|service| service.plain_volumes.contains(volume)),
+            );
+            services.sort_by_key(|service| &service.name);
+            let runs_task = |id| services.iter().any(|service| service.running_on.contains(id));
+            let mut copies = Vec::from_iter(self.local_copies(volume));
+            copies.sort_by_key(|(node, _)| !node.swarm_node_id().is_some_and(runs_task));
+            LocalFiles {
+                volume,
+                services,
+                copies,
+            }
+        })
+    }
+
+    /// Where the service has its files. Only root may see the paths.
+    pub(super) fn files_text(&self, swarm: &SwarmView, service: &ServiceReport, shows_paths: bool) -> String {
+        let all = Vec::from_iter(self.files_of(service));
+        let places = [
+            ("on Bramble", &[FilesPlace::Bramble][..]),
+            ("on a file server", &[FilesPlace::Server]),
+            ("on its machine", &[FilesPlace::ByName, FilesPlace::Machine]),
+            ("with another plugin", &[FilesPlace::Unknown]),
+        ];
+        let parts = Vec::from_iter(places.into_iter().filter_map(|(words, places)| {
+            let mut there = all
+                .iter()
+                .filter(|files| places.contains(&files.place))
+                .peekable();
+            there.peek()?;
+            let names = there.filter_map(|files| match (&files.path, &files.volume) {
+                (path, _) if shows_paths && !path.is_empty() => Some(path),
+                (_, volume) => Some(volume).filter(|volume| !volume.is_empty()),
+            });
+            Some(match human_list(names) {
+                names if names.is_empty() => words.to_owned(),
+                names => format!("{words} ({names})"),
+            })
+        }));
+        match parts.as_slice() {
+            _ if !swarm.knows_files => "unknown".into(),
+            [] => "in its container".into(),
+            _ => parts.join(", "),
+        }
+    }
+}

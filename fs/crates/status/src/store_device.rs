@@ -1,0 +1,92 @@
+//! Names the device of a node's store.
+
+use std::fmt;
+use std::path::Path;
+
+use bramble_base::human::printable;
+use bramble_base::mount::mount_table;
+use serde::{Deserialize, Serialize};
+
+use crate::document::ClusterStatus;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreDevice {
+    /// As the table of mounts has it: `/dev/sda1`.
+    pub name: String,
+    /// Whether the root directory is in the same filesystem. On a Pi, that is mostly the SD card.
+    pub has_system: bool,
+}
+
+impl StoreDevice {
+    #[must_use]
+    pub fn under(store: &Path) -> Option<Self> {
+        Self::in_table(&mount_table::read_own().ok()?, &store.canonicalize().ok()?)
+    }
+
+    fn in_table(table: &str, store: &Path) -> Option<Self> {
+        let (own, root) = (
+            mount_table::containing(table, store)?,
+            mount_table::containing(table, Path::new("/")),
+        );
+        Some(Self {
+            name: own.source(),
+            has_system: root.is_some_and(|root| root.device == own.device),
+        })
+    }
+
+    /// The option that gives another machine a disk for its store, if this store has one. It begins with a space.
+    #[must_use]
+    pub fn disk_option(&self) -> &'static str {
+        if self.has_system { "" } else { " --disk DISK" }
+    }
+}
+
+impl fmt::Display for StoreDevice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let whose = if self.has_system {
+            ", together with the system"
+        } else {
+            ""
+        };
+        write!(f, "{}{whose}", printable(&self.name))
+    }
+}
+
+impl ClusterStatus {
+    /// For the replacement of a dead node, which cannot tell of its own device.
+    #[must_use]
+    pub fn disk_option(&self) -> &'static str {
+        let devices = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.vitals.as_ref()?.store_device.as_ref());
+        devices.map(StoreDevice::disk_option).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{three, vitals_of};
+
+    #[test]
+    fn a_store_on_the_card_is_told_from_one_on_a_disk() {
+        let table =
+            "1 0 179:2 / / rw - ext4 /dev/mmcblk0p2 rw\n2 1 8:0 / /var/lib/bramble rw - ext4 /dev/sda rw\n";
+        let mut status = three();
+        for (index, store, text, option) in [
+            (
+                0,
+                "/srv/store",
+                "pi-1: on /dev/mmcblk0p2, together with the system\n",
+                "",
+            ),
+            (1, "/var/lib/bramble/store", "pi-2: on /dev/sda\n", " --disk DISK"),
+        ] {
+            vitals_of(&mut status, index).store_device = StoreDevice::in_table(table, store.as_ref());
+            assert!(status.to_text().contains(text), "{}", status.to_text());
+            assert_eq!(status.cluster.disk_option(), option);
+        }
+    }
+}
