@@ -40,6 +40,7 @@ const TROUBLES: &str = r#"
 /cluster/rivals=["pi-4"] /node/mounted=false /chunks/damaged=1 /warnings=["x"] 2/version="0"
 2/reachable=false /cluster/copies={"synced":2,"reachable_homes_min":0}
 2/reachable=false 2/lacks_device=true 3/without_data=true /cluster/copies={"synced":2,"reachable_homes_min":1}
+2/vitals/fenced_s_ago=5
 1/leaving=true 2/role="joining" 3/chunks_complete=false
 1/draining=true 2/without_data=true 3/without_data=true
 1/is_slow=true 2/is_slow=true 2/slow_link_bits_per_s=0 3/cut_from=["pi-1"]
@@ -137,7 +138,8 @@ fn each_finding_advises_commands_that_parse() {
     assert_eq!(troubled("").findings(), []);
     let mut kinds = BTreeSet::new();
     for changes in TROUBLES.trim().lines() {
-        let findings = troubled(changes).findings();
+        let status = troubled(changes);
+        let findings = Vec::from_iter(status.findings().into_iter().chain(status.notices()));
         assert!(!findings.is_empty(), "{changes}");
         for finding in findings {
             kinds.insert(finding.kind.name());

@@ -22,6 +22,7 @@
 //!   repairs       repairs of data that the device has lost (JSON)
 //!   probe         exists while the device is being checked after a failure
 //!   vip.json      the last settings of `bramble vip`
+//!   removed       exists once the cluster has removed this node
 //!   docker-used   exists while this machine's Docker is in a Swarm, or has containers that use the filesystem
 //!   damaged-*/    damaged data that a repair has moved aside
 //!   leftovers     for how long such data was kept so far (JSON)

@@ -312,6 +312,8 @@ pub struct NodeVitals {
     pub known_services: Vec<String>,
     /// `null` from an older program.
     pub store_device: Option<crate::StoreDevice>,
+    /// When the node has last ended its mount after a lost session. `null` if not since the boot.
+    pub fenced_s_ago: Option<u64>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
     /// These texts can contain paths.

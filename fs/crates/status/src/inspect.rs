@@ -73,6 +73,8 @@ pub trait DaemonState: Send + Sync + 'static {
     fn warnings(&self) -> Vec<String>;
     /// For [`Status::volume_warnings`].
     fn volume_warnings(&self) -> Vec<String>;
+    /// The time of the last fence, on the monotonic clock.
+    fn fenced_s(&self) -> Option<u64>;
 }
 
 pub struct InspectorParts {
@@ -291,6 +293,10 @@ impl Inspector {
             host: parts.daemon.host().report(),
             known_services: parts.daemon.host().known_services(),
             store_device: self.store_device.clone(),
+            fenced_s_ago: parts
+                .daemon
+                .fenced_s()
+                .map(|fenced_s| now_s.saturating_sub(fenced_s)),
             store_in_memory: self.store_in_memory,
             warnings: self
                 .warnings()

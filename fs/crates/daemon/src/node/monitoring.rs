@@ -65,6 +65,10 @@ impl DaemonState for ThisDaemon {
         warnings
     }
 
+    fn fenced_s(&self) -> Option<u64> {
+        self.mount.lost_programs.fenced_s()
+    }
+
     fn volume_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.mount.given_up_containers.warning());
         warnings.extend(self.mount.lost_programs.program_warnings());

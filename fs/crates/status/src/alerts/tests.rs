@@ -582,3 +582,18 @@ async fn a_start_sends_nothing_and_a_job_stays_acknowledged_between_its_runs() {
     // This is another service of that name.
     assert!(lab.pass(3, &ended).await.starts_with("ACT"));
 }
+
+#[tokio::test]
+async fn a_fence_sends_an_alert_and_leaves_the_status_alone() {
+    let (mut lab, mut status) = (Lab::new().await, three());
+    vitals_of(&mut status, 1).fenced_s_ago = Some(5);
+    assert_eq!(status.urgency(), Urgency::Ok);
+    let titles = lab.pass(3, &status).await;
+    assert!(
+        titles.starts_with("LOOK: pi-2 has lost its session") && !titles.contains('|'),
+        "{titles}"
+    );
+    vitals_of(&mut status, 1).fenced_s_ago = Some(600);
+    let titles = lab.pass(3, &status).await;
+    assert!(titles.starts_with("OK: pi-2 has kept its mount"), "{titles}");
+}

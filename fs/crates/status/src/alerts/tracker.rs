@@ -88,7 +88,8 @@ impl AlertTracker {
             .filter(|node| node.draining || (!node.reachable && self.drained.contains(&node.name)));
         self.drained = drained.map(|node| node.name.clone()).collect();
 
-        let findings = status.all_findings();
+        let mut findings = status.all_findings();
+        findings.extend(status.notices());
         self.time_acknowledgements(status, &findings, elapsed_s);
         // The most urgent finding of a cause comes last, and so stays.
         let by_cause = findings.into_iter().rev().map(|finding| {

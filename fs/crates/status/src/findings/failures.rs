@@ -7,6 +7,8 @@ use crate::document::{MemberStatus, Status};
 use crate::events::EventKind;
 
 const ABSENCES_A_DAY_MIN: usize = 3;
+/// Long enough for a new leader, and for a monitoring system that asks every few minutes.
+const FENCE_REPORTED_S: u64 = 600;
 const FILESYSTEM_ERROR_REPORTED_S: u64 = 30 * DAY_S;
 
 /// The losses of power that all nodes had, and that no running node has seen.
@@ -54,6 +56,18 @@ pub(super) fn unstable(status: &Status, node: &MemberStatus) -> Option<Finding> 
             .run("bramble events")
             .extent(count as u64, 0),
     )
+}
+
+pub(super) fn fenced(node: &MemberStatus) -> Option<Finding> {
+    let name = &node.name;
+    (node.vitals.as_ref()?.fenced_s_ago? < FENCE_REPORTED_S).then(|| {
+        let text = format!(
+            "{name} has lost its session, and has mounted the filesystem again. Its unsynced changes are lost"
+        );
+        Finding::new(FindingKind::MountEnded, name, text)
+            .advise("`bramble events` names the programs that it has ended. Repeat the jobs among them")
+            .run("bramble events")
+    })
 }
 
 pub(super) fn filesystem_errors(node: &MemberStatus) -> Option<Finding> {

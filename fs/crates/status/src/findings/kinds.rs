@@ -84,10 +84,16 @@ finding_kinds! {
         manual "A [part that the sites need](OPERATIONS.md#do-the-sites-run) fails",
         monitor "The filesystem is not mounted on {}" "`journalctl -u bramble` on that node says why.",
         zabbix AVERAGE availability "cc2afaba7c6541cf9059ccdc2b89e10a" "1facfcdea17e4016a5088e1aba637fee";
-    ContainersCutOff "containers_cut_off" of Node, after 600, over "No container on {} waits for a restart.",
-        manual "Containers have lost the filesystem, and Bramble could not restart them",
-        monitor "Containers on {} cannot use their files" "Restart them. `bramble status` names them.",
+    ContainersCutOff "containers_cut_off" of Node, after 600, over "No program on {} waits for a restart.",
+        manual "Containers or other programs have [lost the filesystem](SEMANTICS.md#programs-after-the-end-of-a-mount), \
+            and Bramble could not bring them back",
+        monitor "Programs on {} cannot use their files" "Restart them. `bramble status` names them.",
         zabbix AVERAGE availability "69b01cb7303e4adb9795210bba3f8f60" "7d671451a1c74424a2eb1283a34ab0b0";
+    MountEnded "mount_ended" of Node, after 0, over "{} has kept its mount for ten minutes.",
+        manual "A node has [lost its session](SEMANTICS.md#when-a-node-loses-its-session), and has ended the programs that \
+            held its files. `status` shows only those that have not returned",
+        monitor "{} has lost its session, and has mounted again" "Run `bramble events`. Repeat the jobs that have ended.",
+        zabbix WARNING notice "69120975ef9f4e59820fbe266b69aca2" "27d62f2c63f74ce0af13c0dc8c5eab7b";
     VolumeShadowed "volume_shadowed" of Node, after 600, over "No local volume on {} hides the cluster's files.",
         manual "A local volume of Docker has a cluster volume's name, or another directory than its stack file \
             says. Containers may write to the wrong place",

@@ -88,6 +88,11 @@ impl Status {
         findings
     }
 
+    /// Recent events that cause an alert. They are over, so `status` lists only what they have left behind.
+    pub fn notices(&self) -> impl Iterator<Item = Finding> {
+        self.cluster.nodes.iter().filter_map(failures::fenced)
+    }
+
     /// Advice for a small third device that still has room. It is no finding, because all data has three copies.
     pub(crate) fn witness_hint(&self) -> Option<String> {
         let small = self.cluster.proposed_witness()?;

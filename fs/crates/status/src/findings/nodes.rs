@@ -42,10 +42,11 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
         Some(silent_ms) => format!("{name} has been away for {}", human_time(silent_ms / 1000)),
         None => format!("{name} is away"),
     };
+    let disk = status.cluster.disk_option();
     let advice = format!(
-        "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine with the name {name}"
+        "Is it powered and connected? To replace it, run `bramble bootstrap{disk}` on a blank machine with the name {name}"
     );
-    let command = format!("bramble bootstrap {options}");
+    let command = format!("bramble bootstrap{disk} {options}");
     Some(
         Finding::new(FindingKind::NodeAway, name, text)
             .advise(advice)

@@ -253,7 +253,7 @@ pub(super) fn render(status: &Status) -> String {
 fn findings(out: &mut Exposition, status: &Status) {
     let mut urgencies = BTreeMap::new();
     // Of several findings with the same labels, the most urgent comes first.
-    for finding in status.findings() {
+    for finding in status.findings().into_iter().chain(status.notices()) {
         let labels = labels(&[("name", finding.kind.name()), ("subject", &finding.subject)]);
         urgencies.entry(labels).or_insert(finding.urgency);
     }

@@ -9,14 +9,14 @@ use super::hosts::Host;
 
 /// A program may fail for this long before `status` must say so.
 const GRACE: Duration = Duration::from_secs(30);
-/// These findings only count the faults of the last day.
-const COUNTS: [&str; 2] = ["blackouts", "node_unstable"];
+/// These findings count the faults of the last day, or last as long as the trial.
+const LASTING: [&str; 3] = ["blackouts", "node_unstable", "version_differs"];
 
 /// The texts of a node's findings, which are empty for OK. `None` if the node has no status.
 pub(super) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
     let status: Value = serde_json::from_str(&host.try_run("timeout 10 bramble status --json").ok()?).ok()?;
     let findings = status["findings"].as_array()?.iter();
-    let current = findings.filter(|finding| !COUNTS.iter().any(|name| finding["name"] == *name));
+    let current = findings.filter(|finding| !LASTING.iter().any(|name| finding["name"] == *name));
     Some(current.map(|finding| finding["text"].to_string()).collect())
 }
 
