@@ -29,7 +29,7 @@ fn a_container_gets_back_what_it_had_and_no_more() {
         "m={}; idle='sleep 1000'
          run() {{ name=$1 options=$2; shift 2; docker run -d --network none --name $name $options {IMAGE} sh -c \"$*\"; }}
          run reader \"-v $m/site:/data:ro -v $m/site/page:/page\" $idle
-         run mover \"-v $m/site:/srv/data\" \"mv /srv /moved; ln -s /etc /srv; $idle\"
+         run mover \"-v $m/site:/data -v $m/site:/srv/data\" \"mv /srv /moved && ln -s /tmp /srv; $idle\"
          run hidden \"-v $m/site:/data --tmpfs /data/secret\" $idle
          run swapped \"-v $m/swapped:/data --rm\" $idle
          run linked \"-v $m/linked:/data --rm\" $idle
@@ -43,8 +43,8 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     let rename = "mv swapped old; cp -r private swapped; mv linked older; ln -s private linked";
     let starts = |names: &str| shell(&format!("docker inspect -f '{{{{.State.StartedAt}}}}' {names}"));
     let (kept, restarted) = (
-        starts("reader mover"),
-        ["hidden", "watcher"].map(|name| (name, starts(name))),
+        starts("reader"),
+        ["hidden", "mover", "watcher"].map(|name| (name, starts(name))),
     );
 
     node.stop();
@@ -57,14 +57,14 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     sh(&node.mount, rename);
     host.signal("CONT");
 
-    insist("docker exec reader cat /data/page /page; docker exec mover cat /moved/data/page");
+    insist("docker exec reader cat /data/page /page");
     shell("docker exec reader sh -c 'touch /data/new 2>&1 | grep Read-only'");
     for (name, before) in restarted {
         insist(&format!("docker exec {name} cat /data/page"));
         assert_ne!(starts(name), before, "{name}");
     }
     assert_eq!(shell("docker exec hidden ls /data/secret"), "");
-    assert_eq!(starts("reader mover"), kept);
+    assert_eq!(starts("reader"), kept);
     // Only a restart could help these two, and it would remove them.
     wait_for_ok("the finding", PATIENCE, || {
         let text = wait_finding(node, "containers_cut_off")["text"].to_string();
@@ -88,8 +88,8 @@ fn serve(machine: &BootedMachine<'_>, name: &str, settings: &str, script: &str) 
     machine.run(&format!(
         "cat >/srv/{name} <<'END'\nready() {{ touch /run/{name}/ready; }}; {script}\nEND
          printf '[Service]\\nRuntimeDirectory={name}\\n{settings}\\n' >/etc/systemd/system/{name}.service
-         systemctl daemon-reload; systemctl start --no-block {name}
-         until [ -e /run/{name}/ready ]; do sleep 0.1; done"
+         systemctl add-wants multi-user.target {name}.service; systemctl start --no-block {name}
+         timeout 60 sh -c 'until [ -e /run/{name}/ready ]; do sleep 0.1; done'"
     ));
 }
 
@@ -133,8 +133,8 @@ fn services_return_and_status_names_the_rest() {
         // As PostgreSQL does under Debian's unit.
         let fragile = "ready; while cat /srv/www/page >/dev/null; do sleep 0.2; done; exit 1";
         serve(machine, "fragile", "ExecStart=-/bin/sh /srv/fragile", fragile);
-        let private = "BindPaths=/mnt/cluster/www:/media\\nExecStart=/bin/sh /srv/private";
-        serve(machine, "private", private, "ready; exec sleep 1000");
+        let sandboxed = "BindPaths=/mnt/cluster/www:/media\\nExecStart=/bin/sh /srv/sandboxed";
+        serve(machine, "sandboxed", sandboxed, "ready; exec sleep 1000");
         let log_in = |script: &str| {
             let id = machine.run(&format!(
                 "sh -c '{script}; exec sleep 1000' >/dev/null 2>&1 & echo $!"
@@ -144,7 +144,7 @@ fn services_return_and_status_names_the_rest() {
         };
         let lock = "exec 3</mnt/cluster/www/lock; flock 3";
         let (shell, locker) = (log_in("cd /mnt/cluster; exec 3>>notes"), log_in(lock));
-        let (reader, old_writer) = (main("private"), main("writer"));
+        let (reader, old_writer) = (main("sandboxed"), main("writer"));
 
         machine.run("systemctl stop bramble");
         machine.wait_state("fragile", "inactive");
@@ -157,7 +157,7 @@ fn services_return_and_status_names_the_rest() {
             "findmnt -n -o OPTIONS /srv/www | grep ^ro,nosuid; test $(grep -c ' /srv/www ' /proc/mounts) = 1",
         );
         machine.wait_state("writer", "active");
-        assert!(main("writer") != old_writer && main("private") == reader);
+        assert!(main("writer") != old_writer && main("sandboxed") == reader);
         await_status(&format!("lost the filesystem: sleep (process {shell})."));
         await_status("do not run: once.service.");
         assert_eq!(machine.run("cat /srv/rows"), "row");

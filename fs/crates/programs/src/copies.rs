@@ -40,7 +40,9 @@ pub(crate) fn dead_copies<'t>(table: &'t str, devices: &[u64]) -> Vec<DeadCopy<'
     let copies = visible.map(|entry| DeadCopy {
         entry: *entry,
         has_inner_mounts: children(entry.id).next().is_some(),
-        follows_machine: parent(entry).is_some_and(|above| above.is_shared() || above.is_slave()),
+        // A container's root directory is a slave, too, but has no mount point of the machine.
+        follows_machine: parent(entry)
+            .is_some_and(|above| above.escaped_point != "/" && (above.is_shared() || above.is_slave())),
     });
     copies.collect()
 }
@@ -52,7 +54,7 @@ mod tests {
     #[test]
     fn only_reachable_copies_of_dead_mounts_count() {
         let table = "\
-            1 1 8:1 / / rw - ext4 sda rw
+            1 1 8:1 / / rw master:3 - ext4 sda rw
 2 1 0:42 /html /www ro - fuse.bramble bramble rw
 3 1 0:43 / /alive rw - fuse.bramble bramble rw
 4 1 0:42 /db /db rw - fuse.bramble bramble rw

@@ -69,6 +69,8 @@ pub(crate) struct MountRecord {
     pub(crate) outage: Option<Outage>,
     /// By the id of the container or the name of the unit.
     pub(crate) casualties: BTreeMap<String, Casualty>,
+    /// The containers that a person has stopped, with the ends of their runs. Docker soon forgets that.
+    pub(crate) stopped: BTreeSet<(String, i64)>,
 }
 
 impl MountRecord {

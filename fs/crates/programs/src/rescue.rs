@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_base::mount::mount_point;
@@ -22,7 +23,7 @@ use crate::sweep::{Sweep, SweepMemory};
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 /// A program that fails this soon after the last repair may have met a dead mount.
 const AFTERMATH_MS: i64 = 30_000;
-const BUSY_INTERVAL: Duration = Duration::from_millis(500);
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const CALM_INTERVAL: Duration = Duration::from_secs(5);
 /// The files of a process can hang in /proc while it waits for another filesystem.
 const BEFORE_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,17 +113,18 @@ impl ProgramRescue {
         };
         let repairs = async {
             let mut memory = SweepMemory::default();
-            let mut has_lost = self.sweep_once(device, &mut memory).await;
-            // The restarts must not meet the dead copies of the machine. A restart can still bring one into a container.
+            // The first restarts must not meet the dead copies of the machine. A later one can still bring such a copy into
+            // a container, and a later sweep can end a program. So each of the two goes on as long as the other.
+            let has_lost = AtomicBool::new(self.sweep_once(device, &mut memory).await);
             let restarts = async {
-                while self.restart_round().await {
+                while self.restart_round().await || has_lost.load(Ordering::Relaxed) {
                     self.pause().await;
                 }
             };
             let sweeps = async {
-                while has_lost || self.is_in_outage() {
+                while has_lost.load(Ordering::Relaxed) || self.is_in_outage() {
                     self.pause().await;
-                    has_lost = self.sweep_once(device, &mut memory).await;
+                    has_lost.store(self.sweep_once(device, &mut memory).await, Ordering::Relaxed);
                 }
             };
             tokio::join!(restarts, sweeps);

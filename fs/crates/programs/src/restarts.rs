@@ -9,7 +9,7 @@ use bramble_base::mount::mount_table;
 use bramble_swarm::{DockerSocket, LastRun, RunPhase};
 
 use crate::owner::Supervised;
-use crate::record::{Casualty, Outage};
+use crate::record::{Casualty, MountRecord, Outage};
 use crate::rescue::ProgramRescue;
 use crate::runtimes::{briefly, podman_beside, reaches_tree};
 use crate::services;
@@ -24,6 +24,10 @@ impl Casualty {
             ended_ms,
             starts_left: STARTS_MAX,
         }
+    }
+
+    fn is_service(&self) -> bool {
+        matches!(self.program, Supervised::Service(_))
     }
 }
 
@@ -46,7 +50,8 @@ fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextSt
     let has_returned = run.started_ms > casualty.ended_ms;
     match run.phase {
         _ if run.is_job => NextStep::Forget,
-        RunPhase::Running if is_outage_over => NextStep::Forget,
+        // A stalled Docker lists a container as running for a moment after its end.
+        RunPhase::Running if is_outage_over && has_returned => NextStep::Forget,
         RunPhase::Running => NextStep::Watch,
         RunPhase::Changing => NextStep::Report,
         // It has finished, or a person has stopped it.
@@ -100,23 +105,30 @@ impl ProgramRescue {
     /// Returns whether another round is needed.
     pub(crate) async fn restart_round(&self) -> bool {
         let (record, now_ms) = (self.record.lock().clone(), self.now_ms());
-        let Some(outage) = record.outage else { return false };
-        let is_outage_over = now_ms > outage.until_ms;
-        let (observed, is_complete) = self.observe(&BTreeSet::from_iter(record.casualties.keys())).await;
+        let outage = record.outage;
+        if outage.is_none() && record.casualties.is_empty() {
+            return false;
+        }
+        let is_outage_over = outage.is_none_or(|outage| now_ms > outage.until_ms);
+        let (observed, is_complete) = self.observe(&record).await;
         let (mut down, mut kept) = (BTreeSet::new(), BTreeSet::new());
         for seen in &observed {
             let key = seen.program.key();
             let known = record.casualties.get(key);
+            let run_key = (key.to_owned(), seen.run.ended_ms);
             let failed = || {
-                has_failed_in(outage, &seen.run)
-                    .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms))
+                (outage.is_some_and(|outage| has_failed_in(outage, &seen.run))
+                    && !record.stopped.contains(&run_key))
+                .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms))
             };
             let Some(mut casualty) = known.cloned().or_else(failed) else {
                 continue;
             };
-            let mut step = next_step(&casualty, &seen.run, is_outage_over);
-            if step == NextStep::Start && seen.was_stopped_since(outage.from_ms, now_ms).await {
-                step = NextStep::Forget;
+            let step = next_step(&casualty, &seen.run, is_outage_over);
+            let since_ms = outage.map_or(casualty.ended_ms, |outage| outage.from_ms);
+            if step == NextStep::Start && seen.was_stopped_since(since_ms, now_ms).await {
+                self.change_record(|now| _ = now.stopped.insert(run_key));
+                continue;
             }
             match step {
                 NextStep::Forget => continue,
@@ -139,36 +151,43 @@ impl ProgramRescue {
             let is_settled = |key: &str| is_complete && !kept.contains(key);
             now.casualties
                 .retain(|key, casualty| !is_settled(key) || record.casualties.get(key) != Some(casualty));
-            if is_complete && is_outage_over && now.casualties.is_empty() && now.outage == Some(outage) {
+            if is_complete && is_outage_over && now.outage == outage {
                 now.outage = None;
+                now.stopped.clear();
             }
         });
         true
     }
 
-    /// The programs in `known`, and others that may have failed. Also returns whether each supervisor has answered.
-    async fn observe(&self, known: &BTreeSet<&String>) -> (Vec<ObservedProgram>, bool) {
+    /// The casualties, and during an outage all others that may have failed. Also returns whether each supervisor has answered.
+    async fn observe(&self, record: &MountRecord) -> (Vec<ObservedProgram>, bool) {
         let docker = self.settings.docker.clone();
         let podman = docker.as_ref().and_then(podman_beside);
         // A request would make systemd start a stopped Docker.
         let (running, stopped): (Vec<_>, Vec<_>) = docker.into_iter().partition(DockerSocket::is_running);
-        let mut answers = vec![self.observe_services(known).await];
+        let mut answers = vec![self.observe_services(record).await];
         for runtime in running.into_iter().chain(podman) {
-            answers.push(self.observe_containers(runtime, known).await);
+            answers.push(self.observe_containers(runtime, record).await);
         }
-        let has_container = known.iter().any(|key| !key.ends_with(".service"));
+        let has_container = !record.casualties.values().all(Casualty::is_service);
         let may_know_more = has_container && stopped.iter().any(|docker| docker.path().exists());
         let is_complete = !may_know_more && answers.iter().all(Option::is_some);
         (answers.into_iter().flatten().flatten().collect(), is_complete)
     }
 
-    async fn observe_services(&self, known: &BTreeSet<&String>) -> Option<Vec<ObservedProgram>> {
-        if !self.settings.includes_machine || !services::has_systemd() {
+    async fn observe_services(&self, record: &MountRecord) -> Option<Vec<ObservedProgram>> {
+        let mut units = Vec::from_iter(
+            record
+                .casualties
+                .values()
+                .filter(|known| known.is_service())
+                .map(|known| known.program.key()),
+        );
+        units.extend(record.outage.map(|_| "*.service"));
+        if units.is_empty() || !self.settings.includes_machine || !services::has_systemd() {
             return Some(Vec::new());
         }
-        let mut named = Vec::from_iter(known.iter().map(|key| key.as_str()));
-        named.retain(|key| key.ends_with(".service"));
-        let mut runs = services::last_runs(named, self.now_ms()).await.ok()?;
+        let mut runs = services::last_runs(&units, self.now_ms()).await.ok()?;
         // The daemon's own failure has no cause in a dead mount, and systemd lists a named unit twice.
         let mut listed = BTreeSet::new();
         runs.retain(|(unit, _)| !unit.starts_with("bramble") && listed.insert(unit.clone()));
@@ -184,22 +203,27 @@ impl ProgramRescue {
     async fn observe_containers(
         &self,
         runtime: DockerSocket,
-        known: &BTreeSet<&String>,
+        record: &MountRecord,
     ) -> Option<Vec<ObservedProgram>> {
         let (table, mut observed) = (mount_table::read_own().ok()?, Vec::new());
+        let is_docker = self.settings.docker.as_ref().map(DockerSocket::path) == Some(runtime.path());
         let mut containers = briefly(runtime.list_containers()).await?.ok()?;
         // Swarm replaces its tasks, and `status` has their services.
         containers.retain(|container| !container.is_task());
         for container in &containers {
-            let may_have_failed =
-                !container.is_active() && reaches_tree(container, &table, &self.settings.mount_point);
-            if (may_have_failed || known.contains(&container.id))
+            let may_have_failed = record.outage.is_some()
+                && !container.is_active()
+                && reaches_tree(container, &table, &self.settings.mount_point);
+            if (may_have_failed || record.casualties.contains_key(&container.id))
                 && let Ok(details) = briefly(runtime.inspect_container(&container.id)).await?
             {
+                let mut run = details.last_run();
+                // Podman notes no error of a failed restart.
+                run.has_failed &= !(is_docker && details.is_stopped_despite_policy());
                 observed.push(ObservedProgram {
                     program: Supervised::Container(container.id.clone()),
                     name: container.name(),
-                    run: details.last_run(),
+                    run,
                     runtime: Some(runtime.clone()),
                 });
             }
@@ -226,6 +250,7 @@ mod tests {
             (Down, 0, false, 0, true, Forget),
             (Changing, 0, true, 3, true, Report),
             (Running, 20, false, 0, false, Watch),
+            (Running, 0, false, 3, true, Watch),
             (Running, 20, false, 0, true, Forget),
         ] {
             let casualty = Casualty {

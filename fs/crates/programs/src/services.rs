@@ -37,7 +37,21 @@ async fn systemctl(arguments: &[&str]) -> io::Result<String> {
 }
 
 async fn show(properties: &str, units: &[&str]) -> io::Result<String> {
-    systemctl(&[&["show", "--all", "--property", properties, "--"], units].concat()).await
+    systemctl(
+        &[
+            &[
+                "show",
+                "--all",
+                "--state=inactive,failed,activating",
+                "--property",
+                properties,
+                "--",
+            ],
+            units,
+        ]
+        .concat(),
+    )
+    .await
 }
 
 fn units(shown: &str) -> impl Iterator<Item = UnitProperties<'_>> {
@@ -61,12 +75,11 @@ pub(crate) async fn loose_among(mut services: BTreeSet<Supervised>) -> BTreeSet<
     services
 }
 
-/// The last run of each service that systemd has in memory, and of those in `named`.
-pub(crate) async fn last_runs(mut named: Vec<&str>, now_ms: i64) -> io::Result<Vec<(String, LastRun)>> {
+/// The last run of each service in `names`. A pattern matches those that are in systemd's memory, and do not run.
+pub(crate) async fn last_runs(names: &[&str], now_ms: i64) -> io::Result<Vec<(String, LastRun)>> {
     let since_boot = clock_gettime(ClockId::Monotonic);
     let boot_ms = now_ms - since_boot.tv_sec * 1000 - since_boot.tv_nsec / 1_000_000;
-    named.push("*.service");
-    let shown = show(RUN_PROPERTIES, &named).await?;
+    let shown = show(RUN_PROPERTIES, names).await?;
     Ok(units(&shown)
         .filter_map(|unit| last_run(&unit, boot_ms))
         .collect())

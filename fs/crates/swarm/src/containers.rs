@@ -153,6 +153,15 @@ impl ContainerDetails {
         }
     }
 
+    /// Docker always restarts such a container, unless a person has stopped it or its start has failed.
+    #[must_use]
+    pub fn is_stopped_despite_policy(&self) -> bool {
+        let (policy, state) = (&self.0["HostConfig"]["RestartPolicy"]["Name"], &self.0["State"]);
+        matches!(policy.as_str(), Some("always" | "unless-stopped"))
+            && state["Status"] == "exited"
+            && state["Error"] == ""
+    }
+
     /// `None` unless the container has a restart policy, and its last start has failed. The filesystem is at `mount`.
     /// A container that a person has stopped has no such error.
     #[must_use]
