@@ -53,15 +53,20 @@ pub(super) fn with_own_suggestions(mut error: clap::Error) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
-    use super::super::args::Cli;
+    use super::*;
 
     #[test]
     fn restore_leads_to_undelete() {
         let said = |word| {
-            let error = Cli::try_parse_from(["bramble", word, "file"]).unwrap_err();
-            super::with_own_suggestions(error).to_string()
+            let commands = GROUPS
+                .iter()
+                .flat_map(|(_, names)| *names)
+                .map(|name| Command::new(*name));
+            let program = Command::new("bramble").subcommands(commands);
+            let error = program
+                .try_get_matches_from(["bramble", word, "file"])
+                .unwrap_err();
+            with_own_suggestions(error).to_string()
         };
         let text = said("restore");
         assert!(text.contains("'undelete'") && !text.contains("recover"), "{text}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, make_swarm};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Node, outcome, wait_for, wait_for_ok};
 
 use super::{PATIENCE, runs_on};
 use crate::advice::{finding_in, wait_end, wait_finding};
@@ -46,9 +46,11 @@ fn place_web(host: &DockerHost, name: &str, deploy: &str) {
 
 #[test]
 fn status_names_each_service_that_a_chore_could_break() {
-    let cluster = docker_cluster("chores", 3);
-    let mut hosts = Vec::from_iter((0..3).map(|index| DockerHost::start(&cluster, index)));
+    let cluster = docker_cluster("chores", 4);
+    let mut hosts = Vec::from_iter((0..4).map(|index| DockerHost::start(&cluster, index)));
     make_swarm(&cluster, &hosts);
+    remove_a_dead_machine(&cluster, &hosts);
+    hosts.pop();
     let mount = "--mount type=volume,source=web,target=/data,volume-driver=bramble";
     place_web(
         &hosts[0],
@@ -65,6 +67,23 @@ fn status_names_each_service_that_a_chore_could_break() {
     end_a_database(cluster.node(0), &hosts);
     restart_docker(&cluster, &mut hosts);
     remove_machines(&cluster, &hosts[0]);
+}
+
+fn remove_a_dead_machine(cluster: &Cluster, hosts: &[DockerHost]) {
+    hosts[3].kill9();
+    cluster.node(3).kill9();
+    let said = wait_for_ok("the removal", PATIENCE, || {
+        let output = cluster.node(0).cli(&["node", "rm", "node4"]);
+        outcome(&output).map(|_| describe(&output))
+    });
+    assert_eq!(availability(&hosts[0], "node4"), "drain");
+    for command in said.lines().filter(|line| line.ends_with("# on a manager")) {
+        // A demotion takes a moment.
+        wait_for_ok(command, PATIENCE, || {
+            outcome(&hosts[0].try_shell("/".as_ref(), command))
+        });
+    }
+    assert_eq!(hosts[0].docker(&["node", "ls", "-q"]).lines().count(), 3);
 }
 
 fn keep_files_outside(node: &Node, hosts: &[DockerHost], site: &Path) {
@@ -136,7 +155,7 @@ fn end_a_database(node: &Node, hosts: &[DockerHost]) {
 /// Runs the commands of bramble-drain.service. `units.rs` tests when systemd runs them.
 fn restart_docker(cluster: &Cluster, hosts: &mut [DockerHost]) {
     std::thread::scope(|scope| {
-        for node in cluster.nodes() {
+        for node in &cluster.nodes()[..3] {
             scope.spawn(|| {
                 expect(
                     node,
@@ -147,7 +166,7 @@ fn restart_docker(cluster: &Cluster, hosts: &mut [DockerHost]) {
             });
         }
     });
-    for node in cluster.nodes() {
+    for node in &cluster.nodes()[..3] {
         admin(node, "drain --shutdown --undo", true);
     }
     assert_eq!(runs_on(&hosts[0], "web", None).as_deref(), Some("node3"));
