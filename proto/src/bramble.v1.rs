@@ -172,9 +172,26 @@ pub struct GuardFilesRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuardFilesResponse {
-    /// A program has opened one of the files within `absent_ms`, or the callee cannot rule that out.
+    /// A program has locked one of the files or opened it for writing within `absent_ms`, or the callee cannot rule that
+    /// out. Programs below feature level 14 count each open, and no lock.
     #[prost(bool, tag = "1")]
     pub was_opened: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakenLeasesRequest {
+    #[prost(uint64, tag = "1")]
+    pub session: u64,
+    /// The term in which the callee has bypassed the session.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+}
+/// A list with 65,536 entries stands for all leases.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakenLeasesResponse {
+    #[prost(uint64, repeated, tag = "1")]
+    pub shared: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub exclusive: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenInodesRequest {
@@ -2237,7 +2254,7 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "WrittenFiles"));
             self.inner.unary(req, path, codec).await
         }
-        /// Before it resumes a session, the leader asks the other nodes whether they have opened these files. For some
+        /// Before it resumes a session, the leader asks the other nodes whether they have used these files. For some
         /// seconds, the callee then opens none of them while the writer has it open.
         pub async fn guard_files(
             &mut self,
@@ -2261,6 +2278,31 @@ pub mod meta_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("bramble.v1.Meta", "GuardFiles"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// A new leader asks an earlier one which leases it has granted without asking a silent session.
+        pub async fn taken_leases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakenLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakenLeasesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ReservingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/TakenLeases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "TakenLeases"));
             self.inner.unary(req, path, codec).await
         }
         /// Measures a link. The answer is a copy of the request.
@@ -2373,13 +2415,21 @@ pub mod meta_server {
             tonic::Response<super::WrittenFilesResponse>,
             tonic::Status,
         >;
-        /// Before it resumes a session, the leader asks the other nodes whether they have opened these files. For some
+        /// Before it resumes a session, the leader asks the other nodes whether they have used these files. For some
         /// seconds, the callee then opens none of them while the writer has it open.
         async fn guard_files(
             &self,
             request: tonic::Request<super::GuardFilesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GuardFilesResponse>,
+            tonic::Status,
+        >;
+        /// A new leader asks an earlier one which leases it has granted without asking a silent session.
+        async fn taken_leases(
+            &self,
+            request: tonic::Request<super::TakenLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakenLeasesResponse>,
             tonic::Status,
         >;
         /// Measures a link. The answer is a copy of the request.
@@ -2809,6 +2859,49 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GuardFilesSvc(inner);
+                        let codec = crate::codec::ReservingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/TakenLeases" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakenLeasesSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::TakenLeasesRequest>
+                    for TakenLeasesSvc<T> {
+                        type Response = super::TakenLeasesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakenLeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::taken_leases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakenLeasesSvc(inner);
                         let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

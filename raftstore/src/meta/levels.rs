@@ -18,7 +18,8 @@ pub const RELEASES: [(&str, u32); 7] = [
     ("b8a4cdfc", 13),
 ];
 
-/// From this feature level on, a silent session resumes although other nodes have read its files.
+/// From this feature level on, all nodes record their locks, and can decode [`super::Suspension::LeasesBypassedBy`]. So
+/// a silent session resumes although other nodes have read its files.
 pub const LOOKS_LEVEL: u32 = 14;
 
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.

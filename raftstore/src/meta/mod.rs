@@ -19,6 +19,7 @@ mod op_summary;
 mod overlay;
 mod reader;
 mod record;
+mod rule_events;
 mod store;
 mod tables;
 pub mod testing;

@@ -292,8 +292,13 @@ impl MetaStore {
             answers.push(match &entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(proposal) => {
-                    let index = entry.log_id.index;
+                    let (index, earlier_events) = (entry.log_id.index, events.len());
                     let answer = apply::apply(&mut txn, index, proposal, &mut events)?;
+                    super::rule_events::log_entry(
+                        index,
+                        proposal,
+                        events.get(earlier_events..).unwrap_or_default(),
+                    );
                     unfit.note(index, &answer);
                     Some(answer)
                 }

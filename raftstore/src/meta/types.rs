@@ -347,6 +347,15 @@ pub enum Suspension {
     LeasesKept,
     /// A leader grants leases to others without asking it. Only that leader can tell whether they conflict.
     LeasesBypassed,
+    /// The same from [`super::LOOKS_LEVEL`] on. The next leader asks this one what it has granted.
+    LeasesBypassedBy { leader: NodeId, term: u64 },
+}
+
+impl Suspension {
+    #[must_use]
+    pub fn is_bypassed(self) -> bool {
+        self != Self::LeasesKept
+    }
 }
 
 /// Totals for statfs.

@@ -1,6 +1,7 @@
 //! What the faults of a round may have done to programs.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::model::DaemonRun;
 
@@ -25,6 +26,8 @@ pub struct Consequences {
     pub losses: Vec<Loss>,
     /// Nodes on which calls may fail, and the time from which they may.
     errors: Vec<(usize, u64)>,
+    /// Nodes that the leader may have bypassed, and when.
+    bypasses: Vec<(usize, Range<u64>)>,
 }
 
 impl Consequences {
@@ -59,6 +62,18 @@ impl Consequences {
     /// Records that `node` gets a new mount after `at_us`.
     pub fn started(&mut self, node: usize, at_us: u64) {
         self.starts.push((node, at_us));
+    }
+
+    /// Records that the leader may have granted leases without asking `node` in this time.
+    pub fn may_have_been_bypassed(&mut self, node: usize, time_us: Range<u64>) {
+        self.bypasses.push((node, time_us));
+    }
+
+    /// Whether a look of another node between these times may miss the unsynced changes of `node`.
+    #[must_use]
+    pub fn may_hide_changes(&self, node: usize, start_us: u64, end_us: u64) -> bool {
+        let mut own = self.bypasses.iter().filter(|(bypassed, _)| *bypassed == node);
+        own.any(|(_, time_us)| time_us.start <= end_us && start_us <= time_us.end)
     }
 
     /// Records that the session of `node` may have ended between these times, and that calls may have failed.

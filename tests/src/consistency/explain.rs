@@ -49,7 +49,7 @@ pub fn explain(calls: &[Call], faults: &Consequences, origin_us: u64) -> Summary
             .cloned()
             .collect();
         let events = events(object, calls, &own, faults);
-        let model = Model::new(object, &own);
+        let model = Model::new(object, &own, faults);
         match model.check(&events) {
             Verdict::Explained => summary.calls += own.len(),
             Verdict::TooMany => summary.undecided += 1,

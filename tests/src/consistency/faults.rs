@@ -340,6 +340,8 @@ impl<'a> FaultInjector<'a> {
             }
             for node in nodes {
                 self.consequences.may_have_expired(node, active.begun_us, end_us);
+                self.consequences
+                    .may_have_been_bypassed(node, active.begun_us..end_us);
             }
         }
         let lag = self.lag.take();
@@ -349,7 +351,10 @@ impl<'a> FaultInjector<'a> {
                 "threads waited {lag:?} for a processor: all sessions may have ended"
             ));
             let start_us = ended.iter().map(|active| active.begun_us).min().unwrap_or(end_us);
-            (0..3).for_each(|node| self.consequences.may_have_expired(node, start_us, end_us));
+            for node in 0..3 {
+                self.consequences.may_have_expired(node, start_us, end_us);
+                self.consequences.may_have_been_bypassed(node, start_us..end_us);
+            }
         }
     }
 

@@ -3,10 +3,14 @@
 //! Every node sees a change once its call has returned. The change is safe once its node has synced it, or
 //! once another node has used the object. Until then, a crash of its node can undo the latest changes. The
 //! end of the node's session can do the same, and no file that was open then may hide that in an fsync.
+//!
+//! There is one exception. While the leader bypasses a silent node, a call of another node that changes nothing may miss
+//! the silent node's unsynced changes. They stay unsynced.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::checker::{Event, Verdict, check};
+use super::consequences::Consequences;
 use super::history::{Act, Call, Object, Outcome, RenameMode};
 
 /// Number of names in a directory of [`Object::Names`].
@@ -62,8 +66,9 @@ struct LossReports {
 }
 
 /// The rules for one object.
-pub struct Model {
+pub struct Model<'a> {
     object: Object,
+    faults: &'a Consequences,
     /// Hashes of all log contents that a program has read, and of every shorter beginning of them.
     seen: HashSet<u64>,
     /// All renames.
@@ -86,10 +91,10 @@ impl EventKind {
     }
 }
 
-impl Model {
+impl<'a> Model<'a> {
     /// Builds the rules for `object`. `calls` are all calls on it.
     #[must_use]
-    pub fn new(object: Object, calls: &[Call]) -> Self {
+    pub fn new(object: Object, calls: &[Call], faults: &'a Consequences) -> Self {
         let mut seen = HashSet::from([0]);
         if let Object::Log(_) = object {
             for call in calls {
@@ -105,6 +110,7 @@ impl Model {
         let renames = calls.iter().filter(|call| matches!(call.act, Act::Move { .. }));
         Self {
             object,
+            faults,
             seen,
             renames: renames.cloned().collect(),
         }
@@ -160,9 +166,34 @@ impl Model {
                 let unchanged = self
                     .finds_one_file(state, call)
                     .then(|| after_use(state, daemon, state.value));
-                changed.into_iter().chain(unchanged).collect()
+                let missed = self
+                    .misses_late_changes(state, daemon, call)
+                    .then(|| state.clone());
+                changed.into_iter().chain(unchanged).chain(missed).collect()
             }
         }
+    }
+
+    /// Whether the call has only looked, and has seen what a bypassed node had committed.
+    fn misses_late_changes(&self, state: &State, daemon: DaemonRun, call: &Call) -> bool {
+        let is_hidden = |owner: DaemonRun| {
+            owner.node != daemon.node
+                && self
+                    .faults
+                    .may_hide_changes(owner.node, call.start_us, call.end_us)
+        };
+        let is_seen = |&value: &u64| {
+            let committed = State {
+                value,
+                ..Self::initial()
+            };
+            let after = self.change(&committed, daemon, call.act, &call.outcome);
+            after.is_some_and(|after| after.value == value)
+        };
+        // The kernel refuses some changes of names by itself, after a lookup.
+        matches!(call.outcome, Outcome::Saw(_) | Outcome::Refused)
+            && state.owner.is_some_and(is_hidden)
+            && state.before.iter().any(is_seen)
     }
 
     /// Whether a rename may have succeeded without doing anything. The kernel looks up the two names one

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bramble_tests::consistency::checker::{Event, Verdict};
+use bramble_tests::consistency::consequences::Consequences;
 use bramble_tests::consistency::history::{Act, Call, Object, Outcome, RenameMode};
 use bramble_tests::consistency::model::{DaemonRun, EventKind, Model};
 use bramble_tests::consistency::programs;
@@ -79,6 +80,7 @@ struct History {
     object: Object,
     events: Vec<Event<EventKind>>,
     calls: Vec<Call>,
+    faults: Consequences,
 }
 
 impl History {
@@ -87,6 +89,7 @@ impl History {
             object,
             events: Vec::new(),
             calls: Vec::new(),
+            faults: Consequences::default(),
         }
     }
 
@@ -131,8 +134,14 @@ impl History {
         self.add(false, EventKind::Expiry(DaemonRun { node, run: 0 }, 1))
     }
 
+    /// All calls here have the time 0.
+    fn bypass(mut self, node: usize, time_us: std::ops::Range<u64>) -> Self {
+        self.faults.may_have_been_bypassed(node, time_us);
+        self
+    }
+
     fn is_explained(&self) -> bool {
-        let model = Model::new(self.object, &self.calls);
+        let model = Model::new(self.object, &self.calls, &self.faults);
         model.check(&self.events) == Verdict::Explained
     }
 }
@@ -168,6 +177,35 @@ fn the_checker_knows_what_may_be_lost() {
     );
     let reported = expired().call(0, Act::Sync, Outcome::Failed(libc::EIO));
     assert!(reported.done(0, Act::Sync).is_explained());
+}
+
+#[test]
+fn the_checker_lets_only_a_look_miss_the_unsynced_changes_of_a_bypassed_node() {
+    let written = || History::of(Object::Register(0)).done(0, Act::Write(1));
+    let bypassed = || written().bypass(0, 0..1);
+    assert!(
+        bypassed()
+            .saw(1, &[0])
+            .done(0, Act::Sync)
+            .saw(1, &[1])
+            .is_explained()
+    );
+    for (why, history) in [
+        ("it was synced", bypassed().done(0, Act::Sync).saw(1, &[0])),
+        ("its own node misses it", bypassed().saw(0, &[0])),
+        (
+            "another node was bypassed",
+            written().bypass(2, 0..1).saw(1, &[0]),
+        ),
+        ("the bypass came later", written().bypass(0, 1..2).saw(1, &[0])),
+    ] {
+        assert!(!history.is_explained(), "{why}");
+    }
+    let log = History::of(Object::Log(0))
+        .bypass(0, 0..1)
+        .done(0, Act::Append(1));
+    let overtaken = log.done(1, Act::Append(2)).saw(1, &[2]);
+    assert!(!overtaken.is_explained(), "a change has missed it");
 }
 
 #[test]

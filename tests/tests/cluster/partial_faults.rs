@@ -1,6 +1,7 @@
 //! Faults between a node that is well and one that is dead.
 
 mod limping;
+mod looks;
 mod services;
 
 use std::fs;
@@ -150,7 +151,7 @@ fn a_silent_reader_loses_only_its_leases() {
 }
 
 #[test]
-fn an_idle_postgresql_goes_on_unless_another_node_has_read_its_files() {
+fn an_idle_postgresql_goes_on_unless_another_node_opens_its_files_for_writing() {
     let cluster = with_links("idle_database");
     let (victim, other) = (cluster.follower(), cluster.node(cluster.leader()));
     POSTGRESQL.install(&cluster, &cluster.node(victim).path("data"));
@@ -176,12 +177,14 @@ fn an_idle_postgresql_goes_on_unless_another_node_has_read_its_files() {
             .next()
             .is_some_and(|answer| answer.unwrap() == row.to_string())
     };
-    let read_log = || fs::read(other.path("data/pg_wal/000000010000000000000001")).unwrap();
+    let log = "data/pg_wal/000000010000000000000001";
+    let read_log = || fs::read(other.path(log)).unwrap();
     assert!(insert(1));
 
     cut_until_suspended(&cluster, victim);
+    read_log();
     cluster.network().heal(victim);
-    assert!(insert(2), "nobody has wanted the files");
+    assert!(insert(2), "another node has only read the files");
 
     // After this, the other node needs no new lease to read. It waits for the guard of the last absence.
     read_log();
@@ -189,6 +192,7 @@ fn an_idle_postgresql_goes_on_unless_another_node_has_read_its_files() {
     read_log();
     cut_until_suspended(&cluster, victim);
     let seen = read_log();
+    drop(other.open(log));
     cluster.network().heal(victim);
     let has_inserted = insert(3);
     wait_for("PostgreSQL to give its recovery up", PATIENCE, || {

@@ -267,8 +267,12 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn announce_open(&self, ino: Ino) {
-        self.opens.announce(ino, &self.cluster).await;
+    async fn announce_open(&self, ino: Ino, writes: bool) {
+        self.opens.announce(ino, writes, &self.cluster).await;
+    }
+
+    fn note_rival_use(&self, ino: Ino) {
+        self.opens.note(ino);
     }
 
     async fn pace(&self, bytes: u64, overwrites: bool) {

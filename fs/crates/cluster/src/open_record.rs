@@ -1,4 +1,4 @@
-//! Remembers which files the programs of this node have opened lately, for the
+//! Remembers which files the programs of this node have lately locked or opened for writing, for the
 //! [resumption](super::leader::resumption) of other nodes' sessions.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -26,9 +26,9 @@ pub struct OpenRecord {
 
 #[derive(Default)]
 struct RecordedOpens {
-    /// When each file was last opened. The newer generation comes first.
+    /// When each file was last used in that way. The newer generation comes first.
     generations: [HashMap<Ino, Duration>; 2],
-    /// No open after this moment is missing.
+    /// No use after this moment is missing.
     complete_since: Duration,
     /// The files that nodes had open for writing when they returned, and the end of that guard.
     guards: BTreeMap<NodeId, (HashSet<Ino>, Duration)>,
@@ -45,8 +45,8 @@ impl OpenRecord {
         Self { clock, state }
     }
 
-    /// Records the open. Returns a node that guards the file.
-    fn note(&self, ino: Ino) -> Option<NodeId> {
+    /// See [`bramble_backend::Backend::note_rival_use`].
+    pub(super) fn note(&self, ino: Ino) {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         let [newer, older] = &mut state.generations;
         if newer.len() >= GENERATION_FILES_MAX {
@@ -55,12 +55,21 @@ impl OpenRecord {
             std::mem::swap(newer, older);
         }
         newer.insert(ino, now);
+    }
+
+    /// Records an open. Returns a node that guards the file.
+    fn note_open(&self, ino: Ino, writes: bool) -> Option<NodeId> {
+        // First, so that a question of the leader either finds this open, or has set its guard.
+        if writes {
+            self.note(ino);
+        }
+        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         state.guards.retain(|_, (_, end)| now < *end);
         let mut guards = state.guards.iter();
         guards.find_map(|(writer, (files, _))| files.contains(&ino).then_some(*writer))
     }
 
-    /// Returns whether a program may have opened one of the files during the writer's absence. If not, guards them.
+    /// Returns whether a program may have used one of the files during the writer's absence. If not, guards them.
     pub(super) fn guard(&self, request: GuardFilesRequest) -> bool {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         // The writer's clock may run a tenth too slow, and this one a tenth too fast.
@@ -80,8 +89,9 @@ impl OpenRecord {
     }
 
     /// See [`bramble_backend::Backend::announce_open`].
-    pub(super) async fn announce(&self, ino: Ino, cluster: &ClusterParts) {
-        while let Some(writer) = self.note(ino) {
+    pub(super) async fn announce(&self, ino: Ino, writes: bool, cluster: &ClusterParts) {
+        // A reader waits too: a database reads its files before it opens them for writing.
+        while let Some(writer) = self.note_open(ino, writes) {
             // In a box, because few opens need this large future.
             let written = Box::pin(cluster.call(writer, ANSWER_TIMEOUT, WrittenFilesRequest {}));
             match written.await {
@@ -113,18 +123,19 @@ mod tests {
     }
 
     #[test]
-    fn only_opens_during_the_absence_count() {
+    fn only_opens_for_writing_during_the_absence_count() {
         let clock = ManualClock::at(100_000);
         let record = OpenRecord::new(clock.clone());
         clock.advance(60_000);
-        assert_eq!(record.note(7), None);
+        assert_eq!([record.note_open(7, true), record.note_open(9, false)], [None; 2]);
         clock.advance(20_000);
+        assert!(!was_opened(&record, 9, 21_000));
         assert!(was_opened(&record, 7, 21_000));
         assert!(was_opened(&record, 8, 81_000), "this daemon is too young to know");
         assert!(!was_opened(&record, 7, 15_000));
-        assert_eq!([7, 8].map(|ino| record.note(ino)), [Some(2), None]);
+        assert_eq!([7, 8].map(|ino| record.note_open(ino, false)), [Some(2), None]);
         clock.advance(15_000);
-        assert_eq!(record.note(7), None);
+        assert_eq!(record.note_open(7, true), None);
     }
 
     #[test]

@@ -458,6 +458,7 @@ impl SessionKeeper {
             wanted_sessions: wanted.into_iter().collect(),
         };
         let sent = self.clock.monotonic();
+        tracing::trace!(rule = "keep-alive sent", session = session.0, is_starting);
         let call = self.leader.unless_replaced(self.leader.keep_alive(&request));
         let answer = tokio::time::timeout(KEEP_ALIVE_TIMEOUT, call)
             .await
@@ -468,6 +469,7 @@ impl SessionKeeper {
         let confirmed = answer.is_ok();
         match answer {
             Ok(response) => {
+                tracing::trace!(rule = "keep-alive answered", is_alive = response.alive);
                 let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
                 self.pace.note_view(&view);
                 self.view.send_replace(Arc::new(view));

@@ -27,9 +27,10 @@ impl Vfs {
     ) -> Result<OpenedFile, FsError> {
         let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
-        self.backend.announce_open(ino).await;
+        let writes = flags.write || flags.truncate;
+        self.backend.announce_open(ino, writes).await;
         let inode = self.still_there(&opening, ino).await?;
-        if (flags.write || flags.truncate) && inode.kind == FileKind::Regular {
+        if writes && inode.kind == FileKind::Regular {
             self.check_writable(&inode)?;
             self.check_not_running(&inode).await?;
         }

@@ -339,6 +339,16 @@ impl WriteBehindShared {
                 now: self.now(),
                 applied: self.applied(),
             })?;
+            // A shared lease can be enough for these. They are noted under the lock of the state, so before its release.
+            match (op, &attempt) {
+                (Op::Lock { ino, .. }, Attempt::Done(..) | Attempt::Direct(..)) => {
+                    self.inner.note_rival_use(*ino)
+                }
+                (Op::Write { ino, .. }, Attempt::Direct(..)) if pages.is_some() => {
+                    self.inner.note_rival_use(*ino)
+                }
+                _ => {}
+            }
             if state.is_writer_waiting {
                 self.wake_flusher.notify_one();
             }
@@ -400,15 +410,16 @@ impl WriteBehindShared {
     async fn refresh_part(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         self.attempt(|state, pinned| {
             state.failure()?;
-            if !pinned.is_empty() && state.is_valid(self.now()) {
-                // These leases have just been granted. That is enough for one read, even if they are already
-                // recalled.
-                return Ok(Ok(()));
+            let (now, applied) = (self.now(), self.applied());
+            // Leases that have just been granted are enough for one read, even if they are already recalled.
+            if pinned.is_empty() || !state.is_valid(now) {
+                match state.check_read(read_set, now, applied) {
+                    Attempt::Done(..) => {}
+                    other => return Ok(Err(other)),
+                }
             }
-            Ok(match state.check_read(read_set, self.now(), self.applied()) {
-                Attempt::Done(..) => Ok(()),
-                other => Err(other),
-            })
+            log_read(read_set, now, applied);
+            Ok(Ok(()))
         })
         .await
     }
@@ -443,6 +454,13 @@ impl WriteBehindShared {
         };
         self.flush(&files).await?;
         self.inner.sync(what).await
+    }
+}
+
+/// The simulation checks each use of a lease.
+fn log_read(read_set: ReadSet<'_>, now: Duration, applied: u64) {
+    for ino in read_set.inodes() {
+        tracing::trace!(rule = "read", ino, now_us = now.as_micros(), applied);
     }
 }
 
@@ -586,7 +604,12 @@ impl Backend for LeasedBackend {
 
     fn is_fresh(&self, read_set: ReadSet<'_>) -> bool {
         let (now, applied) = (self.shared.now(), self.shared.applied());
-        self.shared.state().is_fresh(read_set, now, applied)
+        let mut state = self.shared.state();
+        let is_fresh = state.is_fresh(read_set, now, applied);
+        if is_fresh {
+            log_read(read_set, now, applied);
+        }
+        is_fresh
     }
 
     fn has_exclusive_lease(&self, ino: Ino) -> bool {
@@ -654,8 +677,8 @@ impl Backend for LeasedBackend {
         self.shared.inner.allow_for_reaping(time).await;
     }
 
-    async fn announce_open(&self, ino: Ino) {
-        self.shared.inner.announce_open(ino).await;
+    async fn announce_open(&self, ino: Ino, writes: bool) {
+        self.shared.inner.announce_open(ino, writes).await;
     }
 
     async fn pace(&self, bytes: u64, overwrites: bool) {
@@ -711,6 +734,7 @@ impl Backend for LeasedBackend {
         let Some((time, leases)) = permit else {
             return CachePermit::none();
         };
+        tracing::trace!(rule = "cached", until_us = (now + time).as_micros());
         let shared = Arc::clone(shared);
         let recorded = is_recorded.then_some(answer);
         let on_drop = move || {

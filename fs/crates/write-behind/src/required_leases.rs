@@ -119,8 +119,9 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         }
         Op::CopyRange { source, target, .. } => {
             leases.add_exclusive(*target);
-            // The source's bytes must be committed before files can share them.
-            leases.add_exclusive(*source);
+            // The source's bytes must be committed before files can share them. An exclusive lease would end the session of a
+            // silent node that writes the source.
+            leases.add_shared(*source);
             Route::Direct
         }
         Op::Volume(op) => leases.add_volume(op, reader)?,

@@ -478,6 +478,16 @@ impl WriteBehindState {
         if let Some(attempt) = self.check_new_names(requested.op)? {
             return Ok(attempt);
         }
+        for Lease { ino, mode } in &required.leases {
+            let (is_exclusive, applied) = (*mode == LeaseMode::Exclusive, requested.applied);
+            tracing::trace!(
+                rule = "used",
+                ino,
+                is_exclusive,
+                now_us = requested.now.as_micros(),
+                applied
+            );
+        }
         if required.route == Route::Direct {
             return Ok(self.gate(session, inodes));
         }

@@ -443,6 +443,7 @@ impl LeaseCache {
 
     /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.
     pub fn add_created(&mut self, ino: Ino, now: Duration) {
+        tracing::trace!(rule = "created", ino);
         self.insert(
             Lease {
                 ino,
@@ -733,6 +734,8 @@ impl LeaseCache {
     /// For a new link to a leader: returns all leases that this node holds, and its unanswered requests.
     pub fn reconnected(&mut self) -> (Vec<Lease>, Vec<ToLeader>) {
         self.unclaimed.clear();
+        // The leader may have bypassed this node, and let others find the files that it has created.
+        self.revealed_grants = self.grants;
         let lease = |(ino, held): (&Ino, &HeldLease)| Lease {
             ino: *ino,
             mode: held.mode,

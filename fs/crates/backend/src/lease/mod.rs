@@ -142,7 +142,7 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// while sessions work. The holder must drop its leases.
     fn refused(&self, inodes: Vec<Ino>);
     /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these leases away
-    /// while this node was silent. The session ends unless the next report lacks them.
+    /// while this node was silent. The session ends unless the next report lacks those that it gave as exclusive ones.
     fn bypassed(&self) {}
     /// The leader has granted a request. The leases can be used once this node has applied `log_index`: then
     /// its state contains all changes of earlier holders.

@@ -26,6 +26,8 @@ use super::{
 mod bypass;
 mod ranges;
 
+pub use bypass::TakenLeases;
+
 /// A message for a session. Messages to the same session must arrive in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseOrder {
@@ -126,7 +128,9 @@ pub struct LeaseTable {
     next_position: QueuePosition,
     /// Sessions that have not reported their leases yet. Until then nothing is granted.
     awaited: BTreeSet<SessionId>,
-    bypassed: BTreeMap<SessionId, bypass::TakenLeases>,
+    bypassed: BTreeMap<SessionId, TakenLeases>,
+    /// See [`LeaseTable::reclaimed`].
+    reclaimed: BTreeMap<SessionId, BTreeSet<Ino>>,
     orders: Vec<LeaseOrder>,
     session_leases_max: usize,
 }
@@ -147,6 +151,7 @@ impl LeaseTable {
             next_position: 0,
             awaited: awaited.into_iter().collect(),
             bypassed: BTreeMap::new(),
+            reclaimed: BTreeMap::new(),
             orders: Vec::new(),
             session_leases_max,
         }
@@ -184,6 +189,8 @@ impl LeaseTable {
         for mut lease in held {
             if is_range(lease.ino) {
                 lease.mode = LeaseMode::Shared;
+                // A session that was bypassed before this report may have created a file in the range.
+                self.note_taken(session, lease);
             }
             if self.has_conflicting_holder(session, lease.ino, lease.mode) {
                 refused.insert(lease.ino);
@@ -292,7 +299,9 @@ impl LeaseTable {
                 refused.push(ino);
             } else {
                 add_lease(&mut self.entries, &mut claiming, session, Lease { ino, mode }, 0);
-                self.note_taken(Lease { ino, mode });
+                // Only the lease of a range can cover an inode that a bypassed session does not know.
+                let range = range_of(ino);
+                self.note_taken(session, Lease { ino: range, mode });
                 to_check.extend(self.waiting(ino));
             }
         }
@@ -315,6 +324,7 @@ impl LeaseTable {
 
     /// The session has ended, and its leases are free.
     pub fn session_over(&mut self, session: SessionId) {
+        self.forget_reclaimed(session);
         let mut to_check = self.remove_session(session);
         if self.awaited.remove(&session) && self.awaited.is_empty() {
             to_check.extend(self.requests.keys());
@@ -388,7 +398,7 @@ impl LeaseTable {
                 !is_taken(ino) && !is_taken(range_of(ino)),
                 "another session holds the lease of {ino}"
             );
-            self.note_taken(Lease { ino, mode });
+            self.note_taken(session, Lease { ino, mode });
         }
         let Some(granted) = self.sessions.get_mut(&session) else {
             return to_check;

@@ -216,11 +216,13 @@ impl MountLog {
 
     /// The node works under this session from now on.
     pub fn session(&self, session: SessionId) {
+        tracing::trace!(rule = "session begins", session = session.0);
         self.append(Record::Session(session));
     }
 
     /// The session has ended, with its locks, leases and uncommitted changes.
     pub fn session_over(&self, session: SessionId) {
+        tracing::trace!(rule = "session over", session = session.0);
         self.write(|writer| {
             writer.append(&Record::SessionOver(session))?;
             writer.free_payloads(..)
@@ -260,17 +262,20 @@ impl MountLog {
 
     /// Must be called before the node uses the lease.
     pub fn lease(&self, ino: Ino, is_exclusive: bool) {
+        tracing::trace!(rule = "held", ino, is_exclusive);
         self.append(Record::Lease(ino, is_exclusive));
     }
 
     /// Must be called before the node uses its leases until this moment of the monotonic clock.
     pub fn leases_valid_until(&self, until: Duration) {
         let until_ms = u64::try_from(until.as_millis() + 1).unwrap_or(u64::MAX);
+        tracing::trace!(rule = "valid", until_us = until.as_micros());
         self.write(|writer| writer.file.set_validity(until_ms));
     }
 
     /// Must be called before the leader learns that the lease is free.
     pub fn lease_gone(&self, ino: Ino) {
+        tracing::trace!(rule = "gone", ino);
         self.append(Record::LeaseGone(ino));
     }
 

@@ -77,6 +77,7 @@ peer_requests! {
     MetaClient.open_inodes(OpenInodesRequest) -> OpenInodesResponse;
     MetaClient.propose(ProposeRequest) -> ProposeResponse;
     MetaClient.read_index(ReadIndexRequest) -> ReadIndexResponse;
+    MetaClient.taken_leases(TakenLeasesRequest) -> TakenLeasesResponse;
     MetaClient.uncommitted_inodes(UncommittedInodesRequest) -> UncommittedInodesResponse;
     MetaClient.unfinished_files(UnfinishedFilesRequest) -> UnfinishedFilesResponse;
     MetaClient.written_files(WrittenFilesRequest) -> WrittenFilesResponse;

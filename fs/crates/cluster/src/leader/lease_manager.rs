@@ -1,13 +1,14 @@
 //! Keeps the leader's lease table, and its connections to the lease holders.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 
-use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition};
+use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition, TakenLeases};
 use bramble_backend::lease::{Lease, ToLeader};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::kv::KvError;
-use raftstore::meta::{Event, Ino, MetaStore, NodeId, Observer, SessionId};
+use raftstore::meta::{Event, Ino, MetaStore, NodeId, Observer, SessionId, Suspension};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -18,7 +19,7 @@ use crate::client::wire::WireError;
 /// starts again.
 pub const ORDERS_MAX: usize = 4096;
 
-/// A session ends after this many reports with a lease that another session has got. The first refusal makes its node
+/// A session ends after this many reports with a lease that another session has taken. The first refusal makes its node
 /// give up all leases that it can. The second one allows for a lost answer.
 const REFUSED_REPORTS_MAX: u32 = 3;
 
@@ -33,6 +34,15 @@ pub struct Hello {
     pub held: Vec<Lease>,
     /// The log index that its node has applied, or [`REPORT_ONLY`].
     pub log_index: u64,
+}
+
+/// The sender of a hello, as its last keep-alive has shown it.
+#[derive(Debug, Clone, Copy)]
+pub struct HelloSender {
+    pub node: NodeId,
+    pub is_starting: bool,
+    /// It is not silent, and its daemon has opened its store.
+    pub can_commit: bool,
 }
 
 /// A lease connection that the lease manager knows.
@@ -76,6 +86,8 @@ struct LeaseState {
     /// `None` while this node does not lead.
     table: Option<LeaseTable>,
     term: u64,
+    /// The table of an earlier term. The next leader asks for its records of bypassed sessions.
+    ended: Option<(u64, LeaseTable)>,
     links: BTreeMap<SessionId, Outgoing>,
     /// For bypassed sessions: a taken lease of their last report, and the number of such reports.
     taken_from: BTreeMap<SessionId, (Ino, u32)>,
@@ -83,6 +95,62 @@ struct LeaseState {
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
     log_floor: u64,
+}
+
+impl LeaseState {
+    fn end_table(&mut self) {
+        self.links.clear();
+        if let Some(table) = self.table.take() {
+            self.ended = Some((self.term, table.without_leases()));
+        }
+    }
+
+    /// Checks the report of a session against what others have got while it was bypassed.
+    fn admit(
+        &mut self,
+        sender: HelloSender,
+        hello: &Hello,
+        suspension: Option<Suspension>,
+    ) -> Result<(), WireError> {
+        let session = hello.session;
+        let table = self.table.as_mut().ok_or_else(not_leading)?;
+        if suspension.is_some_and(Suspension::is_bypassed) && table.awaited().contains(&session) {
+            return Err(WireError::NotNow(
+                "an earlier leader has bypassed the session".into(),
+            ));
+        }
+        let refusal = || WireError::Refused("another node has got a lease of this session".into());
+        let looked_at = table.looked_at(session, &hello.held);
+        // An older program takes a shared lock without a record, so each of its shared leases may be more than a look.
+        let may_be_locked = looked_at
+            .first()
+            .filter(|_| suspension == Some(Suspension::LeasesBypassed));
+        if let Some(lease) = table.taken_from(session, &hello.held).or(may_be_locked.copied()) {
+            let reports = self.taken_from.get(&session).map_or(0, |(_, reports)| *reports);
+            self.taken_from
+                .insert(session, (lease, reports.saturating_add(1)));
+            return Err(refusal());
+        }
+        let Some(&lease) = looked_at.first() else {
+            return Ok(());
+        };
+        if let Entry::Vacant(first_report) = self.taken_from.entry(session) {
+            // The node then gives up the leases without changes, and their readers keep them.
+            first_report.insert((lease, 0));
+            return Err(refusal());
+        }
+        // From here on, the readers wait for this node.
+        if sender.can_commit && table.reclaim(session, &looked_at) {
+            return Ok(());
+        }
+        Err(WireError::NotNow(
+            "other nodes still read files of this session".into(),
+        ))
+    }
+}
+
+fn not_leading() -> WireError {
+    WireError::NotNow("this node does not lead now".into())
 }
 
 struct Outgoing {
@@ -116,7 +184,7 @@ impl LeaseManager {
     pub fn begin(&self, term: u64) -> Result<(), KvError> {
         // The lock is taken first, so that no session can end unnoticed after this.
         let mut state = self.state();
-        state.links.clear();
+        state.end_table();
         state.taken_from.clear();
         let sessions = self.meta.reader().sessions()?;
         state.table = Some(LeaseTable::begin(sessions.into_iter().map(|session| session.id)));
@@ -137,8 +205,7 @@ impl LeaseManager {
         if leads() {
             return;
         }
-        state.table = None;
-        state.links.clear();
+        state.end_table();
     }
 
     #[must_use]
@@ -160,9 +227,55 @@ impl LeaseManager {
             return LeaseKnowledge::Taken(lease);
         }
         match &state.table {
+            Some(table) if table.awaited().contains(&session) => LeaseKnowledge::Awaited,
             Some(table) if table.bypassed().any(|other| other == session) => LeaseKnowledge::Bypassed,
-            Some(table) if !table.awaited().contains(&session) => LeaseKnowledge::Reported,
-            _ => LeaseKnowledge::Awaited,
+            Some(_) => LeaseKnowledge::Reported,
+            None => LeaseKnowledge::Awaited,
+        }
+    }
+
+    /// What this node has granted as the leader of `term` without asking `session`. `None` if it does not remember that. A
+    /// later term must have begun.
+    pub(crate) fn taken_leases(&self, session: SessionId, term: u64) -> Option<TakenLeases> {
+        let mut state = self.state();
+        if state.term == term {
+            // No grant may follow the answer.
+            state.end_table();
+        }
+        let (_, table) = state.ended.as_ref().filter(|(of, _)| *of == term)?;
+        table.taken_leases(session)
+    }
+
+    /// See [`LeaseTable::knows`].
+    pub(super) fn knows(&self, session: SessionId) -> bool {
+        self.state()
+            .table
+            .as_ref()
+            .is_none_or(|table| table.knows(session))
+    }
+
+    /// Continues the record of an earlier leader, if this node still leads in `term`.
+    pub(super) fn inherit(&self, session: SessionId, term: u64, earlier: TakenLeases) {
+        let state = &mut *self.state();
+        if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
+            table.inherit(session, earlier);
+        }
+    }
+
+    /// The files with late changes or locks of `session` of which other nodes have had shared leases.
+    pub(super) fn reclaimed(&self, session: SessionId) -> Vec<Ino> {
+        let state = self.state();
+        state
+            .table
+            .iter()
+            .flat_map(|table| table.reclaimed(session))
+            .collect()
+    }
+
+    /// Called when a new silence of `session` begins.
+    pub(super) fn forget_reclaimed(&self, session: SessionId) {
+        if let Some(table) = &mut self.state().table {
+            table.forget_reclaimed(session);
         }
     }
 
@@ -179,47 +292,31 @@ impl LeaseManager {
         }
     }
 
-    /// Opens a link to a session of the node `caller`, and closes the session's earlier one. `is_starting` is what the
-    /// caller's last keep-alive said.
+    /// Opens a link to a session of the `sender`, and closes the session's earlier one.
     ///
     /// # Errors
-    /// [`WireError::NotNow`] if this node does not lead, or has no such session. [`WireError::Refused`] if another
-    /// session has got one of the reported leases.
-    pub fn hello(
-        &self,
-        caller: NodeId,
-        is_starting: bool,
-        hello: Hello,
-        orders: Orders,
-    ) -> Result<HolderLink, WireError> {
+    /// [`WireError::NotNow`] if this node does not lead, has no such session, or must first recall leases for it.
+    /// [`WireError::Refused`] if another session has got one of the reported leases.
+    pub fn hello(&self, sender: HelloSender, hello: Hello, orders: Orders) -> Result<HolderLink, WireError> {
         let mut guard = self.state();
         let state = &mut *guard;
         let session = self.meta.reader().session(hello.session)?;
-        if session.is_none_or(|session| session.node != caller) {
+        if session.is_none_or(|session| session.node != sender.node) {
             return Err(WireError::NotNow("this node has no such session".into()));
         }
-        let Some(table) = &mut state.table else {
-            return Err(WireError::NotNow("this node does not lead now".into()));
-        };
-        if let Some(lease) = table.taken_from(hello.session, &hello.held) {
-            let reports = state
-                .taken_from
-                .get(&hello.session)
-                .map_or(0, |(_, reports)| *reports);
-            state
-                .taken_from
-                .insert(hello.session, (lease, reports.saturating_add(1)));
-            return Err(WireError::Refused(
-                "another node has got a lease of this session".into(),
-            ));
-        }
+        let table = state.table.as_ref().ok_or_else(not_leading)?;
         let is_report = hello.log_index == REPORT_ONLY;
         let expects_report = table.awaited().contains(&hello.session)
-            || (is_starting && !state.links.contains_key(&hello.session));
+            || (sender.is_starting && !state.links.contains_key(&hello.session));
         if is_report && !expects_report {
             // The report may be late, and lack leases that the session got since.
             return Err(WireError::NotNow("the session has reported its leases".into()));
         }
+        let admitted = state.admit(sender, &hello, self.meta.reader().suspension(hello.session)?);
+        // The session has no link yet, so it gets no order about the leases that it reclaims.
+        self.dispatch(state);
+        admitted?;
+        let table = state.table.as_mut().ok_or_else(not_leading)?;
         let number = state.next_number;
         state.next_number += 1;
         state.log_floor = state.log_floor.max(hello.log_index);

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::leadership::Leadership;
-use super::lease_manager::{Hello, HolderLink, ORDERS_MAX, Orders};
+use super::lease_manager::{Hello, HelloSender, HolderLink, ORDERS_MAX, Orders};
 use crate::client::lease_wire::{FromHolder, LeaseMessage, ToHolder};
 use crate::client::wire::WireError;
 
@@ -68,10 +68,12 @@ async fn open(
     let hello =
         hello.map_err(|_| WireError::NotNow("the node did not report its leases in time".into()))??;
     leadership.check_leader()?;
-    let is_starting = leadership.liveness().is_starting(caller);
-    leadership
-        .leases()
-        .hello(caller, is_starting, hello, orders.clone())
+    let sender = HelloSender {
+        node: caller,
+        is_starting: leadership.liveness().is_starting(caller),
+        can_commit: leadership.liveness().can_commit(caller),
+    };
+    leadership.leases().hello(sender, hello, orders.clone())
 }
 
 /// Receives all parts of the hello.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER};
+use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER, SUSPECT_AFTER};
 use bramble_proto::{KeepAliveRequest, NodePace, NodeReport, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::Clock;
@@ -302,6 +302,14 @@ impl Liveness {
     #[must_use]
     pub fn is_starting(&self, node: NodeId) -> bool {
         self.state().nodes.get(&node).is_some_and(|last| last.is_starting)
+    }
+
+    /// Whether the node has missed no keep-alive, and its daemon has opened its store.
+    #[must_use]
+    pub fn can_commit(&self, node: NodeId) -> bool {
+        let now = self.clock.monotonic();
+        let is_working = |last: &LastKeepAlive| now < last.at + SUSPECT_AFTER && last.applied_index > 0;
+        self.state().nodes.get(&node).is_some_and(is_working)
     }
 
     /// Whether the session is being suspended or ended.

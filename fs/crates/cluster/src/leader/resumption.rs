@@ -1,14 +1,15 @@
 //! Decides whether a suspended session may go on once its node is back.
 //!
 //! An idle database may hold neither a lock nor a lease that its successor needs. But it has files open for writing.
-//! So its session ends if a program on another node has opened one of them meanwhile.
+//! So its session ends if a program on another node has locked one of them meanwhile, or has opened it for writing. The
+//! same holds for the files with uncommitted changes or locks of the session.
 
 use std::time::Duration;
 
 use bramble_base::timing::KEEP_ALIVE_SPREAD;
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest, WrittenFilesResponse};
 use futures::future::join_all;
-use raftstore::meta::NodeId;
+use raftstore::meta::{Ino, NodeId};
 use tokio::time::Instant;
 
 use crate::ClusterParts;
@@ -22,9 +23,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct ResumptionCheck(pub(super) ClusterParts);
 
 impl ResumptionCheck {
-    /// Whether no other node has opened a file that `writer` has open for writing. `None` if `writer` does not answer.
-    pub(super) async fn may_resume(self, writer: NodeId) -> Option<bool> {
-        let WrittenFilesResponse { inodes, absent_ms } = self.ask(writer, WrittenFilesRequest {}).await?;
+    /// Whether other nodes have at most looked at the files that `writer` has open for writing, or has `reclaimed` from them.
+    /// `None` if `writer` does not answer.
+    pub(super) async fn may_resume(self, writer: NodeId, reclaimed: Vec<Ino>) -> Option<bool> {
+        let WrittenFilesResponse {
+            mut inodes,
+            absent_ms,
+        } = self.ask(writer, WrittenFilesRequest {}).await?;
+        inodes.extend(reclaimed);
         if inodes.is_empty() {
             return Some(true);
         }

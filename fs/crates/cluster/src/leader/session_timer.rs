@@ -114,11 +114,14 @@ impl SessionTimer {
     }
 
     pub(super) fn verdict(&self, now: Duration, session: &JudgedSession) -> Option<SessionVerdict> {
+        // A node that is back can commit only once its session has resumed. A new bypass would undo the steps to that.
+        let is_back = session.is_suspended && !self.is_suspect(now);
+        let patience = if is_back { BLOCKING_MAX } else { SILENT_RECALL_MAX };
         let verdict = if now >= self.heard_at + SUSPENSION_MAX {
             return Some(TIME_OVER);
         } else if self.is_lock_wanted {
             LOCK_WANTED
-        } else if session.is_awaited || (session.is_blocking && now >= self.unwanted_at + SILENT_RECALL_MAX) {
+        } else if session.is_awaited || (session.is_blocking && now >= self.unwanted_at + patience) {
             SessionVerdict::Bypass
         } else {
             SessionVerdict::Suspend

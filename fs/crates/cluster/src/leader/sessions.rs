@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::lease::leased_project;
+use bramble_backend::lease::table::TakenLeases;
 use bramble_base::task;
 use bramble_base::timing::{MAJORITY_TIMEOUT, SILENT_AFTER};
-use bramble_proto::{LastContactRequest, MembersRequest};
+use bramble_proto::{LastContactRequest, MembersRequest, TakenLeasesRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raftstore::kv::KvError;
-use raftstore::meta::{NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
+use raftstore::meta::{LOOKS_LEVEL, NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
@@ -20,6 +21,7 @@ use super::lease_manager::{BlockingSession, LeaseKnowledge};
 use super::resumption::ResumptionCheck;
 use super::session_timer::{JudgedSession, SessionVerdict};
 use crate::ClusterParts;
+use crate::client::calls::CallError;
 use crate::client::peers::Lane;
 use crate::client::wire::WireError;
 
@@ -31,6 +33,8 @@ const ALERT_INTERVAL: Duration = Duration::from_millis(100);
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that does not answer within this time counts as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+const RECORD_LOST: &str = "an earlier leader may have granted its leases";
 
 /// Watches the sessions while this node leads.
 pub struct SessionWatch {
@@ -175,7 +179,13 @@ impl SessionWatch {
         }
         let verdicts = liveness.verdicts(&self.judged(state, &sessions));
         let can_suspend = self.parts.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
-        for (session, suspension) in sessions {
+        // An earlier leader that has not called this one yet. Until its own session is suspended, nobody gets a lease anyway.
+        let may_yet_tell = |leader: NodeId| {
+            let is_running =
+                |(of, suspension): &(Session, Option<Suspension>)| of.node == leader && suspension.is_none();
+            !liveness.is_live(leader) && sessions.iter().any(is_running)
+        };
+        for (session, suspension) in sessions.iter().cloned() {
             let (id, leases) = (session.id, self.parts.leadership.leases().knowledge(session.id));
             let is_record_lost =
                 suspension == Some(Suspension::LeasesBypassed) && !state.bypassed.contains(&(term, id));
@@ -188,13 +198,16 @@ impl SessionWatch {
                     let reason = format!("another node has used {what}, which the silent node was changing");
                     self.end(&session, &reason).await?;
                 }
-                _ if is_record_lost => {
-                    self.end(&session, "an earlier leader may have granted its leases")
-                        .await?
-                }
+                _ if is_record_lost => self.end(&session, RECORD_LOST).await?,
+                (_, LeaseKnowledge::Awaited) if matches!(suspension, Some(Suspension::LeasesBypassedBy { leader, .. }) if may_yet_tell(leader)) =>
+                    {}
                 (Some(verdict), _) => {
                     state.resumptions.remove(&(term, id));
-                    self.suspend(state, term, id, suspension, *verdict).await?;
+                    if self.inherit_record(term, id, suspension).await {
+                        self.suspend(state, term, id, suspension, *verdict).await?;
+                    } else {
+                        self.end(&session, RECORD_LOST).await?;
+                    }
                 }
                 (None, LeaseKnowledge::Reported) if suspension.is_some() && !liveness.is_suspect(id) => {
                     self.resume(state, term, &session).await?;
@@ -240,6 +253,56 @@ impl SessionWatch {
         Ok(())
     }
 
+    /// If an earlier leader has bypassed the session, continues its record of what others have got. Returns false if that
+    /// leader cannot tell.
+    async fn inherit_record(&self, term: u64, session: SessionId, suspension: Option<Suspension>) -> bool {
+        let Some(Suspension::LeasesBypassedBy {
+            leader,
+            term: earlier,
+        }) = suspension
+        else {
+            return true;
+        };
+        let leases = self.parts.leadership.leases();
+        if earlier >= term {
+            // With a later term, this node leads no more, and commits nothing.
+            return earlier > term || leases.knows(session);
+        }
+        let taken = if leader == self.parts.id {
+            leases.taken_leases(session, earlier)
+        } else if !self.parts.leadership.liveness().is_live(leader) {
+            None
+        } else {
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.ask_for_record(leader, earlier, session));
+            answer.await.ok().flatten()
+        };
+        taken.map(|taken| leases.inherit(session, term, taken)).is_some()
+    }
+
+    async fn ask_for_record(
+        &self,
+        leader: NodeId,
+        term: u64,
+        SessionId(session): SessionId,
+    ) -> Option<TakenLeases> {
+        loop {
+            match self
+                .parts
+                .call(leader, ANSWER_TIMEOUT, TakenLeasesRequest { session, term })
+                .await
+            {
+                Ok(taken) => {
+                    return Some(TakenLeases {
+                        shared: taken.shared.into_iter().collect(),
+                        exclusive: taken.exclusive.into_iter().collect(),
+                    });
+                }
+                Err(CallError::Failed(WireError::Refused(_))) => return None,
+                Err(_) => tokio::time::sleep(ALERT_INTERVAL).await,
+            }
+        }
+    }
+
     async fn suspend(
         &self,
         state: &mut WatchState,
@@ -249,9 +312,17 @@ impl SessionWatch {
         verdict: SessionVerdict,
     ) -> Result<(), RoundError> {
         let leases = self.parts.leadership.leases();
+        if before.is_none() {
+            leases.forget_reclaimed(session);
+        }
         if verdict == SessionVerdict::Bypass {
-            self.set_suspension(term, session, Some(Suspension::LeasesBypassed))
-                .await?;
+            let bypassed = if self.parts.meta.reader().feature_level()? >= LOOKS_LEVEL {
+                let leader = self.parts.id;
+                Suspension::LeasesBypassedBy { leader, term }
+            } else {
+                Suspension::LeasesBypassed
+            };
+            self.set_suspension(term, session, Some(bypassed)).await?;
             state.bypassed.insert((term, session));
             leases.bypass(session, term);
         } else if before.is_none() {
@@ -270,7 +341,8 @@ impl SessionWatch {
         let key = (term, session.id);
         let answers = state.resumptions.entry(key).or_insert_with(|| {
             let check = ResumptionCheck(self.parts.clone());
-            AbortOnDropHandle::new(task::spawn(check.may_resume(session.node)))
+            let reclaimed = self.parts.leadership.leases().reclaimed(session.id);
+            AbortOnDropHandle::new(task::spawn(check.may_resume(session.node, reclaimed)))
         });
         if !answers.is_finished() {
             return Ok(());
@@ -288,7 +360,7 @@ impl SessionWatch {
             Some(false) => {
                 self.end(
                     session,
-                    "another node may have opened a file that it has open for writing",
+                    "another node may have locked a file that it writes, or opened it for writing",
                 )
                 .await
             }

@@ -119,8 +119,8 @@ impl LeadershipTransfer {
         );
         candidates.sort_by_key(|(node, rank)| (*rank, Reverse(matched(node))));
         let mut own = rank(*id);
-        // The next leader would end a bypassed session. A lag that is over does not justify that.
-        if pace.recovering.contains(id) && matches!(self.has_bypassed_session(), Ok(true)) {
+        // A lag that is over does not justify the end of a session.
+        if pace.recovering.contains(id) && matches!(self.would_end_session(), Ok(true)) {
             own.limps = false;
         }
         (own, candidates)
@@ -142,12 +142,12 @@ impl LeadershipTransfer {
                         .last_keep_alive(node)
                         .is_some_and(|last| last.pace.is_some())
             }
-            // The next leader would have to end a bypassed session.
-            Advantage::Role => follows() && matches!(self.has_bypassed_session(), Ok(false)),
+            Advantage::Role => follows() && matches!(self.would_end_session(), Ok(false)),
         }
     }
 
-    fn has_bypassed_session(&self) -> Result<bool, KvError> {
+    /// Below feature level 14, the next leader cannot ask what this one has granted beside a bypassed session.
+    fn would_end_session(&self) -> Result<bool, KvError> {
         let reader = self.parts.meta.reader();
         for session in reader.sessions()? {
             if reader.suspension(session.id)? == Some(Suspension::LeasesBypassed) {

@@ -8,13 +8,14 @@ use bramble_proto::meta_server::Meta;
 use bramble_proto::{
     GuardFilesRequest, GuardFilesResponse, KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse,
     LinkProbe, OpenInodesRequest, OpenInodesResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
-    ReadIndexResponse, UncommittedInodesRequest, UncommittedInodesResponse, UnfinishedFilesRequest,
-    UnfinishedFilesResponse, WrittenFilesRequest, WrittenFilesResponse,
+    ReadIndexResponse, TakenLeasesRequest, TakenLeasesResponse, UncommittedInodesRequest,
+    UncommittedInodesResponse, UnfinishedFilesRequest, UnfinishedFilesResponse, WrittenFilesRequest,
+    WrittenFilesResponse,
 };
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal, Reply};
+use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::auth::CallingNode;
@@ -231,6 +232,22 @@ impl Meta for MetaService {
     ) -> Result<Response<GuardFilesResponse>, Status> {
         let was_opened = self.opens.guard(request.into_inner());
         Ok(Response::new(GuardFilesResponse { was_opened }))
+    }
+
+    async fn taken_leases(
+        &self,
+        request: Request<TakenLeasesRequest>,
+    ) -> Result<Response<TakenLeasesResponse>, Status> {
+        let TakenLeasesRequest { session, term } = request.into_inner();
+        if self.leadership.term() <= term {
+            return Err(WireError::NotNow("this node knows no later term yet".into()).into());
+        }
+        let taken = self.leadership.leases().taken_leases(SessionId(session), term);
+        let taken = taken.ok_or_else(|| WireError::Refused("this node has no record of that term".into()))?;
+        Ok(Response::new(TakenLeasesResponse {
+            shared: taken.shared.into_iter().collect(),
+            exclusive: taken.exclusive.into_iter().collect(),
+        }))
     }
 
     async fn probe(&self, request: Request<LinkProbe>) -> Result<Response<LinkProbe>, Status> {

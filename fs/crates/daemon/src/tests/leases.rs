@@ -11,7 +11,7 @@ use bramble_cluster::client::lease_wire::REPORT_ONLY;
 use bramble_cluster::client::peers::Lane;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::leader::fence::LeaseFence;
-use bramble_cluster::leader::lease_manager::Hello;
+use bramble_cluster::leader::lease_manager::{Hello, HelloSender};
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{RejoinRequest, RemoveNodeRequest};
 use bytes::Bytes;
@@ -225,7 +225,7 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
         let mut applied = node.meta().applied();
         applied.wait_for(|applied| *applied >= index).await.unwrap();
         let suspension = node.backend().reader().suspension(session).unwrap();
-        assert_eq!(suspension, Some(raftstore::meta::Suspension::LeasesBypassed));
+        assert!(suspension.is_some_and(raftstore::meta::Suspension::is_bypassed));
     }
     for (puppet, before) in puppets.iter().zip(before) {
         assert!(
@@ -263,7 +263,12 @@ async fn only_a_starting_node_reports_leases_and_only_a_mounted_one_its_level() 
         log_index: REPORT_ONLY,
     };
     let (orders, _received) = tokio::sync::mpsc::channel(1);
-    let taken = node.leadership().leases().hello(node.id(), true, late, orders);
+    let sender = HelloSender {
+        node: node.id(),
+        is_starting: true,
+        can_commit: true,
+    };
+    let taken = node.leadership().leases().hello(sender, late, orders);
     assert!(taken.is_err(), "a late report has freed a lease that is in use");
 
     let level = || node.leadership().liveness().common_feature_level([node.id()]);

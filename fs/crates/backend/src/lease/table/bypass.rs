@@ -1,52 +1,101 @@
 //! Lets the leader grant leases without asking a suspended session.
 //!
-//! The table records what other sessions get meanwhile. The session can go on only without the conflicting leases.
+//! The table records what other sessions get meanwhile. The session can go on only without the leases that others have got
+//! as exclusive ones. Those that others have only shared, it takes back before it commits its late changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use raftstore::meta::{Ino, SessionId};
 
 use super::LeaseTable;
-use crate::lease::{Lease, LeaseMode, inodes_of, is_range, range_of};
+use crate::lease::{Lease, LeaseMode, REQUEST_LEASES_MAX, inodes_of, is_range, range_of};
 
-/// With more recorded leases, each lease of the bypassed session counts as taken.
+/// A set with this many leases stands for all leases. Leaders send each other such sets, so a change needs a feature level.
 const TAKEN_LEASES_MAX: usize = 65_536;
 
-/// The leases that other sessions have got since a session was bypassed, each with its highest mode.
-#[derive(Debug, Default)]
-pub(super) struct TakenLeases(BTreeMap<Ino, LeaseMode>);
+/// The inodes and ranges whose leases other sessions have got since a session was bypassed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TakenLeases {
+    /// Apart from the exclusive ones, so that no number of reads ends a session.
+    pub shared: BTreeSet<Ino>,
+    /// A range means that another session has created inodes in it.
+    pub exclusive: BTreeSet<Ino>,
+}
+
+fn is_full(set: &BTreeSet<Ino>) -> bool {
+    set.len() >= TAKEN_LEASES_MAX
+}
 
 impl TakenLeases {
-    fn is_full(&self) -> bool {
-        self.0.len() >= TAKEN_LEASES_MAX
+    fn note(&mut self, Lease { ino, mode }: Lease) {
+        let set = match mode {
+            LeaseMode::Shared => &mut self.shared,
+            LeaseMode::Exclusive => &mut self.exclusive,
+        };
+        if !is_full(set) {
+            set.insert(ino);
+        }
     }
 
-    fn conflict_with(&self, held: &Lease) -> bool {
-        let conflicts = |taken: &LeaseMode| !taken.is_compatible(held.mode);
-        if self.is_full() {
-            true
-        } else if is_range(held.ino) {
-            self.0
-                .range(inodes_of(held.ino))
-                .any(|(_, taken)| conflicts(taken))
-        } else {
-            let keys = [held.ino, range_of(held.ino)];
-            keys.iter().filter_map(|key| self.0.get(key)).any(conflicts)
-        }
+    fn may_have_changed(&self, held: &Lease) -> bool {
+        is_full(&self.exclusive)
+            || self.exclusive.contains(&held.ino)
+            || self.exclusive.range(inodes_of(held.ino)).next().is_some()
+    }
+
+    fn may_have_looked_at(&self, held: &Lease) -> bool {
+        let keys = [held.ino, range_of(held.ino)];
+        held.mode == LeaseMode::Exclusive
+            && !is_range(held.ino)
+            && (is_full(&self.shared) || keys.iter().any(|key| self.shared.contains(key)))
     }
 }
 
 impl LeaseTable {
     /// Stops waiting for the report of `session`, and for its leases. It must be unable to use them, and to commit.
     pub fn bypass(&mut self, session: SessionId) {
-        let mut taken = self.bypassed.remove(&session).unwrap_or_default();
+        let mut taken = self.taken_leases(session).unwrap_or_default();
         self.awaited.remove(&session);
         self.remove_session(session);
         // The session may have created a file in the range of another one, and not yet have claimed it.
-        let ranges = self.entries.keys().filter(|key| is_range(**key));
-        taken.0.extend(ranges.map(|range| (*range, LeaseMode::Shared)));
+        let mode = LeaseMode::Shared;
+        for &ino in self.entries.keys().filter(|key| is_range(**key)) {
+            taken.note(Lease { ino, mode });
+        }
         self.bypassed.insert(session, taken);
         self.check_requests(BTreeSet::from_iter(self.requests.keys().copied()));
+    }
+
+    /// Continues the record of an earlier leader that has bypassed `session`.
+    pub fn inherit(&mut self, session: SessionId, earlier: TakenLeases) {
+        self.bypassed.insert(session, earlier);
+    }
+
+    /// False if this table has neither a report of the session nor a record. A leader that restarts can keep its term, so
+    /// an earlier table of the same term may have bypassed the session.
+    #[must_use]
+    pub fn knows(&self, session: SessionId) -> bool {
+        !self.awaited.contains(&session) || self.bypassed.contains_key(&session)
+    }
+
+    /// What the next leader must know of a session that this one has bypassed.
+    #[must_use]
+    pub fn taken_leases(&self, session: SessionId) -> Option<TakenLeases> {
+        let mut taken = self.bypassed.get(&session).cloned().unwrap_or_default();
+        let mode = LeaseMode::Shared;
+        self.reclaimed(session)
+            .for_each(|ino| taken.note(Lease { ino, mode }));
+        self.knows(session).then_some(taken)
+    }
+
+    /// Keeps only what [`LeaseTable::taken_leases`] needs.
+    #[must_use]
+    pub fn without_leases(self) -> Self {
+        Self {
+            bypassed: self.bypassed,
+            reclaimed: self.reclaimed,
+            ..Self::begin(self.awaited)
+        }
     }
 
     /// The bypassed sessions that have not reported their leases since.
@@ -54,71 +103,68 @@ impl LeaseTable {
         self.bypassed.keys().copied()
     }
 
-    /// Finds a lease in the report of a bypassed session that another session has got. Then the caller must not pass
-    /// that report to [`LeaseTable::hello`].
+    /// Finds a lease in the report of a bypassed session under which another session may have made a change. Then the
+    /// caller must not pass that report to [`LeaseTable::hello`].
     #[must_use]
     pub fn taken_from(&self, session: SessionId, held: &[Lease]) -> Option<Ino> {
         let taken = self.bypassed.get(&session)?;
-        Some(held.iter().find(|lease| taken.conflict_with(lease))?.ino)
+        Some(held.iter().find(|lease| taken.may_have_changed(lease))?.ino)
     }
 
-    pub(super) fn note_taken(&mut self, Lease { ino, mode }: Lease) {
-        for taken in self.bypassed.values_mut().filter(|taken| !taken.is_full()) {
-            let highest = taken.0.entry(ino).or_insert(mode);
-            *highest = mode.max(*highest);
+    /// The exclusive leases in the report of a bypassed session that other sessions have got as shared ones. The caller must
+    /// not pass that report to [`LeaseTable::hello`] before [`LeaseTable::reclaim`] has succeeded for them.
+    #[must_use]
+    pub fn looked_at(&self, session: SessionId, held: &[Lease]) -> BTreeSet<Ino> {
+        let Some(taken) = self.bypassed.get(&session) else {
+            return BTreeSet::new();
+        };
+        let looked_at = held.iter().filter(|lease| taken.may_have_looked_at(lease));
+        looked_at.map(|lease| lease.ino).collect()
+    }
+
+    /// Requests exclusive leases in the name of a bypassed session, which recalls the shared ones of other sessions. Returns
+    /// whether the session has them all. Otherwise the requests keep their places in the queue until the next call.
+    pub fn reclaim(&mut self, session: SessionId, inodes: &BTreeSet<Ino>) -> bool {
+        self.sessions.entry(session).or_default();
+        let missing = self.not_held(session, inodes);
+        for (id, leases) in (0..).zip(missing.chunks(REQUEST_LEASES_MAX)) {
+            if self.acquire(session, id, leases).is_err() {
+                return false;
+            }
+        }
+        let has_all = self.not_held(session, inodes).is_empty();
+        if has_all {
+            self.reclaimed.insert(session, inodes.clone());
+        }
+        has_all
+    }
+
+    fn not_held(&self, session: SessionId, inodes: &BTreeSet<Ino>) -> Vec<Lease> {
+        let is_held = |ino: &Ino| {
+            let mut holders = self.entries.get(ino).into_iter().flat_map(|entry| &entry.holders);
+            holders.any(|holder| holder.session == session)
+        };
+        let mode = LeaseMode::Exclusive;
+        let missing = inodes.iter().filter(|ino| !is_held(ino));
+        missing.map(|&ino| Lease { ino, mode }).collect()
+    }
+
+    /// The leases that a session has taken back from others since [`LeaseTable::forget_reclaimed`].
+    pub fn reclaimed(&self, session: SessionId) -> impl Iterator<Item = Ino> {
+        self.reclaimed.get(&session).into_iter().flatten().copied()
+    }
+
+    pub fn forget_reclaimed(&mut self, session: SessionId) {
+        self.reclaimed.remove(&session);
+    }
+
+    /// `holder` has got a lease.
+    pub(super) fn note_taken(&mut self, holder: SessionId, lease: Lease) {
+        for (_, taken) in self.bypassed.iter_mut().filter(|(of, _)| **of != holder) {
+            taken.note(lease);
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lease::LeaseMode::{Exclusive, Shared};
-    use crate::lease::table::LeaseOrder;
-
-    #[test]
-    fn a_bypassed_session_conflicts_only_with_what_others_have_got() {
-        let (silent, other) = (SessionId(1), SessionId(2));
-        let lease = |ino, mode| Lease { ino, mode };
-        let mut table = LeaseTable::begin([silent, other]);
-        table.hello(other, []);
-        table
-            .acquire(other, 1, &[lease(10, Shared), lease(11, Exclusive)])
-            .unwrap();
-        assert_eq!(table.take_orders(), []);
-        table.bypass(silent);
-        assert_eq!(
-            table.take_orders(),
-            [LeaseOrder::Grant {
-                session: other,
-                id: 1
-            }]
-        );
-        table.release(other, &[(10, None), (11, None)], 1);
-        table.claim(other, &[10_000]);
-        table.try_range(other, 2, range_of(20_000)).unwrap();
-        assert_eq!(table.take_orders(), []);
-        for (ino, mode, is_taken) in [
-            (10, Shared, false),
-            (10, Exclusive, true),
-            (11, Shared, true),
-            (12, Exclusive, false),
-            (range_of(10_001), Shared, true),
-            (20_001, Exclusive, false),
-        ] {
-            let found = table.taken_from(silent, &[lease(ino, mode)]).is_some();
-            assert_eq!(found, is_taken, "{ino} {mode:?}");
-        }
-        table.hello(silent, [lease(12, Exclusive)]);
-        assert_eq!(table.bypassed().next(), None);
-        table.try_range(other, 4, range_of(20_000)).unwrap();
-        table.acquire(other, 3, &[lease(12, Shared)]).unwrap();
-        table.bypass(silent);
-        assert!(table.blocking().is_empty());
-        assert_eq!(table.taken_from(silent, &[lease(12, Exclusive)]), Some(12));
-        assert_eq!(
-            table.taken_from(silent, &[lease(20_001, Exclusive)]),
-            Some(20_001)
-        );
-    }
-}
+mod tests;

@@ -16,7 +16,7 @@ impl LeaseTable {
         if !is_range(range) {
             return Err(Overrun::Range);
         }
-        // A bypassed session may be changing a file in the range, and would end for a file that nobody has used.
+        // A bypassed session may be changing a file in the range.
         if !self.awaited.is_empty() || !self.bypassed.is_empty() || self.is_owned_elsewhere(session, range) {
             return Ok(());
         }

@@ -82,13 +82,16 @@ fn a_silent_session_ends_only_if_another_node_wants_its_lock() {
 }
 
 #[test]
-fn keep_alives_do_not_protect_a_suspended_session() {
+fn keep_alives_protect_a_suspended_session_only_for_the_time_to_resume() {
     let mut timer = SessionTimer::new(MS(0));
     timer.note_unwanted(MS(30_000));
     timer.note_keep_alive(MS(31_000), false);
     assert_eq!(timer.verdict(MS(31_000), &session(false, true)), None);
+    assert_eq!(timer.verdict(MS(31_000), &session(true, true)), None);
+    timer.note_keep_alive(MS(35_000), false);
+    assert_eq!(timer.verdict(MS(35_499), &session(true, true)), None);
     assert_eq!(
-        timer.verdict(MS(31_000), &session(true, true)),
+        timer.verdict(MS(35_500), &session(true, true)),
         Some(SessionVerdict::Bypass)
     );
 }
