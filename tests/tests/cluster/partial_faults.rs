@@ -1,5 +1,6 @@
 //! Faults between a node that is well and one that is dead.
 
+mod compared;
 mod limping;
 mod looks;
 mod services;

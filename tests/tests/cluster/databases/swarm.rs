@@ -286,8 +286,20 @@ fn databases_and_their_neighbours_survive_a_pulled_cable_and_a_stalled_docker() 
 #[ignore = "takes an hour"]
 fn databases_and_their_neighbours_survive_forty_faults() {
     let (home, services, mut seed) = (home(), Service::all(), Seed::new());
-    let mut faults = Vec::from([5, 8, 12, TAKEOVER_S, 200].map(SwarmFault::Cable));
-    for round in 0..3 {
+    let mut faults = Vec::new();
+    let extras = [
+        &[SwarmFault::Removal(35), SwarmFault::Cable(TAKEOVER_S)][..],
+        &[
+            SwarmFault::Removal(0),
+            SwarmFault::Cable(8),
+            SwarmFault::Cable(12),
+        ],
+        &[SwarmFault::Cable(5), SwarmFault::Cable(200)],
+    ];
+    // The first round has each kind, so that a broken one shows early.
+    for (round, extra) in extras.into_iter().enumerate() {
+        let begin = faults.len();
+        faults.extend(extra);
         faults.extend([
             SwarmFault::Cable(seed.random_range(5..40)),
             SwarmFault::StalledDocker(seed.random_range(5..20)),
@@ -303,9 +315,8 @@ fn databases_and_their_neighbours_survive_forty_faults() {
             SwarmFault::RebootOfAll,
             SwarmFault::ServiceUpdate,
         ]);
+        faults[begin..].shuffle(&mut *seed);
     }
-    faults.extend([0, 35].map(SwarmFault::Removal));
-    faults.shuffle(&mut *seed);
     let pis = home.three_pis();
     let trial = Trial::begin(machines(&home, &pis), &services, seed.random_range(0..3), &ALL);
     for fault in faults {
