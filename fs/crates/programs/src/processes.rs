@@ -138,7 +138,8 @@ pub(crate) fn scan(dead: &[RecordedMount]) -> Vec<SeenProcess> {
             // The daemon must not end itself with the service or the container that has started it.
             owner: owner_of(&key.path("cgroup")).filter(|owner| Some(owner) != own_owner.as_ref()),
             hold: strongest_hold(key, dead),
-            view: view.clone(),
+            // A container that runc is still setting up has a copy of the machine's whole table.
+            view: view.clone().filter(|_| !stat.name.starts_with("runc:[")),
             stat,
         })
     };
