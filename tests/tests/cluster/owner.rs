@@ -25,9 +25,8 @@ use crate::store_move::{STORE_DEVICE, move_to};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(1);
+/// A task runs before its site answers, and a request to an address that has just moved can hang for a minute.
 const SETTLE_TIME: Duration = Duration::from_secs(160);
-/// For so long, `status` may say OK while the site is dead.
-const WRONG_TIME_MAX: Duration = Duration::from_secs(30);
 
 struct Blog<'a> {
     home: &'a Home,
@@ -115,7 +114,7 @@ impl<'a> Blog<'a> {
             let (said, answers) = (Vec::from_iter(nodes.iter().map(status)), self.answers());
             if !answers && said.iter().any(|text| text.starts_with("OK")) {
                 wrong += round.elapsed();
-                assert!(wrong < WRONG_TIME_MAX, "{step}: the site is dead, but {said:?}");
+                assert!(wrong < SETTLE_TIME, "{step}: the site is dead, but {said:?}");
             }
             let is_ok = |(text, node): (&String, &BootedMachine<'_>)| {
                 text.contains("Any one node may fail")

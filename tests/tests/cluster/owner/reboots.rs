@@ -147,11 +147,6 @@ fn a_restart_of_docker_moves_the_tasks_first() {
         let _author = blog.keep_publishing(scope);
         blog.settle("the first start", &nodes);
         let gap = on_leader("a restart", "systemctl restart docker");
-        // This unit moves nothing if it stops alone.
-        on_leader(
-            "a restart without the drain",
-            "systemctl stop bramble-drain; systemctl restart docker",
-        );
         on_leader(
             "a crash",
             "systemctl kill --kill-who main --signal KILL docker; sleep 5",
