@@ -176,7 +176,7 @@ impl SwarmMachine {
     pub(super) fn find_other(status: &Status, id: &str) -> Result<Self> {
         let (runtime, docker) = (Runtime::new()?, docker_of(Some(status)));
         docker.check_running()?;
-        let (swarm, _) = read_swarm(&runtime, &docker, SHUTDOWN_ANSWER_TIMEOUT)?;
+        let (swarm, _) = read_swarm(&runtime, &docker, START_TIMEOUT)?;
         let own = swarm.machines.iter().find(|machine| machine.id == id);
         let own = own
             .ok_or_else(|| anyhow!("Swarm does not list that machine"))?

@@ -70,13 +70,19 @@ fn status_names_each_service_that_a_chore_could_break() {
 }
 
 fn remove_a_dead_machine(cluster: &Cluster, hosts: &[DockerHost]) {
+    // On a busy machine, a status can still have the view from before this Swarm.
+    wait_for("node1 to see the fourth machine", PATIENCE, || {
+        let swarm = cluster.node(0).status().0["cluster"]["nodes"][0]["vitals"]["host"]["docker"]["swarm"]
+            .to_string();
+        swarm.contains(r#""hostname":"node4""#).then_some(())
+    });
     hosts[3].kill9();
     cluster.node(3).kill9();
     let said = wait_for_ok("the removal", PATIENCE, || {
         let output = cluster.node(0).cli(&["node", "rm", "node4"]);
         outcome(&output).map(|_| describe(&output))
     });
-    assert_eq!(availability(&hosts[0], "node4"), "drain");
+    assert_eq!(availability(&hosts[0], "node4"), "drain", "{said}");
     for command in said.lines().filter(|line| line.ends_with("# on a manager")) {
         // A demotion takes a moment.
         wait_for_ok(command, PATIENCE, || {
