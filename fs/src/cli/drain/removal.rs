@@ -1,6 +1,7 @@
 //! Drains the machine of a node before `bramble node rm`. Its tasks would otherwise run on without their files.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bramble_base::human::human_list;
@@ -10,6 +11,17 @@ use bramble_swarm::SwarmNode;
 use super::swarm::SwarmMachine;
 use crate::command::admin;
 
+/// Swarm needs up to 20 s for a new leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn is_in_swarm(node: &MemberStatus) -> bool {
+    node.docker().is_some_and(|docker| docker.swarm_node_id.is_some())
+}
+
+fn has_swarm(status: &Status) -> bool {
+    status.cluster.nodes.iter().any(is_in_swarm)
+}
+
 pub(in crate::cli) struct RemovalDrain {
     status: Status,
     node: MemberStatus,
@@ -18,7 +30,7 @@ pub(in crate::cli) struct RemovalDrain {
 }
 
 impl RemovalDrain {
-    /// `wanted` is a name or an id. The removal itself reports a missing daemon, majority or node.
+    /// `wanted` is a name or an id. The removal itself reports a missing daemon or node.
     fn read(store: &Path, wanted: &str) -> Option<(Status, MemberStatus)> {
         let status = admin::detailed_status(store, admin::fresh_docker()).ok()?;
         let nodes = || status.cluster.nodes.iter();
@@ -26,28 +38,37 @@ impl RemovalDrain {
         let node = node
             .or_else(|| nodes().find(|node| node.id.to_string() == wanted))?
             .clone();
-        status.cluster.quorum.then_some((status, node))
+        Some((status, node))
     }
 
     /// Returns once the tasks run elsewhere. `None` if the node has no machine in Swarm.
     pub(in crate::cli) fn begin(store: &Path, wanted: &str, force: bool) -> Result<Option<Self>> {
-        let Some((status, node)) = Self::read(store, wanted) else {
+        // An election of Bramble or of Swarm must not let the removal pass without its drain.
+        let mut last = None;
+        super::poll(ELECTION_TIMEOUT, || {
+            last = Self::read(store, wanted).filter(|(status, _)| has_swarm(status));
+            let is_settled = |status: &Status| status.cluster.quorum && status.cluster.swarm().is_some();
+            Ok(last
+                .as_ref()
+                .is_none_or(|(status, _)| is_settled(status))
+                .then_some(()))
+        })?;
+        let Some((status, node)) = last else {
             return Ok(None);
         };
+        ensure!(
+            status.cluster.quorum,
+            "the node was not removed: no majority of the nodes answers. `bramble status` names the missing ones"
+        );
+        if status.cluster.swarm().is_none() {
+            let why = format!("no manager of Swarm answers, so {} cannot be drained", node.name);
+            ensure!(
+                force || !is_in_swarm(&node),
+                "the node was not removed: {why}. Wait until `bramble status` shows a manager, or stop Docker there"
+            );
+            eprintln!("WARNING: {why}");
+        }
         let Some(machine) = status.cluster.machine_of(&node).cloned() else {
-            if node.docker().is_some_and(|docker| docker.swarm_node_id.is_some())
-                && status.cluster.swarm().is_none()
-            {
-                let why = format!(
-                    "no manager of Swarm answers, so the tasks of {} cannot move",
-                    node.name
-                );
-                ensure!(
-                    force,
-                    "the node was not removed: {why}. Wait until `bramble status` shows a manager, or stop Docker there"
-                );
-                eprintln!("WARNING: {why}");
-            }
             return Ok(None);
         };
         let drain = Self {
@@ -127,7 +148,8 @@ impl RemovalDrain {
 
     /// Keeps the drain while the removal goes on, and if it is older than this command.
     pub(in crate::cli) fn end_if_refused(&self, store: &Path) {
-        let stays = Self::read(store, &self.node.id.to_string()).is_some_and(|(_, node)| !node.leaving);
+        let stays = Self::read(store, &self.node.id.to_string())
+            .is_some_and(|(status, node)| status.cluster.quorum && !node.leaving);
         if stays && self.machine.availability != "drain" {
             self.end();
         }
