@@ -319,8 +319,14 @@ fn databases_and_their_neighbours_survive_forty_faults() {
     }
     let pis = home.three_pis();
     let trial = Trial::begin(machines(&home, &pis), &services, seed.random_range(0..3), &ALL);
-    for fault in faults {
-        trial.play(fault, &services[seed.random_range(0..services.len())]);
+    // With the same seed, this continues a run at the fault that has failed.
+    let first = std::env::var("BRAMBLE_TEST_FIRST_FAULT").map_or(1, |text| text.parse().unwrap());
+    for (number, fault) in (1..).zip(faults) {
+        let target = &services[seed.random_range(0..services.len())];
+        if number >= first {
+            eprint!("fault {number}: ");
+            trial.play(fault, target);
+        }
     }
 }
 

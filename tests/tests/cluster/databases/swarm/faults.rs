@@ -116,7 +116,7 @@ impl Trial<'_> {
                 let name = &host.name;
                 other.insist(&format!("docker node demote {name}"));
                 host.insist("docker swarm leave");
-                other.insist(&format!("docker node rm {name}"));
+                other.insist(&format!("docker node rm --force {name}"));
                 let (peer, token) = (other.address(), other.run("bramble token"));
                 host.run(&format!(
                     "rm -r /var/lib/bramble/store; bramble bootstrap --peer {peer} --token {token}"
@@ -137,6 +137,10 @@ impl Trial<'_> {
                     ));
                 }
             }
+        }
+        // A boot and a start of Docker last until systemd has started all units.
+        for host in &self.hosts {
+            host.insist("test -z \"$(systemctl list-jobs --no-legend)\"");
         }
     }
 }
