@@ -52,13 +52,17 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     shell(
         "! docker exec reader cat /data/page; docker stop stopped; docker exec hidden ls /data/secret || true",
     );
+    shell(&format!(
+        "docker run -d --network none --name bare -v {}:/data {IMAGE} sleep 1000",
+        node.mount.display()
+    ));
     host.signal("STOP");
     cluster.start(0);
     node.wait_healthy();
     sh(&node.mount, rename);
     host.signal("CONT");
 
-    insist("docker exec reader cat /data/page /page");
+    insist("docker exec reader cat /data/page /page; docker exec bare cat /data/site/page");
     shell("docker exec reader sh -c 'touch /data/new 2>&1 | grep Read-only'");
     for (name, before) in restarted {
         insist(&format!("docker exec {name} cat /data/page"));
@@ -80,7 +84,7 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     assert_eq!(sh(&node.mount, "cat site/rows"), "row\n");
     assert_eq!(
         shell("docker ps --format '{{.Names}}' | sort | xargs"),
-        "hidden mover reader watcher\n"
+        "bare hidden mover reader watcher\n"
     );
 
     // Linux before 6.5 refuses each first attempt, which mounts beneath the dead copy.

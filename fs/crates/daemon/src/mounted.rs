@@ -138,7 +138,8 @@ impl MountedFilesystem {
         );
         let docker = plugin.docker();
         let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin));
-        if let Some(rescue) = rescue.as_ref().filter(|_| earlier.is_none()) {
+        let is_new = earlier.is_none();
+        if let Some(rescue) = rescue.as_ref().filter(|_| is_new) {
             rescue.before_mount().await;
         }
         let config = &node.store().config;
@@ -169,7 +170,7 @@ impl MountedFilesystem {
         let rescue = rescue.map(|rescue| {
             let (vfs, log) = (Arc::clone(&vfs), Arc::clone(&log));
             let locked = move || (!log.is_fenced()).then(|| vfs.locked_files());
-            (Arc::clone(&rescue), rescue.start(Box::new(locked)))
+            (Arc::clone(&rescue), rescue.start(is_new, Box::new(locked)))
         });
         let given_up = Arc::clone(&node.mount().given_up_containers);
         let scheduler = start_scheduler(node, Arc::clone(&volumes));

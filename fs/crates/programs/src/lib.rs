@@ -7,6 +7,7 @@
 //! 2. It puts the new mount in the place of each dead copy. That and the signals need privileges, so a [`helper`] does it.
 //! 3. It starts the containers and services that are down ([`restarts`]).
 
+mod bare;
 mod copies;
 mod ending;
 pub mod helper;

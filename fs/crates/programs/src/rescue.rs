@@ -92,12 +92,14 @@ impl ProgramRescue {
         }
     }
 
-    /// Starts the task that runs beside the mount.
-    pub fn start(self: Arc<Self>, locked_inodes: LockedInodes) -> JoinHandle<()> {
-        task::spawn(self.run(locked_inodes))
+    /// Starts the task that runs beside the mount. `is_new` is false for the continued mount of an earlier daemon.
+    pub fn start(self: Arc<Self>, is_new: bool, locked_inodes: LockedInodes) -> JoinHandle<()> {
+        let mut memory = SweepMemory::default();
+        memory.mounted_at = is_new.then(|| self.settings.clock.monotonic());
+        task::spawn(self.run(memory, locked_inodes))
     }
 
-    async fn run(self: Arc<Self>, locked_inodes: LockedInodes) {
+    async fn run(self: Arc<Self>, mut memory: SweepMemory, locked_inodes: LockedInodes) {
         let Some(device) = self.device_on_mount_point() else {
             return;
         };
@@ -112,7 +114,6 @@ impl ProgramRescue {
             }
         };
         let repairs = async {
-            let mut memory = SweepMemory::default();
             // The first restarts must not meet the dead copies of the machine. A later one can still bring such a copy into
             // a container, and a later sweep can end a program. So each of the two goes on as long as the other.
             let has_lost = AtomicBool::new(self.sweep_once(device, &mut memory).await);
@@ -221,6 +222,11 @@ impl ProgramRescue {
             RuntimeKind::Podman => podman_beside(docker),
             RuntimeKind::Other => None,
         }
+    }
+
+    pub(crate) fn running_runtimes(&self) -> Vec<DockerSocket> {
+        let sockets = [RuntimeKind::Docker, RuntimeKind::Podman].map(|runtime| self.socket_of(runtime));
+        sockets.into_iter().flatten().collect()
     }
 
     pub(crate) fn now_ms(&self) -> i64 {

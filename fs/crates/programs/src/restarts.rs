@@ -11,7 +11,7 @@ use bramble_swarm::{DockerSocket, LastRun, RunPhase};
 use crate::owner::Supervised;
 use crate::record::{Casualty, MountRecord, Outage};
 use crate::rescue::ProgramRescue;
-use crate::runtimes::{briefly, podman_beside, reaches_tree};
+use crate::runtimes::{briefly, reaches_tree};
 use crate::services;
 
 /// Attempts to start a program. One that succeeds is the last.
@@ -161,16 +161,17 @@ impl ProgramRescue {
 
     /// The casualties, and during an outage all others that may have failed. Also returns whether each supervisor has answered.
     async fn observe(&self, record: &MountRecord) -> (Vec<ObservedProgram>, bool) {
-        let docker = self.settings.docker.clone();
-        let podman = docker.as_ref().and_then(podman_beside);
-        // A request would make systemd start a stopped Docker.
-        let (running, stopped): (Vec<_>, Vec<_>) = docker.into_iter().partition(DockerSocket::is_running);
         let mut answers = vec![self.observe_services(record).await];
-        for runtime in running.into_iter().chain(podman) {
+        for runtime in self.running_runtimes() {
             answers.push(self.observe_containers(runtime, record).await);
         }
         let has_container = !record.casualties.values().all(Casualty::is_service);
-        let may_know_more = has_container && stopped.iter().any(|docker| docker.path().exists());
+        let may_know_more = has_container
+            && self
+                .settings
+                .docker
+                .as_ref()
+                .is_some_and(|docker| !docker.is_running() && docker.path().exists());
         let is_complete = !may_know_more && answers.iter().all(Option::is_some);
         (answers.into_iter().flatten().flatten().collect(), is_complete)
     }

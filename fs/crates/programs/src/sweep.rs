@@ -34,10 +34,12 @@ pub(crate) struct SweepMemory {
     /// When the machine's own mounts were replaced. A container that has started later gains nothing from a restart.
     machine_repaired_at: Option<Duration>,
     logged_refusals: BTreeSet<String>,
+    /// The time of a new mount, until no container from before it has the bare mount point.
+    pub(crate) mounted_at: Option<Duration>,
 }
 
 pub(crate) struct Sweep<'a> {
-    rescue: &'a ProgramRescue,
+    pub(crate) rescue: &'a ProgramRescue,
     dead: Vec<RecordedMount>,
     helper: Arc<Mutex<Helper>>,
 }
@@ -160,7 +162,7 @@ impl<'a> Sweep<'a> {
     }
 
     /// Ends `processes` at once, and notes that `programs` must run again. Returns whether that has worked.
-    async fn end(&self, programs: &BTreeSet<&Supervised>, processes: &[&SeenProcess]) -> bool {
+    pub(crate) async fn end(&self, programs: &BTreeSet<&Supervised>, processes: &[&SeenProcess]) -> bool {
         self.rescue.extend_outage();
         let now_ms = self.rescue.now_ms();
         self.rescue.change_record(|record| {
@@ -337,7 +339,15 @@ impl<'a> Sweep<'a> {
             };
             lost.extend((!is_repaired).then(|| container.name()));
         }
-        let has_lost = !(others.is_empty() && views.is_empty() && containers.is_empty());
+        if let Some(mounted_at) = memory.mounted_at {
+            let jobs = self.end_bare_containers(mounted_at).await;
+            memory
+                .mounted_at
+                .take_if(|_| jobs.as_ref().is_some_and(BTreeSet::is_empty));
+            lost.extend(jobs.into_iter().flatten());
+        }
+        let has_lost =
+            !(others.is_empty() && views.is_empty() && containers.is_empty() && memory.mounted_at.is_none());
         *self.rescue.settings.shown.others.lock() = others;
         *self.rescue.settings.shown.containers.lock() = lost;
         has_lost
