@@ -88,5 +88,11 @@ mod tests {
             assert!(status.to_text().contains(text), "{}", status.to_text());
             assert_eq!(status.cluster.disk_option(), option);
         }
+        crate::testing::switch_off(&mut status, 2);
+        assert!(
+            status.findings()[0]
+                .command
+                .starts_with("bramble bootstrap --disk DISK --name pi-3")
+        );
     }
 }
