@@ -24,6 +24,7 @@ mod heap;
 mod injector;
 mod kernel;
 mod late_leader;
+mod lease_rules;
 mod leftovers;
 mod limits;
 mod limping;

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use crate::device::Device;
 use crate::kernel::{self, Kernel, KernelFile};
 use crate::os::{self, HostId, HostSettings, ProcessId};
-use crate::{promises, trace};
+use crate::{lease_rules, promises, trace};
 
 pub const STORE_PATH: &str = "/simulated/store";
 pub const MOUNT_PATH: &str = "/simulated/mount";
@@ -222,6 +222,7 @@ impl Node {
         self.state().mounted_at_us.push(now_us());
         let last = self.state().kernel.replace(kernel.clone());
         last.inspect(|last| last.abort());
+        lease_rules::note_end_of_mount(self.host, Some(&kernel));
         Arc::new(KeptDescriptors {
             connection: os::open_device(kernel),
             log: new_mount_log(kernel::VERSION, kernel::CAPABILITIES).unwrap(),
@@ -257,6 +258,7 @@ impl Node {
             }
         }
         self.state().kernel.iter().for_each(|kernel| kernel.abort());
+        lease_rules::note_end_of_mount(self.host, None);
         let mut state = self.state();
         (state.kernel, state.daemon, state.unserved_since, state.is_managed) = (None, None, None, false);
     }

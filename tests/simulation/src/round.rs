@@ -24,7 +24,7 @@ use crate::injector::{Injector, poll};
 use crate::node::Node;
 use crate::report::Report;
 use crate::tree::{Tree, TreeWork};
-use crate::{administrator, lockers, os, trace};
+use crate::{administrator, lease_rules, lockers, os, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -359,6 +359,11 @@ impl<'a> Round<'a> {
         let mut consequences = injector.consequences.into_inner();
         for node in &self.cluster.nodes {
             self.note_possible_losses(node, &begun_us, &mut consequences);
+            for time in lease_rules::bypasses_of(node.host) {
+                let [start_us, end_us] =
+                    [time.start, time.end.min(os::now())].map(|at| at.as_micros() as u64);
+                consequences.may_have_been_bypassed(node.host, start_us..end_us);
+            }
             let errors = std::mem::take(&mut node.state().errors);
             let is_expected = |fault: &Fault| fault.may_end_daemon(node.host);
             assert!(

@@ -86,7 +86,7 @@ impl RunStyle {
     fn rounds(self) -> u32 {
         match self {
             Self::Storm => 6,
-            Self::Silence => silent_node::RIVALS as u32,
+            Self::Silence => silent_node::RIVALS.len() as u32,
             Self::Outage => 2,
             Self::Heavy | Self::Limping | Self::Aging | Self::Scenario => 1,
         }

@@ -10,7 +10,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::injector::pick;
 use crate::os::{self, HostId, ProcessId};
-use crate::promises;
+use crate::{lease_rules, promises};
 
 /// Lines that a failed run shows without `--trace`.
 const RECENT_LINES: usize = 40;
@@ -29,6 +29,7 @@ const FORBIDDEN: [(&str, &str); 2] = [
     ("the metadata of this node differed", "invariant 7"),
 ];
 const RAISED_LEVEL: &str = "raising the feature level: every node supports it level=";
+const LEADS: &str = "this node leads the cluster";
 const SWAP_BEGINS: &str = "changing the membership step=Swap";
 /// A debug message with this target says that a node begins to move bytes.
 const CLEANER_TARGET: &str = "bramble_chunk::cleaner";
@@ -40,6 +41,7 @@ struct Trace {
     checksums: BTreeMap<String, String>,
     compared_checksums: u64,
     raised_level: u32,
+    newest_leader: Option<HostId>,
     cleaning_host: Option<HostId>,
     crashes_at_swap: Option<ProcessId>,
 }
@@ -50,6 +52,7 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     checksums: BTreeMap::new(),
     compared_checksums: 0,
     raised_level: 0,
+    newest_leader: None,
     cleaning_host: None,
     crashes_at_swap: None,
 });
@@ -104,6 +107,11 @@ pub fn raised_level() -> u32 {
     TRACE.lock().raised_level
 }
 
+/// The node that has begun to lead last. It needs no answer of any node.
+pub fn newest_leader() -> Option<HostId> {
+    TRACE.lock().newest_leader
+}
+
 /// A node whose cleaner has begun to move bytes since the last call.
 pub fn take_cleaning_host() -> Option<HostId> {
     TRACE.lock().cleaning_host.take()
@@ -138,6 +146,10 @@ fn is_promise(metadata: &Metadata<'_>) -> bool {
     metadata.fields().field(promises::FIELD).is_some()
 }
 
+fn is_rule(metadata: &Metadata<'_>) -> bool {
+    metadata.fields().field(lease_rules::FIELD).is_some()
+}
+
 struct DaemonLog(Level);
 
 impl Subscriber for DaemonLog {
@@ -155,12 +167,18 @@ impl Subscriber for DaemonLog {
 
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         is_own(metadata)
-            && (*metadata.level() <= self.0 || metadata.target() == CLEANER_TARGET || is_promise(metadata))
+            && (*metadata.level() <= self.0
+                || metadata.target() == CLEANER_TARGET
+                || is_promise(metadata)
+                || is_rule(metadata))
     }
 
     fn event(&self, event: &Event<'_>) {
         if is_promise(event.metadata()) {
             return promises::note(os::current_host().unwrap(), event);
+        }
+        if is_rule(event.metadata()) {
+            return lease_rules::note(event);
         }
         let (mut text, mut checksum) = (String::new(), None);
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
@@ -190,6 +208,9 @@ impl Subscriber for DaemonLog {
         }
         if let Some(checksum) = checksum {
             compare_checksum(&checksum);
+        }
+        if text.starts_with(LEADS) {
+            TRACE.lock().newest_leader = os::current_host();
         }
         if let Some(level) = text.strip_prefix(RAISED_LEVEL) {
             TRACE.lock().raised_level = level.parse().unwrap();

@@ -1,6 +1,7 @@
 //! What the kernel remembers of names and inodes.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::protocol::{Attributes, EntryReply};
@@ -81,6 +82,21 @@ fn valid_until(now: Duration, ttl: Duration) -> Duration {
 impl Caches {
     pub fn inode(&mut self, ino: u64) -> &mut CachedInode {
         self.inodes.entry(ino).or_default()
+    }
+
+    pub fn with_valid_attributes(&self, inodes: RangeInclusive<u64>, now: Duration) -> Vec<u64> {
+        let valid = self
+            .inodes
+            .range(inodes)
+            .filter(|(_, inode)| inode.valid_until > now);
+        valid.map(|(ino, _)| *ino).collect()
+    }
+
+    pub fn has_valid_name_in(&self, dir: u64, now: Duration) -> bool {
+        let names = self.names.range((dir, String::new())..);
+        names
+            .take_while(|((of, _), _)| *of == dir)
+            .any(|(_, name)| name.valid_until > now)
     }
 
     pub fn drop_all_pages(&mut self) {

@@ -9,6 +9,7 @@ mod protocol;
 mod ranges;
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -71,6 +72,16 @@ impl Kernel {
     /// The next daemons die just before they answer a write, one for each number: that of the writes that it answers.
     pub fn kill_before_write_replies(&self, counts: Vec<u32>) {
         self.connection.kill_before_write_replies(counts);
+    }
+
+    /// Those of the inodes whose attributes the kernel would give without a question to the daemon.
+    pub fn cached_attributes(&self, inodes: RangeInclusive<u64>) -> Vec<u64> {
+        self.caches.lock().with_valid_attributes(inodes, self.now())
+    }
+
+    /// The same for any name in the directory.
+    pub fn caches_name_in(&self, dir: u64) -> bool {
+        self.caches.lock().has_valid_name_in(dir, self.now())
     }
 
     /// As under memory pressure.

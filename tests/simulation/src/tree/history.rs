@@ -8,6 +8,7 @@ use rustix::fs::RenameFlags;
 
 use super::changes::{ByteEdit, Change};
 use super::state::{BranchState, FileId, ListedFile, Listing, TOP, differences};
+use crate::os::HostId;
 
 /// The numbers are indexes of `versions`.
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub struct BranchHistory {
     /// No loss can take this version.
     pub synced: usize,
     /// The same for its names and attributes.
-    synced_names: usize,
+    pub synced_names: usize,
     /// If the names of a version survive, so do the bytes of this file: it was synced, renamed or linked there.
     carried_bytes: Vec<(usize, FileId)>,
     /// The last append or copy of each file whose result depends on unsynced bytes. A loss can give it other contents.
@@ -28,6 +29,8 @@ pub struct BranchHistory {
     pub after_loss: usize,
     /// Observations that only a loss can explain. The writer must then get an error.
     pub needs_loss: Vec<String>,
+    /// The node that has made each version.
+    writers: BTreeMap<usize, HostId>,
 }
 
 /// Whether each byte of `found`, and its length, is that of `range` in one of the `versions` of a file.
@@ -60,7 +63,7 @@ impl BranchHistory {
     }
 
     /// Adds the version that a call is about to make. Returns false if the change is impossible.
-    pub fn begin(&mut self, path: &str, change: &Change) -> bool {
+    pub fn begin(&mut self, writer: HostId, path: &str, change: &Change) -> bool {
         let Some(state) = change.apply(self.newest(), path) else {
             return false;
         };
@@ -80,6 +83,7 @@ impl BranchHistory {
             _ => {}
         }
         self.versions.push(state);
+        self.writers.insert(version, writer);
         true
     }
 
@@ -99,6 +103,20 @@ impl BranchHistory {
             panic!("invariants 2 and 4: fsync reports no loss, but {observation}");
         }
         (self.synced, self.synced_names) = (self.returned, self.returned);
+    }
+
+    /// The nodes that have made the versions after this one.
+    pub fn writers_after(&self, version: usize) -> BTreeSet<HostId> {
+        self.writers.range(version + 1..).map(|(_, host)| *host).collect()
+    }
+
+    /// The oldest version that can have the committed bytes of a file, once the names of `names_version` are committed.
+    pub fn oldest_bytes(&self, synced: usize, names_version: usize, id: FileId) -> usize {
+        let carried = self
+            .carried_bytes
+            .iter()
+            .filter(|(at, file)| *file == id && *at <= names_version);
+        carried.map(|(at, _)| *at).fold(synced, usize::max)
     }
 
     pub fn is_dirty(&self, id: FileId) -> bool {
@@ -164,11 +182,7 @@ impl BranchHistory {
     }
 
     fn may_have(&self, names_version: usize, id: FileId, bytes: &[u8]) -> bool {
-        let carried = self
-            .carried_bytes
-            .iter()
-            .filter(|(at, file)| *file == id && *at <= names_version);
-        let oldest = carried.map(|(at, _)| *at).fold(self.synced, usize::max);
+        let oldest = self.oldest_bytes(self.synced, names_version, id);
         self.is_derived_after(oldest, id) || is_mixture(bytes, 0..usize::MAX, &self.versions[oldest..], id)
     }
 

@@ -11,13 +11,13 @@ use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::OFlags;
 
 use super::changes::{HOT_PATH, random_letter, random_path, type_letter};
-use super::history::is_mixture;
+use super::history::{BranchHistory, is_mixture};
 use super::state::{BranchState, FileId, TOP, XATTR_NAME, names_in};
 use super::{Branch, TreeWork};
 use crate::injector::pick;
 use crate::kernel::{Attributes, KernelFile};
 use crate::node::Node;
-use crate::os;
+use crate::{lease_rules, os};
 
 const READ_BYTES_MAX: usize = 1 << 20;
 
@@ -77,6 +77,32 @@ fn read(file: &KernelFile, range: Range<usize>) -> io::Result<Observation> {
     let len = file.read_at(&mut bytes, range.start as u64)?;
     bytes.truncate(len);
     Ok(Observation::Bytes(range, bytes))
+}
+
+/// A descriptor that a reader keeps.
+struct KeptDescriptor {
+    /// It belongs to one of these.
+    files: BTreeSet<Option<FileId>>,
+    /// What was synced when its open began.
+    opened_at: SyncedVersions,
+}
+
+/// The fields of [`BranchHistory`] with these names, at one moment.
+#[derive(Clone, Copy)]
+struct SyncedVersions {
+    at: Duration,
+    synced: usize,
+    synced_names: usize,
+}
+
+impl SyncedVersions {
+    fn of(history: &BranchHistory) -> Self {
+        Self {
+            at: os::now(),
+            synced: history.synced,
+            synced_names: history.synced_names,
+        }
+    }
 }
 
 pub struct BranchReader<'a> {
@@ -150,13 +176,14 @@ impl<'a> BranchReader<'a> {
                 read(&top.open_file(path, OFlags::RDONLY)?, range())
             }),
             _ => {
-                let synced = self.branch.history.lock().synced;
+                let opened_at = SyncedVersions::of(&self.branch.history.lock());
                 let file = match top.open_file(path, OFlags::RDONLY) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                     opened => opened?,
                 };
-                let mut opened = reachable(&self.branch.history.lock().versions[synced..], path);
-                opened.remove(&None);
+                let mut files = reachable(&self.branch.history.lock().versions[opened_at.synced..], path);
+                files.remove(&None);
+                let opened = KeptDescriptor { files, opened_at };
                 self.repeat(300, path, Some(&opened), |_| match pick(0..2) {
                     0 => read(&file, range()),
                     _ => file.fstat().map(Observation::Attributes),
@@ -169,7 +196,7 @@ impl<'a> BranchReader<'a> {
         &self,
         interval_ms: u64,
         path: &str,
-        opened: Option<&BTreeSet<Option<FileId>>>,
+        opened: Option<&KeptDescriptor>,
         look: impl Fn(&str) -> io::Result<Observation>,
     ) -> io::Result<()> {
         let end = os::now() + Duration::from_secs(pick(2..20));
@@ -180,18 +207,37 @@ impl<'a> BranchReader<'a> {
         Ok(())
     }
 
-    /// `opened` has the files that an open descriptor can belong to.
+    /// The exception to invariant 4: whether `seen` is what a writer had committed when the leader bypassed it, at any time
+    /// `since` that moment.
+    fn misses_late_changes(
+        &self,
+        history: &BranchHistory,
+        since: SyncedVersions,
+        seen: &Observation,
+        id: Option<FileId>,
+    ) -> bool {
+        let oldest = match (seen, id) {
+            (Observation::Bytes(..) | Observation::Attributes(_), Some(id)) => {
+                history.oldest_bytes(since.synced, since.synced_names, id)
+            }
+            _ => since.synced_names,
+        };
+        let is_hidden = |writer| writer != self.node.host && lease_rules::may_hide_changes(writer, since.at);
+        history.writers_after(since.synced).into_iter().any(is_hidden)
+            && seen.fits(&history.versions[oldest..], id)
+    }
+
     fn check(
         &self,
         path: &str,
-        opened: Option<&BTreeSet<Option<FileId>>>,
+        opened: Option<&KeptDescriptor>,
         look: impl FnOnce(&str) -> io::Result<Observation>,
     ) -> io::Result<()> {
-        let begun = os::now();
-        let (synced, returned) = {
+        let (before, returned) = {
             let history = self.branch.history.lock();
-            (history.synced, history.returned)
+            (SyncedVersions::of(&history), history.returned)
         };
+        let (begun, synced) = (before.at, before.synced);
         let seen = match look(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && opened.is_none() => Observation::Missing,
             seen => seen?,
@@ -199,7 +245,7 @@ impl<'a> BranchReader<'a> {
         let mut history = self.branch.history.lock();
         let files = |oldest: usize| {
             opened
-                .cloned()
+                .map(|opened| opened.files.clone())
                 .unwrap_or_else(|| reachable(&history.versions[oldest..], path))
         };
         let fits = |oldest: usize| {
@@ -208,9 +254,24 @@ impl<'a> BranchReader<'a> {
                 .any(|id| seen.fits(&history.versions[oldest..], id))
         };
         let is_forgotten = |id: &FileId| !history.newest().0.contains_key(id);
+        let is_late = |id: Option<FileId>| {
+            // A node never commits the bytes of a file that it has created and removed without a recall in between.
+            let removed = opened.filter(|_| id.is_some_and(|id| history.newest().links(id) == 0));
+            self.misses_late_changes(
+                &history,
+                removed.map_or(before, |opened| opened.opened_at),
+                &seen,
+                id,
+            )
+        };
         if self.has_met_restore()
             || fits(returned)
-            || opened.into_iter().flatten().flatten().any(is_forgotten)
+            || opened
+                .iter()
+                .flat_map(|opened| &opened.files)
+                .flatten()
+                .any(is_forgotten)
+            || files(before.synced_names).into_iter().any(is_late)
         {
             return Ok(());
         }

@@ -101,7 +101,7 @@ impl<'a> BranchWriter<'a> {
 
     /// Returns false if the change is impossible.
     fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
-        if !self.branch.history.lock().begin(path, &change) {
+        if !self.branch.history.lock().begin(self.node().host, path, &change) {
             return Ok(false);
         }
         let what = format!("{}{path}: {change:?}", self.branch.top);
