@@ -85,10 +85,10 @@ impl Rival {
             (Looker | Neighbour | Uploader | Overwriter, _) => true,
             // Here the kernel counts no I/O, so each start seems to make progress. Then the node is not silent.
             (_, FaultKind::StalledStart) => false,
+            // The node still answers recalls, and a daemon that starts may give up all leases without changes.
+            (Changes("idle"), FaultKind::StalledDevice | FaultKind::LateSuccessor) => false,
             // The node commits its last changes before it notices the stall.
             (_, FaultKind::StalledDevice) => !matches!(habit, Habit::HasDrafts | Habit::HasJustLocked),
-            // A daemon that starts may give up all leases without changes.
-            (Changes(_), FaultKind::LateSuccessor) => habit != Habit::Idles,
             _ => true,
         }
     }
