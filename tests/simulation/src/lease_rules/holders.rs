@@ -85,13 +85,14 @@ impl LeaseHolders {
         self.mounts.get(&host)?.session
     }
 
+    /// `None` if no mount has leases of the session. A daemon that stops drops them all, and ends its session at once.
     pub(super) fn host_of(&self, session: u64) -> Option<HostId> {
-        let mut hosts = self.mounts.keys().copied();
+        let mut hosts = self
+            .mounts
+            .keys()
+            .copied()
+            .filter(|host| !self.mounts[host].leases.is_empty());
         hosts.find(|host| self.session_of(*host) == Some(session) && os::has_power(*host))
-    }
-
-    pub(super) fn has_leases(&self, host: HostId) -> bool {
-        !self.mounts[&host].leases.is_empty()
     }
 
     pub(super) fn replace_mount(&mut self, host: HostId, kernel: Weak<Kernel>) {

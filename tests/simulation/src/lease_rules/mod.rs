@@ -111,9 +111,7 @@ pub fn note(event: &Event<'_>) {
                 "expired" => SessionPhase::Ended,
                 _ => panic!("no rule has the step {kind}"),
             };
-            // A daemon that ends its mount can open a session, and end it at once.
-            let holder = holders.host_of(session).filter(|host| holders.has_leases(*host));
-            sessions.enter(session, phase, holder);
+            sessions.enter(session, phase, holders.host_of(session));
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct SessionLedger {
     sent: BTreeMap<HostId, SentKeepAlive>,
     /// The last keep-alive of each node that may extend its leases.
     confirmed: BTreeMap<HostId, SentKeepAlive>,
-    /// The sessions that do not run, each with the time at which it has stopped.
+    /// The sessions that do not run, each with the time at which it has stopped if it had leases then.
     stopped: BTreeMap<u64, (SessionPhase, Duration)>,
     suspensions: u64,
     /// A bypass that lasts has no end yet.
@@ -124,7 +124,9 @@ impl SessionLedger {
                 );
             }
             self.suspensions += u64::from(before == SessionPhase::Running && phase != SessionPhase::Ended);
-            self.stopped.entry(session).or_insert((phase, now)).0 = phase;
+            // The end that a node asks for itself can overtake the answer to its keep-alive.
+            let since = holder.map_or(Duration::MAX, |_| now);
+            self.stopped.entry(session).or_insert((phase, since)).0 = phase;
         }
         match (before == SessionPhase::Bypassed, phase == SessionPhase::Bypassed) {
             (false, true) => self

@@ -187,7 +187,7 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     let prepared = rival.prepare(&other_dir).unwrap();
     if rival != Rival::Patient {
         // An absence counts a quarter longer, and the clocks drift. The last start of each daemon must lie before it.
-        sleep(fault.lasts / 2);
+        sleep(fault.lasts / 2 + LEADER_PAUSE);
     }
     let (session, suspensions) = (
         lease_rules::session_of(fault.node).unwrap(),
