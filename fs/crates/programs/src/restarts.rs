@@ -111,42 +111,47 @@ impl ProgramRescue {
         }
         let is_outage_over = outage.is_none_or(|outage| now_ms > outage.until_ms);
         let (observed, is_complete) = self.observe(&record).await;
-        let (mut down, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        let mut steps = Vec::new();
         for seen in &observed {
             let key = seen.program.key();
-            let known = record.casualties.get(key);
-            let run_key = (key.to_owned(), seen.run.ended_ms);
-            let failed = || {
-                (outage.is_some_and(|outage| has_failed_in(outage, &seen.run))
-                    && !record.stopped.contains(&run_key))
-                .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms))
-            };
-            let Some(mut casualty) = known.cloned().or_else(failed) else {
-                continue;
-            };
-            let step = next_step(&casualty, &seen.run, is_outage_over);
-            let since_ms = outage.map_or(casualty.ended_ms, |outage| outage.from_ms);
-            if step == NextStep::Start && seen.was_stopped_since(since_ms, now_ms).await {
-                self.change_record(|now| _ = now.stopped.insert(run_key));
-                continue;
+            let is_new = outage.is_some_and(|outage| has_failed_in(outage, &seen.run))
+                && !record.stopped.contains(&(key.to_owned(), seen.run.ended_ms));
+            let new = is_new.then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms));
+            if let Some(casualty) = record.casualties.get(key).cloned().or(new) {
+                steps.push((seen, next_step(&casualty, &seen.run, is_outage_over), casualty));
             }
-            match step {
-                NextStep::Forget => continue,
-                NextStep::Watch => {}
-                NextStep::Start if seen.start().await => casualty.starts_left = 0,
-                NextStep::Start => casualty.starts_left -= 1,
-                NextStep::Report => {}
+        }
+        steps.retain(|(_, step, _)| *step != NextStep::Forget);
+        {
+            // The starts take turns, so `status` gets the names first. The programs of a silent supervisor stay named.
+            let mut down = self.settings.shown.down.lock();
+            down.retain(|name| !is_complete && observed.iter().all(|seen| seen.name != *name));
+            let waiting = steps.iter().filter(|(_, step, _)| *step != NextStep::Watch);
+            down.extend(waiting.map(|(seen, ..)| seen.name.clone()));
+        }
+        let mut kept = BTreeSet::new();
+        for (seen, step, mut casualty) in steps {
+            let key = seen.program.key();
+            if step == NextStep::Start {
+                let since_ms = outage.map_or(casualty.ended_ms, |outage| outage.from_ms);
+                if seen.was_stopped_since(since_ms, self.now_ms()).await {
+                    self.change_record(|now| _ = now.stopped.insert((key.to_owned(), seen.run.ended_ms)));
+                    continue;
+                }
+                casualty.starts_left = if seen.start().await {
+                    0
+                } else {
+                    casualty.starts_left - 1
+                };
             }
-            down.extend((step != NextStep::Watch).then(|| seen.name.clone()));
             kept.insert(key);
             self.change_record(|now| {
                 // The daemon may have ended the program again meanwhile.
-                if now.casualties.get(key) == known {
+                if now.casualties.get(key) == record.casualties.get(key) {
                     now.casualties.insert(key.to_owned(), casualty);
                 }
             });
         }
-        *self.settings.shown.down.lock() = down;
         self.change_record(|now| {
             let is_settled = |key: &str| is_complete && !kept.contains(key);
             now.casualties

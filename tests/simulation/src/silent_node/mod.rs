@@ -76,7 +76,7 @@ impl Silence {
         // An fsync would commit the changes that the rival is meant to meet.
         let is_young = matches!(habit, Habit::HasDrafts | Habit::HasJustLocked);
         let may_join =
-            |other: Habit| !is_alone && !(is_young && matches!(other, Habit::Commits | Habit::Logs));
+            |other: Habit| !(is_alone || is_young && matches!(other, Habit::Commits | Habit::Logs));
         let habits = Habit::ALL
             .into_iter()
             .filter(|other| *other == habit || (may_join(*other) && pick(0..2) == 0));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use bramble_tests::assert_in_time;
 use serde_json::Value;
 
 use super::hosts::Host;
@@ -64,7 +65,7 @@ impl StatusJudge {
             for (host, findings) in hosts.iter().zip(&statuses) {
                 let Some(findings) = findings else { continue };
                 let is_named = findings.iter().any(|text| text.contains(&program.0));
-                assert!(
+                assert_in_time!(
                     is_named || !(must_name || findings.is_empty()),
                     "{program:?} has failed for {:.0?}, but {} has only these findings: {findings:#?}",
                     now - *since,
