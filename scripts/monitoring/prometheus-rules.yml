@@ -80,8 +80,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Containers on {{ $labels.subject }} cannot use their files"
+          summary: "Programs on {{ $labels.subject }} cannot use their files"
           description: "Restart them. `bramble status` names them."
+      - alert: BrambleMountEnded
+        expr: max by (job, subject) (bramble_finding{name="mount_ended"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has lost its session, and has mounted again"
+          description: "Run `bramble events`. Repeat the jobs that have ended."
       - alert: BrambleVolumeShadowed
         expr: max by (job, subject) (bramble_finding{name="volume_shadowed"})
         for: 10m
@@ -278,13 +284,13 @@ groups:
         expr: |
           max by (job, name, subject) (bramble_finding_urgency{
             name!~"no_quorum|second_cluster|no_space|data_unreachable|node_away",
-            name!~"node_slow|link_down|not_mounted|containers_cut_off|volume_shadowed",
-            name!~"device_failed|store_in_memory|node_unstable|filesystem_errors|low_voltage",
-            name!~"clock_differs|device_full|volume_full|snapshots_given_up|damage_repeated",
-            name!~"device_slow|device_worn|chunks_damaged|files_damaged|alerts_failing",
-            name!~"backup_failing|backup_overdue|backup_unproven|files_not_saved|docker_down",
-            name!~"swarm_down|swarm_degraded|service_down|volume_local|address_down",
-            name!~"keepalived_down|blackouts"
+            name!~"node_slow|link_down|not_mounted|containers_cut_off|mount_ended",
+            name!~"volume_shadowed|device_failed|store_in_memory|node_unstable|filesystem_errors",
+            name!~"low_voltage|clock_differs|device_full|volume_full|snapshots_given_up",
+            name!~"damage_repeated|device_slow|device_worn|chunks_damaged|files_damaged",
+            name!~"alerts_failing|backup_failing|backup_overdue|backup_unproven|files_not_saved",
+            name!~"docker_down|swarm_down|swarm_degraded|service_down|volume_local",
+            name!~"address_down|keepalived_down|blackouts"
           })
         # generated:end
       - alert: BrambleOtherFinding

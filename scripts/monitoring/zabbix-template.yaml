@@ -725,11 +725,32 @@ zabbix_export:
                   parameters: ['bramble_finding{name="containers_cut_off",subject="{#NODE}"}', function, count]
               trigger_prototypes:
                 - uuid: '7d671451a1c74424a2eb1283a34ab0b0'
-                  name: "Bramble: Containers on {#NODE} cannot use their files"
+                  name: "Bramble: Programs on {#NODE} cannot use their files"
                   expression: 'min(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.containers_cut_off[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
                   tags: [{tag: scope, value: availability}]
                   priority: AVERAGE
                   description: "Restart them. `bramble status` names them."
+                  manual_close: 'YES'
+            - uuid: '69120975ef9f4e59820fbe266b69aca2'
+              name: 'Node {#NODE}: Finding mount_ended'
+              type: DEPENDENT
+              key: 'bramble.finding.mount_ended[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="mount_ended",subject="{#NODE}"}', function, count]
+                - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
+              trigger_prototypes:
+                - uuid: '27d62f2c63f74ce0af13c0dc8c5eab7b'
+                  name: "Bramble: {#NODE} has lost its session, and has mounted again"
+                  expression: 'last(/Bramble by HTTP/bramble.finding.mount_ended[{#NODE}])>0'
+                  tags: [{tag: scope, value: notice}]
+                  priority: WARNING
+                  description: "Run `bramble events`. Repeat the jobs that have ended."
                   manual_close: 'YES'
             - uuid: '415faf45154149408cffa52ebe456198'
               name: 'Node {#NODE}: Finding volume_shadowed'
@@ -1500,13 +1521,13 @@ zabbix_export:
                   var covered = [
                     // generated:begin
                     'no_quorum', 'second_cluster', 'no_space', 'data_unreachable', 'node_away',
-                    'node_slow', 'link_down', 'not_mounted', 'containers_cut_off', 'volume_shadowed',
-                    'device_failed', 'store_in_memory', 'node_unstable', 'filesystem_errors', 'low_voltage',
-                    'clock_differs', 'device_full', 'volume_full', 'snapshots_given_up', 'damage_repeated',
-                    'device_slow', 'device_worn', 'chunks_damaged', 'files_damaged', 'alerts_failing',
-                    'backup_failing', 'backup_overdue', 'backup_unproven', 'files_not_saved', 'docker_down',
-                    'swarm_down', 'swarm_degraded', 'service_down', 'volume_local', 'address_down',
-                    'keepalived_down', 'blackouts'
+                    'node_slow', 'link_down', 'not_mounted', 'containers_cut_off', 'mount_ended',
+                    'volume_shadowed', 'device_failed', 'store_in_memory', 'node_unstable', 'filesystem_errors',
+                    'low_voltage', 'clock_differs', 'device_full', 'volume_full', 'snapshots_given_up',
+                    'damage_repeated', 'device_slow', 'device_worn', 'chunks_damaged', 'files_damaged',
+                    'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven', 'files_not_saved',
+                    'docker_down', 'swarm_down', 'swarm_degraded', 'service_down', 'volume_local',
+                    'address_down', 'keepalived_down', 'blackouts'
                     // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {

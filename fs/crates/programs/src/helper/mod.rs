@@ -41,7 +41,7 @@ type HelperAnswer = Result<(), String>;
 pub(crate) enum HelperError {
     #[error("{0}")]
     Refused(String),
-    #[error("`bramble {COMMAND}` does not answer: {0}")]
+    #[error("the helper for dead mounts does not answer: {0}")]
     Silent(#[from] io::Error),
 }
 

@@ -595,5 +595,5 @@ async fn a_fence_sends_an_alert_and_leaves_the_status_alone() {
     );
     vitals_of(&mut status, 1).fenced_s_ago = Some(600);
     let titles = lab.pass(3, &status).await;
-    assert!(titles.starts_with("OK: pi-2 has kept its mount"), "{titles}");
+    assert!(titles.starts_with("OVER: pi-2 has kept its mount"), "{titles}");
 }
