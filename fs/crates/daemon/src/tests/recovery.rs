@@ -183,10 +183,7 @@ async fn a_cluster_goes_on_from_its_last_store() {
     let (first, second) = tokio::join!(launch(lab.store(0)), launch(lab.store(1)));
     for old in [first, second] {
         let why = failure(&old).await;
-        assert!(
-            matches!(&why, DaemonFailure::Fatal(why) if why.contains("removed")),
-            "{why:?}"
-        );
+        assert!(matches!(why, DaemonFailure::Removed), "{why:?}");
         assert!(!old.leads());
         old.abort().await;
     }
