@@ -83,7 +83,7 @@ fn read(file: &KernelFile, range: Range<usize>) -> io::Result<Observation> {
 struct KeptDescriptor {
     /// It belongs to one of these.
     files: BTreeSet<Option<FileId>>,
-    /// What was synced when its open began.
+    /// The versions that were synced before the call of open(2).
     opened_at: SyncedVersions,
 }
 

@@ -12,7 +12,7 @@ use crate::advice::{finding_in, wait_end, wait_finding};
 use crate::backups::{admin, expect};
 
 const CREATE: &str = "docker service create --detach --no-resolve-image --restart-delay 1s";
-/// Like a database, it ends with status 0 when it is told to stop.
+/// Like a database, this server exits with status 0 on SIGTERM.
 const SERVER: &str = "sh -c 'trap \"exit 0\" TERM; sleep 10000 & wait'";
 
 fn shell(host: &DockerHost, script: &str) -> String {
