@@ -425,8 +425,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bo
 
 /// Creates the mount point of a new node, and returns its configuration.
 fn new_config(store: &Path, listen: NodeAddress, mount: &Path, name: Option<String>) -> Result<Config> {
-    std::fs::create_dir_all(mount)
-        .map_err(|error| anyhow!("cannot create the mount point {}: {error}", mount.display()))?;
+    create_mount_point(mount)?;
     config_of(&MakeArgs {
         store: store.into(),
         listen,
@@ -435,6 +434,15 @@ fn new_config(store: &Path, listen: NodeAddress, mount: &Path, name: Option<Stri
         engine: EngineKind::default(),
         on_quorum_loss: OnQuorumLoss::default(),
     })
+}
+
+fn create_mount_point(mount: &Path) -> CommandResult {
+    // A dead mount answers no call, so it would not count as a directory.
+    if mount_point::mounted(mount)?.is_none() {
+        std::fs::create_dir_all(mount)
+            .map_err(|error| anyhow!("cannot create the mount point {}: {error}", mount.display()))?;
+    }
+    Ok(())
 }
 
 fn config(store: &Path) -> Result<Config> {

@@ -29,12 +29,12 @@ use crate::bootstrap::disk::{self, DiskRequest};
 use crate::bootstrap::machine::{Machine, ThisMachine};
 use crate::bootstrap::service::{self, StartMode};
 use crate::bootstrap::{
-    FSTAB, KEEPALIVED_CONFIG, advice, config, create, join_swarm, new_config, say, set_address,
-    source_address,
+    FSTAB, KEEPALIVED_CONFIG, advice, config, create, create_mount_point, join_swarm, new_config, say,
+    set_address, source_address,
 };
+use crate::command::CommandResult;
 use crate::command::runtime::Runtime;
 use crate::command::store_arg::DEFAULT_STORE;
-use crate::command::{CommandResult, Explain as _};
 use crate::vip::check::DockerArgs;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ pub(crate) fn boot() -> CommandResult {
         adopt_store(machine, root, &layout, &token)?;
     }
     let config = config(store)?;
-    std::fs::create_dir_all(&config.mount).cannot("create", &config.mount)?;
+    create_mount_point(&config.mount)?;
     service::start(machine, StartMode::Systemd, store, &PluginSocket::Auto, &say)?;
     service::wait_healthy(store, StartMode::Systemd, &say)?;
     discard_token(store, root)?;
