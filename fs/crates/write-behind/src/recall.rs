@@ -277,7 +277,9 @@ impl WriteBehindShared {
                     };
                     // A program that changes the same directory can hold this up, and may itself wait for the
                     // lease.
-                    if tokio::time::timeout_at(deadline, told).await != Ok(true) {
+                    if tokio::time::timeout_at(deadline, told).await == Ok(true) {
+                        self.state().leases.note_told(ino, now + left);
+                    } else {
                         tokio::time::sleep_until(deadline).await;
                     }
                 }

@@ -92,11 +92,13 @@ impl Caches {
         valid.map(|(ino, _)| *ino).collect()
     }
 
-    pub fn has_valid_name_in(&self, dir: u64, now: Duration) -> bool {
+    pub fn valid_names_in(&self, dir: u64, now: Duration) -> Vec<(String, Duration)> {
         let names = self.names.range((dir, String::new())..);
         names
             .take_while(|((of, _), _)| *of == dir)
-            .any(|(_, name)| name.valid_until > now)
+            .filter(|(_, cached)| cached.valid_until > now)
+            .map(|((_, name), cached)| (name.clone(), cached.valid_until - now))
+            .collect()
     }
 
     pub fn drop_all_pages(&mut self) {

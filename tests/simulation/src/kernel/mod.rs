@@ -79,9 +79,9 @@ impl Kernel {
         self.caches.lock().with_valid_attributes(inodes, self.now())
     }
 
-    /// The same for any name in the directory.
-    pub fn caches_name_in(&self, dir: u64) -> bool {
-        self.caches.lock().has_valid_name_in(dir, self.now())
+    /// The same for the names in the directory, each with the rest of its time.
+    pub fn cached_names_in(&self, dir: u64) -> Vec<(String, Duration)> {
+        self.caches.lock().valid_names_in(dir, self.now())
     }
 
     /// As under memory pressure.

@@ -166,9 +166,10 @@ impl LeaseHolders {
                 .iter()
                 .any(|key| mount.leases.contains_key(key))
         };
+        let names = kernel.cached_names_in(lease);
         assert!(
-            !kernel.caches_name_in(lease) && kernel.cached_attributes(inodes).iter().all(is_leased),
-            "invariant 4: a node returns a lease under which its kernel still answers: node{host}, {lease}"
+            names.is_empty() && kernel.cached_attributes(inodes).iter().all(is_leased),
+            "invariant 4: a node returns a lease under which its kernel still answers: node{host}, {lease}, {names:?}"
         );
     }
 

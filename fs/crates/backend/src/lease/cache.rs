@@ -28,6 +28,8 @@ const CPU_QUOTA_PERIOD: Duration = Duration::from_millis(100);
 /// How late the kernel may store an answer. It does so when the calling thread continues. This thread may first
 /// wait for the next period of its container's CPU quota, and then for a core.
 const ANSWER_DELAY_MAX: Duration = CPU_QUOTA_PERIOD.saturating_add(Duration::from_millis(20));
+/// A notification takes microseconds, unless a program has locked the directory.
+const TELLING_INTERVAL: Duration = Duration::from_millis(5);
 /// Leases that one search for unused ones checks at most.
 const EVICTION_CHECKS_MAX: usize = 8_192;
 
@@ -60,6 +62,8 @@ struct HeldLease {
 struct KernelUse {
     /// Of answers that are in [`KernelAnswers`].
     recorded_until: Duration,
+    /// Of answers whose notifications are on their way.
+    telling_until: Duration,
     /// Of all other answers. The kernel cannot be made to forget these.
     unrecorded_until: Duration,
     /// From then on, the kernel has stored all answers.
@@ -70,7 +74,9 @@ struct KernelUse {
 
 impl KernelUse {
     fn until(&self) -> Duration {
-        self.recorded_until.max(self.unrecorded_until)
+        self.recorded_until
+            .max(self.telling_until)
+            .max(self.unrecorded_until)
     }
 }
 
@@ -81,7 +87,7 @@ pub enum ForgetStep {
     Done,
     /// This time must pass.
     Wait(Duration),
-    /// The kernel must be told to forget these entries. If that fails, this time must pass.
+    /// The kernel must be told to forget these entries. Without [`LeaseCache::note_told`], this time must pass.
     Tell(Vec<KernelEntry>, Duration),
 }
 
@@ -420,8 +426,8 @@ impl LeaseCache {
         cached.map(|(ino, _)| *ino).collect()
     }
 
-    /// The next step to make the kernel forget all answers that rely on the lease of `ino`. The caller must
-    /// complete the step before it asks for the next one.
+    /// The next step to make the kernel forget all answers that rely on the lease of `ino`. Several callers can ask at
+    /// the same time.
     pub fn forget_step(&mut self, ino: Ino, now: Duration) -> ForgetStep {
         let Some(held) = self.held.get_mut(&ino) else {
             return ForgetStep::Done;
@@ -434,11 +440,25 @@ impl LeaseCache {
         if wait_until > now {
             return ForgetStep::Wait(wait_until - now);
         }
+        if kernel.telling_until > now {
+            return ForgetStep::Wait(TELLING_INTERVAL.min(kernel.telling_until - now));
+        }
         if kernel.recorded_until <= now {
             return ForgetStep::Done;
         }
-        let left = std::mem::take(&mut kernel.recorded_until) - now;
-        ForgetStep::Tell(self.kernel_answers.take(ino, now), left)
+        kernel.telling_until = std::mem::take(&mut kernel.recorded_until);
+        ForgetStep::Tell(self.kernel_answers.take(ino, now), kernel.telling_until - now)
+    }
+
+    /// The kernel has forgotten the entries of the [`ForgetStep::Tell`] whose time ends at `until`.
+    pub fn note_told(&mut self, ino: Ino, until: Duration) {
+        if let Some(held) = self
+            .held
+            .get_mut(&ino)
+            .filter(|held| held.kernel.telling_until == until)
+        {
+            held.kernel.telling_until = Duration::ZERO;
+        }
     }
 
     /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.

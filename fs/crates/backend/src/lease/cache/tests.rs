@@ -98,6 +98,10 @@ fn the_kernel_is_told_to_forget_what_is_recorded() {
     assert_eq!(cache.forget_step(1, ms(9020)), ForgetStep::Wait(ms(100)));
     let told = vec![KernelEntry::Attributes(1)];
     assert_eq!(cache.forget_step(1, ms(9120)), ForgetStep::Tell(told, time));
+    // The notification can wait for the lock of a directory. Meanwhile no second caller may take it for done.
+    assert_eq!(cache.close(1, ms(9120)), Closing::Cached);
+    assert_eq!(cache.forget_step(1, ms(9120)), ForgetStep::Wait(ms(5)));
+    cache.note_told(1, ms(9120) + time);
     assert_eq!(cache.forget_step(1, ms(9120)), ForgetStep::Done);
     assert_eq!(cache.close(1, ms(9120)), Closing::Ready(0));
 }
@@ -124,7 +128,10 @@ fn the_kernel_is_told_to_forget_a_file_under_its_new_name() {
     );
     cache.note_renamed(1, 2, &new, ms(9200));
     let told = |cache: &mut LeaseCache, ino| match cache.forget_step(ino, ms(9200)) {
-        ForgetStep::Tell(entries, left) if left >= time - ms(200) => entries,
+        ForgetStep::Tell(entries, left) if left >= time - ms(200) => {
+            cache.note_told(ino, ms(9200) + left);
+            entries
+        }
         other => panic!("{other:?}"),
     };
     assert_eq!(told(&mut cache, 2), [KernelEntry::Name(2, new.clone())]);
