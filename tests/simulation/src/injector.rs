@@ -28,7 +28,7 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(35);
 /// A trap that no call has sprung by then is removed.
 const TRAP_TIME_MAX: Duration = Duration::from_secs(10);
 /// With this much free space, a node refuses chunks, but its journal can grow.
-const JOURNAL_ROOM_BYTES: u64 = 12 << 20;
+pub const JOURNAL_ROOM_BYTES: u64 = 12 << 20;
 const BOOT_SPREAD_MAX: Duration = Duration::from_secs(20);
 const YEAR_S: i64 = 365 * 24 * 3600;
 

@@ -29,6 +29,7 @@ mod leftovers;
 mod limits;
 mod limping;
 mod lockers;
+mod lost_bytes;
 mod node;
 mod os;
 mod outage;

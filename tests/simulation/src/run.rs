@@ -20,7 +20,8 @@ use crate::scenarios::Scenario;
 use crate::storm::{self, Storm};
 use crate::tree::Tree;
 use crate::{
-    Options, aging, audit, kernel, leftovers, limping, os, outage, progress, promises, silent_node, trace,
+    Options, aging, audit, kernel, leftovers, limping, lost_bytes, os, outage, progress, promises,
+    silent_node, trace,
 };
 
 /// A dealt fault that meets nothing gets further rounds.
@@ -152,6 +153,12 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
         }
         scenario.play(&cluster, &mut run.report);
         run.check(true);
+    }
+    if style == RunStyle::Silence && options.rounds.is_none() {
+        // In a storm, full devices seldom lose bytes that a program syncs afterwards.
+        for has_restart in [false, true] {
+            lost_bytes::play(&cluster, has_restart, &mut run.report);
+        }
     }
     for round in 0..rounds {
         run.play(style, earlier_seeds * rounds + round);

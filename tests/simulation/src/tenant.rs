@@ -28,6 +28,10 @@ pub fn create(dir: &dyn OpenFile, path: &str) -> io::Result<Box<dyn OpenFile>> {
     dir.open(path, OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY, 0o644)
 }
 
+pub fn read_file(dir: &dyn OpenFile, path: &str) -> io::Result<Vec<u8>> {
+    dir.open(path, OFlags::RDONLY, 0)?.read_all()
+}
+
 /// Whether the node has kept its mount and its session since it opened `file` for writing. Then it has lost no change.
 pub fn has_kept_session(file: &dyn OpenFile) -> bool {
     file.write_at(b"x", 0).is_ok()

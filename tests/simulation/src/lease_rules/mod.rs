@@ -87,6 +87,7 @@ pub fn note(event: &Event<'_>) {
         "session over" => holders.end_session(host, session),
         "keep-alive sent" => sessions.note_sent(host, session, flag),
         "keep-alive answered" => sessions.note_answer(host, flag),
+        "suspending" => sessions.note_suspending(),
         "valid" => {
             sessions.check_validity(host, time);
             holders.extend_validity(host, time);
@@ -133,7 +134,7 @@ pub fn phase_of(session: u64) -> SessionPhase {
     LEDGERS.lock().1.phase_of(session)
 }
 
-/// How often leaders have suspended a running session.
+/// How often leaders have proposed to suspend a running session. An election can discard such a proposal.
 pub fn suspensions() -> u64 {
     LEDGERS.lock().1.suspensions()
 }

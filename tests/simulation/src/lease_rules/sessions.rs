@@ -123,7 +123,6 @@ impl SessionLedger {
                     "invariant 4: a session is {phase:?} only {silence:.3?} after a confirmed keep-alive of the host {holder:?}"
                 );
             }
-            self.suspensions += u64::from(before == SessionPhase::Running && phase != SessionPhase::Ended);
             // The end that a node asks for itself can overtake the answer to its keep-alive.
             let since = holder.map_or(Duration::MAX, |_| now);
             self.stopped.entry(session).or_insert((phase, since)).0 = phase;
@@ -144,6 +143,10 @@ impl SessionLedger {
         self.stopped
             .get(&session)
             .map_or(SessionPhase::Running, |(phase, _)| *phase)
+    }
+
+    pub(super) fn note_suspending(&mut self) {
+        self.suspensions += 1;
     }
 
     pub(super) fn suspensions(&self) -> u64 {

@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, OFlags};
 
 use crate::injector::pick;
 use crate::kernel::{KernelFile, LockWait};
-use crate::tenant::create;
+use crate::tenant::{create, read_file};
 
 pub const PAGES: usize = 20;
 pub const LINE: &[u8] = b"line\n";
@@ -48,10 +48,6 @@ impl Habit {
 
 pub fn flock(file: &KernelFile, kind: RangeLock) -> io::Result<()> {
     file.lock_whole(true, kind, LockWait::Never)
-}
-
-pub fn read_file(dir: &dyn OpenFile, path: &str) -> io::Result<Vec<u8>> {
-    dir.open(path, OFlags::RDONLY, 0)?.read_all()
 }
 
 pub struct Database {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::OFlags;
 
-use self::database::{Database, Habit, read_file};
+use self::database::{Database, Habit};
 pub use self::rivals::RIVALS;
 use self::rivals::Rival;
 use crate::cluster::{RECOVERY_TIME_MAX, must_work, wait_for};
@@ -22,7 +22,7 @@ use crate::kernel::KernelFile;
 use crate::lease_rules::{self, SessionPhase};
 use crate::report::Report;
 use crate::round::join_within;
-use crate::tenant::create;
+use crate::tenant::{create, read_file};
 use crate::{os, trace};
 
 /// The node is silent, and loses nothing by itself. Their number has no common divisor with that of the rivals.
@@ -122,16 +122,18 @@ impl Silence {
                 "the leader does not suspend a silent session: {self:?}"
             ),
         }
-        let begun = os::now();
-        let acted = rival.act(other_dir, prepared);
+        // A start that makes progress has 5.5 s, and an early open can meet an election.
+        let is_early = fault.kind == FaultKind::StalledStart || *rival == Rival::Opens("idle");
+        let (begun, limit) = (os::now(), RIVAL_WAIT_MAX * if is_early { 3 } else { 1 });
+        // A call that waits for ever must fail the run, too.
+        let (acted, waited) = scope(|scope| {
+            let acting = scope.spawn(|| (rival.act(other_dir, prepared), os::now() - begun));
+            join_within(RECOVERY_TIME_MAX, "the rival's calls", vec![acting]).remove(0)
+        });
         assert!(
             acted.is_ok(),
             "a silent node keeps what another one wants: {acted:?} in {self:?}"
         );
-        let waited = os::now() - begun;
-        // A start that makes progress has 5.5 s, and an early open can meet an election.
-        let is_early = fault.kind == FaultKind::StalledStart || *rival == Rival::Opens("idle");
-        let limit = RIVAL_WAIT_MAX * if is_early { 3 } else { 1 };
         assert!(waited <= limit, "a rival has waited {waited:?}: {self:?}");
         if *rival == Rival::Uploader {
             // This call must wait until the node is back.
@@ -251,7 +253,7 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
     });
     assert!(
         rival != Rival::DeadSwitch || lease_rules::suspensions() == suspensions,
-        "a leader has suspended a session that could not reach it: {silence:?}"
+        "a leader suspends a session that could not reach it: {silence:?}"
     );
     let has_ended = phase() == SessionPhase::Ended;
     silence.check_outcome(has_ended, &database);

@@ -9,13 +9,13 @@ use bramble_tests::consistency::mount::OpenFile as _;
 use bramble_tests::sys::RangeLock;
 use rustix::fs::OFlags;
 
-use super::database::{Database, Habit, LINE, PAGES, flock, read_file};
+use super::database::{Database, Habit, LINE, PAGES, flock};
 use crate::faults::FaultKind;
 use crate::injector::pick;
 use crate::kernel::{KernelFile, LockWait};
 use crate::lease_rules;
 use crate::os::{self, HostId};
-use crate::tenant::create;
+use crate::tenant::{create, read_file};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rival {
@@ -46,9 +46,10 @@ use Rival::*;
 
 /// Each with the habit without which it meets nothing, and whether the leader changes before the node returns.
 pub const RIVALS: [(Rival, Habit, bool); 17] = [
-    (Looker, Habit::Logs, false),
-    (Opens("idle"), Habit::Idles, false),
     (Neighbour, Habit::Sorts, false),
+    (Opens("idle"), Habit::Idles, false),
+    // In the first seed, this one meets a daemon that starts with uncommitted changes.
+    (Looker, Habit::Logs, false),
     (Changes("drafts/old"), Habit::HasDrafts, false),
     (WantsLock(LockWait::Never), Habit::Locks, false),
     (Uploader, Habit::Commits, false),

@@ -313,6 +313,7 @@ impl SessionWatch {
     ) -> Result<(), RoundError> {
         let leases = self.parts.leadership.leases();
         if before.is_none() {
+            tracing::trace!(rule = "suspending");
             leases.forget_reclaimed(session);
         }
         if verdict == SessionVerdict::Bypass {
