@@ -1,46 +1,36 @@
 //! The same programs run on Bramble and on GlusterFS, while another node looks at their files.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use bramble_tests::gluster::GlusterPool;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options};
+use bramble_tests::{Cluster, Options, outcome};
 
-const PAUSE: Duration = Duration::from_millis(500);
 const VICTIM: usize = 1;
 
-fn repeat(is_over: &AtomicBool, mut step: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    while !is_over.load(Ordering::Relaxed) {
-        step()?;
-        sleep(PAUSE);
-    }
-    step()
-}
-
-/// Runs a database and a logger in `here`. Returns how many of them have got an error.
-fn count_errors(here: &Path, there: &Path, is_over: &AtomicBool) -> usize {
-    let [rows, mut log] = ["rows", "log"].map(|name| File::create(here.join(name)).unwrap());
-    rows.lock().unwrap();
+/// Runs a database and a logger in `here` until the file `end` exists. Returns how many of them have got an error.
+///
+/// They are processes of their own. With their files open in the test, each of its commands would wait for the cable.
+fn count_errors(here: &Path, there: &Path, end: &Path) -> usize {
+    let repeat = |step: &str| format!("until [ -e {} ]; do {step}; sleep 0.5; done", end.display());
+    let programs = [
+        format!("exec 3>>rows; flock 3; {}", repeat("echo row >&3; sync rows")),
+        format!("exec 3>>log; {}; sync log", repeat("echo line >&3")),
+    ];
     scope(|scope| {
-        scope.spawn(|| {
-            repeat(is_over, || {
-                drop(try_sh(there, "ls -l; du -s .; tail log"));
-                Ok(())
-            })
-        });
-        let database = scope.spawn(|| {
-            repeat(is_over, || {
-                rows.write_all_at(b"row", 0).and_then(|()| rows.sync_all())
-            })
-        });
-        let logged = repeat(is_over, || log.write_all(b"line\n")).and_then(|()| log.sync_all());
-        usize::from(logged.is_err()) + usize::from(database.join().unwrap().is_err())
+        scope.spawn(|| try_sh(there, &repeat("ls -l && du -s . && tail log || true")));
+        let runs = programs
+            .each_ref()
+            .map(|script| scope.spawn(|| try_sh(here, script)));
+        let failures = runs
+            .into_iter()
+            .filter_map(|run| outcome(&run.join().unwrap()).err());
+        failures
+            .inspect(|error| eprintln!("{}: {error}", here.display()))
+            .count()
     })
 }
 
@@ -55,20 +45,22 @@ fn no_program_gets_an_error_from_a_cable_beside_looks() {
     let gluster = [VICTIM, 0].map(|index| pool.mount("looks", index, false));
     let bramble = [VICTIM, 0].map(|index| cluster.node(index).mount.clone());
     for seconds in [6, 20, 60] {
-        let (is_over, name) = (&AtomicBool::new(false), format!("cable{seconds}"));
+        let name = format!("cable{seconds}");
+        let end = &cluster.local_dir(&name).join("end");
         let [own, other] = scope(|scope| {
             let counts = [&bramble, &gluster].map(|mounts| {
                 let [here, there] = mounts.each_ref().map(|mount| mount.join(&name));
                 fs::create_dir(&here).unwrap();
-                scope.spawn(move || count_errors(&here, &there, is_over))
+                scope.spawn(move || count_errors(&here, &there, end))
             });
-            sleep(6 * PAUSE);
+            sleep(Duration::from_secs(3));
             cluster.network().cut(VICTIM);
+            // The ping takes the first second.
             let is_cut = !cluster.network().reaches(0, VICTIM);
-            sleep(Duration::from_secs(seconds));
+            sleep(Duration::from_secs(seconds - 1));
             cluster.network().heal(VICTIM);
-            sleep(20 * PAUSE);
-            is_over.store(true, Ordering::Relaxed);
+            sleep(Duration::from_secs(10));
+            fs::write(end, "").unwrap();
             assert!(is_cut);
             counts.map(|count| count.join().unwrap())
         });
