@@ -315,19 +315,18 @@ impl BootedMachine<'_> {
         );
     }
 
-    /// Whether a server listens on this TCP port of the machine.
+    /// The TCP ports of the machine on which a server listens.
     #[must_use]
-    pub fn listens_on(&self, port: u16) -> bool {
+    pub fn listening_ports(&self) -> Vec<u16> {
         let tables =
             ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/{}/net/{table}", self.init)));
-        let listens = |socket: &str| {
+        let port_of = |socket: &str| {
             let mut fields = socket.split_whitespace();
-            fields
-                .nth(1)
-                .is_some_and(|own| own.ends_with(&format!(":{port:04X}")))
-                && fields.nth(1) == Some("0A")
+            let port = u16::from_str_radix(fields.nth(1)?.split_once(':')?.1, 16).ok();
+            port.filter(|_| fields.nth(1) == Some("0A"))
         };
-        tables.iter().flatten().any(|table| table.lines().any(listens))
+        let sockets = tables.iter().flatten().flat_map(|table| table.lines());
+        sockets.filter_map(port_of).collect()
     }
 
     /// The second part of [`BootedMachine::connect`].

@@ -20,7 +20,7 @@ use rand::seq::SliceRandom as _;
 
 use self::faults::{SwarmFault, TAKEOVER_S};
 use self::hosts::Host;
-use self::judge::{ProgramKey, StatusJudge, findings_on};
+use self::judge::{ProgramKey, StatusJudge, findings_on, is_ok};
 use self::services::Service;
 use crate::owner::home::{Home, Pi, stack_dir};
 use crate::upgrades::previous_program;
@@ -171,9 +171,8 @@ impl<'a> Trial<'a> {
         wait_for_ok("all programs, and the status OK", PATIENCE, || {
             sleep(PAUSE);
             let (failing, findings) = (self.failing(), Vec::from_iter(self.hosts.iter().map(findings_on)));
-            let is_ok =
-                failing.is_empty() && findings.iter().all(|own| own.as_ref().is_some_and(Vec::is_empty));
-            is_ok.then_some(()).ok_or((failing, findings))
+            let is_over = failing.is_empty() && findings.iter().all(|own| own.as_deref().is_some_and(is_ok));
+            is_over.then_some(()).ok_or((failing, findings))
         });
     }
 

@@ -121,7 +121,7 @@ impl Home {
             };
             let node = self.first_boot(pi);
             node.run(&format!(
-                "dpkg --install /srv/{package}.deb; [ ! -e /srv/program ] || cp /srv/program /usr/bin/bramble
+                "dpkg --install /srv/{package}.deb; [ ! -e /srv/program ] || install /srv/program /usr/bin/bramble
                  bramble bootstrap {place} --vip {VIP}/24 --disk {0} --yes-erase {0}",
                 pi.stick
             ));

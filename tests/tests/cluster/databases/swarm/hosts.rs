@@ -1,7 +1,8 @@
 //! The three machines of a trial. Clients use them while faults switch them off and on.
 
 use std::process::Command;
-use std::sync::RwLock;
+use std::sync::{Mutex, RwLock};
+use std::time::{Duration, Instant};
 
 use bramble_tests::machine::BootedMachine;
 use bramble_tests::{outcome, wait_for_ok};
@@ -9,11 +10,15 @@ use bramble_tests::{outcome, wait_for_ok};
 use super::{PATIENCE, PAUSE};
 use crate::owner::home::{Home, Pi};
 
+/// Each listing of the ports walks the sockets of all machines. One for each client would take half a core.
+const PORTS_AGE_MAX: Duration = Duration::from_millis(400);
+
 pub(super) struct Host<'a> {
     pub(super) name: String,
     pub(super) home: &'a Home,
     pi: &'a Pi<'a>,
     booted: RwLock<Option<BootedMachine<'a>>>,
+    ports: Mutex<Option<(Instant, Vec<u16>)>>,
 }
 
 impl<'a> Host<'a> {
@@ -23,12 +28,25 @@ impl<'a> Host<'a> {
             home,
             pi,
             booted: RwLock::new(Some(booted)),
+            ports: Mutex::default(),
         }
     }
 
     /// `None` while the machine is off.
     pub(super) fn with<T>(&self, action: impl FnOnce(&BootedMachine<'a>) -> T) -> Option<T> {
         self.booted.read().unwrap().as_ref().map(action)
+    }
+
+    pub(super) fn has_server_on(&self, port: u16) -> bool {
+        let mut known = self.ports.lock().unwrap();
+        known.take_if(|(listed_at, _)| listed_at.elapsed() > PORTS_AGE_MAX);
+        let list = || {
+            (
+                Instant::now(),
+                self.with(BootedMachine::listening_ports).unwrap_or_default(),
+            )
+        };
+        known.get_or_insert_with(list).1.contains(&port)
     }
 
     pub(super) fn run(&self, script: &str) -> String {

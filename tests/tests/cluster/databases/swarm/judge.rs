@@ -21,6 +21,11 @@ pub(super) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
     Some(current.map(|finding| finding["text"].to_string()).collect())
 }
 
+/// The trial kills each task after each fault. `status` rightly names such a series until a task has run twice as long.
+pub(super) fn is_ok(findings: &[String]) -> bool {
+    findings.iter().all(|text| text.contains("fails again and again"))
+}
+
 /// A program's name, and the index of its machine unless Swarm chooses that.
 pub(super) type ProgramKey = (String, Option<usize>);
 

@@ -138,7 +138,7 @@ impl Service {
     }
 
     pub(super) fn listens_on(&self, host: &Host<'_>) -> bool {
-        host.with(|machine| machine.listens_on(self.port)) == Some(true)
+        host.has_server_on(self.port)
     }
 
     fn run_client(&self, host: &Host<'_>, limit_s: u32, script: &str) -> Result<String, String> {
