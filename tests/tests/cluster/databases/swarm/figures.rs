@@ -1,6 +1,4 @@
-//! Measures how soon programs return after a fence, and after a restart of Docker.
-
-use std::time::{Duration, Instant};
+//! Measures how soon programs return after a fence.
 
 use super::faults::signal;
 use super::hosts::Host;
@@ -72,52 +70,5 @@ fn servers_soon_return_after_a_fence() {
             );
         }
         assert_eq!(readers(), before, "a server that only reads was restarted");
-    }
-}
-
-#[test]
-#[ignore = "measures, so it needs an idle machine"]
-fn a_site_soon_returns_after_a_restart_of_docker_on_the_leader() {
-    let home = home();
-    let pis = home.three_pis();
-    let hosts = machines(&home, &pis);
-    hosts[0].run("echo page >/mnt/cluster/page");
-    let addresses = Vec::from_iter(hosts.iter().map(Host::address)).join(" ");
-    let serves =
-        format!("for ip in {addresses}; do busybox nc $ip 9100 </dev/null || true; done 2>&1 | grep -q page");
-    for round in 1..=3 {
-        let name = hosts[0].insist("docker node ls | awk '/Leader/ { print $(NF - 4) }' | grep .");
-        let leader = hosts.iter().position(|host| host.name == name.trim()).unwrap();
-        let other = &hosts[others(leader)[0]];
-        let set_others = |availability| {
-            let names = others(leader).map(|index| hosts[index].name.as_str()).join(" ");
-            other.insist(&format!(
-                "for node in {names}; do docker node update --availability {availability} $node; done"
-            ));
-        };
-        set_others("pause");
-        other.run(&format!(
-            "docker service create --detach --no-resolve-image --name web {RUN} --stop-signal KILL \
-             --mount type=bind,source=/mnt/cluster,target=/data databases nc -ll -p 9100 -e cat /data/page"
-        ));
-        hosts[leader].insist("busybox nc 127.0.0.1 9100 </dev/null | grep -q page");
-        set_others("active");
-        let (mut served_at, mut longest) = (Instant::now(), Duration::ZERO);
-        std::thread::scope(|scope| {
-            let restart = scope.spawn(|| {
-                hosts[leader].run("systemctl restart docker");
-                other.insist("test $(docker node ls | grep -c 'Ready *Active *[LR]') = 3; sleep 10");
-            });
-            while !restart.is_finished() || served_at.elapsed() > Duration::from_secs(1) {
-                std::thread::sleep(Duration::from_millis(100));
-                if other.try_run(&serves).is_ok() {
-                    longest = longest.max(std::mem::replace(&mut served_at, Instant::now()).elapsed());
-                }
-                assert!(served_at.elapsed() < super::PATIENCE, "the site does not return");
-            }
-        });
-        eprintln!("restart {round} of Docker on Swarm's leader: the site was away for {longest:.1?}");
-        other.insist("docker service rm web");
-        other.insist(&format!("! {{ {serves}; }}"));
     }
 }

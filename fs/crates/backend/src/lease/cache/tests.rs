@@ -142,6 +142,17 @@ fn the_kernel_is_told_to_forget_a_file_under_its_new_name() {
 }
 
 #[test]
+fn a_recalled_range_serves_no_further_call() {
+    let mut cache = LeaseCache::default();
+    for (ino, stays_open) in [(1, true), (range_of(1), false)] {
+        lease(&mut cache, ino, ms(0));
+        assert!(cache.recalled(ino, None));
+        let mode = LeaseMode::Shared;
+        assert_eq!(cache.usable([Lease { ino, mode }], &[]).is_some(), stays_open);
+    }
+}
+
+#[test]
 fn pins_of_an_earlier_session_do_not_count_for_later_leases() {
     let mut cache = LeaseCache::default();
     lease(&mut cache, 1, ms(0));
