@@ -42,6 +42,8 @@ const ENDLESS_SILENCE: Duration = Duration::from_secs(215);
 const KEPT_SILENCE: Duration = Duration::from_secs(165);
 /// Enough for an election, and too short for a suspension.
 const LEADER_PAUSE: Duration = Duration::from_millis(3500);
+/// The next heartbeat tells a follower that an entry has committed.
+const APPLY_DELAY_MAX: Duration = Duration::from_millis(800);
 /// Of the 15 seconds, a few pass before the session has resumed.
 const GUARD_TIME_MIN: Duration = Duration::from_secs(10);
 
@@ -121,6 +123,11 @@ impl Silence {
                     != SessionPhase::Running),
                 "the leader does not suspend a silent session: {self:?}"
             ),
+        }
+        if matches!(rival, Rival::WantsLock(_)) {
+            // A dead leader's silence counts from the election. So only the suspension makes a refused lock wait, and the
+            // rival's node applies it after the first node.
+            sleep(APPLY_DELAY_MAX);
         }
         // A start that makes progress has 5.5 s, and an early open can meet an election.
         let is_early = fault.kind == FaultKind::StalledStart || *rival == Rival::Opens("idle");
