@@ -132,10 +132,9 @@ impl Silence {
         // A start that makes progress has 5.5 s, and an early open can meet an election.
         let is_early = fault.kind == FaultKind::StalledStart || *rival == Rival::Opens("idle");
         let (begun, limit) = (os::now(), RIVAL_WAIT_MAX * if is_early { 3 } else { 1 });
-        // A call that waits for ever must fail the run, too.
-        let (acted, waited) = scope(|scope| {
-            let acting = scope.spawn(|| (rival.act(other_dir, prepared), os::now() - begun));
-            join_within(RECOVERY_TIME_MAX, "the rival's calls", vec![acting]).remove(0)
+        // The assertions below run only after the rival's system calls have returned, so a timeout catches a hang.
+        let (acted, waited) = must_work("the rival's call", || {
+            Ok((rival.act(other_dir, prepared), os::now() - begun))
         });
         assert!(
             acted.is_ok(),
