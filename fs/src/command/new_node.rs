@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use bramble_base::mount::mount_point::{self, MountPointError};
+use bramble_base::mount::mount_point;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::config::{Config, OnQuorumLoss, ResourceLimits};
 use bramble_data_dir::engine_name;
@@ -75,11 +75,7 @@ pub(crate) fn config_of(make: &MakeArgs) -> Result<Config> {
     config.validate()?;
     mount_point::check_privileges()?;
     if !MemoryDir::of(&make.store).is_in_use() {
-        match mount_point::check_new(&config.mount) {
-            // A removed node leaves its dead mount, which keeps programs off the bare directory. The new daemon replaces it.
-            Err(MountPointError::Stale(_)) if mount_point::is_mounted(&config.mount)? => {}
-            checked => checked?,
-        }
+        mount_point::check_new(&config.mount)?;
     }
     Ok(config)
 }

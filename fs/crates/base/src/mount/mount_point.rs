@@ -67,9 +67,11 @@ pub fn check_privileges() -> Result<(), MountPointError> {
     Ok(())
 }
 
-/// For `init` and `join`: the mount point must be an empty directory, and nothing may be mounted on it.
+/// For `init` and `join`: the mount point must be an empty directory, or a dead mount of Bramble.
 pub fn check_new(path: &Path) -> Result<(), MountPointError> {
     match examine(path)? {
+        // A removed node leaves its dead mount, which keeps programs off the bare directory. The new daemon replaces it.
+        MountPointState::Dead if is_mounted(path)? => Ok(()),
         MountPointState::Dead => Err(MountPointError::Stale(path.to_owned())),
         MountPointState::Directory { .. } if let Some(what) = mounted(path)? => {
             Err(MountPointError::Busy(path.to_owned(), what))
