@@ -9,7 +9,7 @@ use std::time::Duration;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Each node renews its session this often.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A silent node keeps a session that nobody wants for this long. Meanwhile the cluster frees no removed files.
+/// A silent node keeps a session that nobody wants for this long.
 pub const SUSPENSION_MAX: Duration = Duration::from_secs(180);
 
 const fn times(factor: f64, time: Duration) -> Duration {

@@ -95,11 +95,17 @@ impl ResticProgram {
         command.envs(&settings.environment);
         command.env("RESTIC_REPOSITORY", &settings.repository);
         command.env("RESTIC_PASSWORD", &settings.key);
-        // restic ignores the hang-up of a terminal, and would go on without Bramble.
+        // restic ignores the hang-up of a terminal, and would go on without Bramble. After SIGINT, it removes its lock.
+        // A restore has no lock, and may be paused: then only SIGKILL ends it.
+        let signal = if arguments.contains(&"--no-lock") {
+            Signal::KILL
+        } else {
+            Signal::INT
+        };
         #[expect(unsafe_code, reason = "only the child can ask for this signal")]
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
         unsafe {
-            command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::INT))?));
+            command.pre_exec(move || Ok(set_parent_process_death_signal(Some(signal))?));
         }
         command
     }
@@ -263,4 +269,40 @@ pub(super) fn literal_pattern(path: &[u8]) -> OsString {
             .chain([*byte])
     };
     OsString::from_vec(path.iter().flat_map(escaped).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::os::unix::process::ExitStatusExt as _;
+
+    use super::*;
+
+    /// The kernel sends the signal when the thread ends that has started the process.
+    #[test]
+    fn a_paused_restore_ends_with_its_caller() {
+        let dir = tempfile::tempdir().unwrap();
+        symlink("/bin/sh", dir.path().join("restic")).unwrap();
+        let program = ResticProgram {
+            settings: BackupSettings {
+                environment: [("PATH".into(), dir.path().display().to_string())].into(),
+                ..BackupSettings::default()
+            },
+            cache: dir.path().into(),
+            uses_cache: true,
+            stop: Arc::default(),
+        };
+        let caller = std::thread::spawn(move || {
+            let restic = program
+                .command(&["-c", "exec /bin/sleep 60", "--no-lock"])
+                .spawn()
+                .unwrap();
+            std::mem::forget(PausedRestic::new(Pid::from_child(&restic)));
+            restic
+        });
+        let mut restic = caller.join().unwrap();
+        // After SIGINT, the process would end now, with that signal.
+        kill_process(Pid::from_child(&restic), Signal::CONT).unwrap();
+        assert_eq!(restic.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));
+    }
 }
