@@ -44,7 +44,10 @@ pub(super) struct PassRoom<'a> {
 impl<'a> PassRoom<'a> {
     /// Warns if `growth` may not fit.
     pub(super) fn begin(target: &'a ImportTarget, growth: DecodedSize) -> Self {
-        let guard = RoomGuard(&target.filesystem);
+        let guard = RoomGuard {
+            tree: &target.filesystem,
+            has_scheduled_snapshots: target.filesystem.has_scheduled_snapshots(),
+        };
         if let Some(warning) = guard.warning(growth) {
             say(&warning);
         }

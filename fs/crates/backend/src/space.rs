@@ -1,10 +1,6 @@
 //! The cluster's space, as the layers above a backend see it.
 
-/// Space is short if less than a tenth is free, and less than this.
-const SHORT_BYTES_MAX: u64 = 8 << 30;
-
-/// Files up to this size can still be saved on a full cluster. The log carries this much if no device takes a chunk.
-pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
+use bramble_base::space::short_bytes;
 
 /// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -71,7 +67,7 @@ pub enum SpacePressure {
 impl SpacePressure {
     #[must_use]
     pub fn of_device(capacity_bytes: u64, free_bytes: u64) -> Self {
-        let short_bytes = (capacity_bytes / 10).min(SHORT_BYTES_MAX);
+        let short_bytes = short_bytes(capacity_bytes);
         match free_bytes {
             bytes if bytes < short_bytes / 4 => Self::Critical,
             bytes if bytes < short_bytes => Self::Short,

@@ -5,6 +5,7 @@ pub mod boot;
 pub mod device;
 pub mod human;
 pub mod mount;
+pub mod space;
 pub mod task;
 pub mod timing;
 pub mod tree;

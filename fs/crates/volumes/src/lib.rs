@@ -22,7 +22,6 @@ pub use docker_access::{ADOPTED_LABEL, DockerAccess};
 pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_schedule};
 pub use path_claims::PathClaims;
 pub use request::NewVolume;
-pub use schedule::is_scheduled_name;
 pub use schedule::{ScheduleChoice, SnapshotScheduler, SnapshotShortage};
 pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
 pub use status::{SnapshotStatus, VolumeList, VolumeStatus};

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
+use bramble_base::space::is_scheduled_name;
 use bramble_posix::{FsError, Vfs};
 use bytes::Bytes;
 use raftstore::blocking;
@@ -21,7 +22,7 @@ use raftstore::meta::{
 
 use super::copies::RunningCopies;
 use super::request::{NewVolume, below_mount};
-use super::schedule::{ScheduleTable, is_scheduled_name};
+use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
 use super::users::{VolumeContainers, VolumeDisruption};
 

@@ -39,7 +39,7 @@ pub(super) struct RestoreArgs {
     /// Finish the restore without the files that cannot be read, and list them.
     #[arg(long)]
     partial: bool,
-    /// Go on when the cluster is nearly full, also if the rest of the backup may not fit.
+    /// Go on when the cluster is nearly full, also if the rest of the backup may not fit. That can cost scheduled snapshots.
     #[arg(long)]
     no_space_check: bool,
     /// Take the last backup up to the end of this day in UTC. It can also be `yesterday` or `today` [default: the newest backup].

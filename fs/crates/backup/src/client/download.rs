@@ -181,7 +181,7 @@ impl BackupDownload<'_> {
         }
         BackupError::Refused(format!(
             "{error}.\nTo go on, delete files or snapshots, and repeat the command. With --no-space-check, the restore may \
-             fill the cluster.\nTo give up, run `{}`",
+             fill the cluster, and cost scheduled snapshots.\nTo give up, run `{}`",
             self.cleanup
         ))
     }

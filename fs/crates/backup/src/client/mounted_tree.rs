@@ -10,31 +10,41 @@ use rustix::io::Errno;
 
 use super::error::BackupError;
 
-pub struct MountedTree(OpenTree);
+pub struct MountedTree {
+    tree: OpenTree,
+    had_scheduled_snapshots: bool,
+}
 
 impl MountedTree {
     pub fn open(mount: &Path) -> Result<Self, BackupError> {
-        OpenTree::at(mount).map(Self).map_err(BackupError::at(mount))
+        let tree = OpenTree::at(mount).map_err(BackupError::at(mount))?;
+        Ok(Self {
+            had_scheduled_snapshots: tree.has_scheduled_snapshots(),
+            tree,
+        })
     }
 
     pub(super) fn room_guard(&self) -> RoomGuard<'_> {
-        RoomGuard(&self.0)
+        RoomGuard {
+            tree: &self.tree,
+            has_scheduled_snapshots: self.had_scheduled_snapshots,
+        }
     }
 
     /// A path outside of the mount stays absolute, and the tree refuses it.
     pub(super) fn relative<'a>(&self, path: &'a Path) -> &'a Path {
-        path.strip_prefix(&self.0.name).unwrap_or(path)
+        path.strip_prefix(&self.tree.name).unwrap_or(path)
     }
 
     /// Fails if `path` does not lead to a place in this filesystem.
     pub(super) fn check_way(&self, path: &Path) -> Result<(), BackupError> {
         for above in Vec::from_iter(self.relative(path).ancestors()).into_iter().rev() {
-            let what = match self.0.kind(above) {
+            let what = match self.tree.kind(above) {
                 Ok(FileType::Symlink) => "a symbolic link",
                 Err(Errno::XDEV) => "a mount point",
                 _ => continue,
             };
-            let above = printable(self.0.show(above));
+            let above = printable(self.tree.show(above));
             return Err(BackupError::Refused(format!(
                 "{above} is {what}, and a restore follows none: remove it, or restore a copy with --as"
             )));
@@ -43,15 +53,17 @@ impl MountedTree {
     }
 
     pub(super) fn is_directory(&self, path: &Path) -> bool {
-        self.0.kind(self.relative(path)) == Ok(FileType::Directory)
+        self.tree.kind(self.relative(path)) == Ok(FileType::Directory)
     }
 
     pub(super) fn names(&self, path: &Path) -> Result<Vec<PathBuf>, BackupError> {
-        self.0.names(self.relative(path)).map_err(BackupError::at(path))
+        self.tree
+            .names(self.relative(path))
+            .map_err(BackupError::at(path))
     }
 
     pub(super) fn make_directories(&self, path: &Path) -> Result<(), BackupError> {
-        self.0
+        self.tree
             .make_directories(self.relative(path))
             .map_err(BackupError::at(path))
     }
@@ -59,7 +71,7 @@ impl MountedTree {
     /// Makes a directory for restic. Only root can enter it, and its files inherit no ACL.
     pub(super) fn make_private(&self, path: &Path) -> Result<(), BackupError> {
         self.make_directories(path)?;
-        let directory = self.0.open(self.relative(path), OFlags::DIRECTORY);
+        let directory = self.tree.open(self.relative(path), OFlags::DIRECTORY);
         directory
             .and_then(|directory| XattrSet::default().write(directory))
             .map(drop)
@@ -68,23 +80,23 @@ impl MountedTree {
 
     /// Docker creates a directory in place of the missing source of a bind mount.
     pub(super) fn remove_if_empty(&self, path: &Path) {
-        let _ = self.0.remove(self.relative(path), AtFlags::REMOVEDIR);
+        let _ = self.tree.remove(self.relative(path), AtFlags::REMOVEDIR);
     }
 
     pub(super) fn rename(&self, from: &Path, to: &Path) -> Result<(), BackupError> {
-        self.0
+        self.tree
             .rename(self.relative(from), self.relative(to))
             .map_err(BackupError::at(to))
     }
 
     pub(super) fn attributes(&self, path: &Path) -> Result<FileAttributes, BackupError> {
-        self.0
+        self.tree
             .attributes(self.relative(path))
             .map_err(BackupError::at(path))
     }
 
     pub(super) fn set_attributes(&self, path: &Path, attributes: &FileAttributes) -> Result<(), BackupError> {
-        self.0
+        self.tree
             .set_attributes(self.relative(path), attributes)
             .map_err(BackupError::at(path))
     }

@@ -11,9 +11,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_base::human::calendar::format_time;
 use bramble_base::human::human_bytes;
+use bramble_base::space::is_scheduled_name;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCheckUnused, VolumeCreate, VolumeRemove, VolumeSet};
-use bramble_volumes::{VolumeStatus, is_scheduled_name};
+use bramble_volumes::VolumeStatus;
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
 
 use super::catalog::{BackupCatalog, StoredBackup};

@@ -1,17 +1,24 @@
-//! Stops a large copy before it fills the cluster, because that would also stop the sites that still work.
+//! Stops a large copy before it costs snapshots or fills the cluster, because the sites that still work need both.
 //!
 //! The size of files does not tell how much room they take. So a copy begins in any case, and watches the free space.
 
+use std::ffi::OsStr;
 use std::fmt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
 use raftstore::compression::{DecodedSize, StoredSize};
+use raftstore::meta::SNAPSHOTS_DIRECTORY;
 
 use super::OpenTree;
 use crate::human::human_bytes;
+use crate::space::{is_scheduled_name, short_bytes};
 
-/// A copy that may not fit leaves one part in this many of the cluster free.
+/// Without scheduled snapshots, a copy that may not fit leaves one part in this many of the cluster free.
 const LEFT_PARTS: u64 = 20;
 const LEFT_BYTES_MAX: u64 = 256 << 20;
+/// The schedules judge each device, and `df` sums up as many of them: twelve nodes with three copies.
+const SUMMED_DEVICES_MAX: u64 = 4;
 
 /// What `df` shows for a directory.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +36,17 @@ impl OpenTree {
             capacity_bytes: space.f_blocks.saturating_mul(space.f_frsize),
             free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
         })
+    }
+
+    /// Whether the cluster whose root is this tree has snapshots that its schedules can give up.
+    #[must_use]
+    pub fn has_scheduled_snapshots(&self) -> bool {
+        let top = Path::new(OsStr::from_bytes(SNAPSHOTS_DIRECTORY));
+        let volumes = self.names(top).unwrap_or_default();
+        let mut names = volumes
+            .iter()
+            .flat_map(|volume| self.names(&top.join(volume)).unwrap_or_default());
+        names.any(|name| name.to_str().is_some_and(is_scheduled_name))
     }
 }
 
@@ -50,15 +68,29 @@ impl fmt::Display for RoomShortage {
     }
 }
 
-/// Watches the cluster whose root is this tree. `rest` is what the copy has not written yet.
+/// Watches the cluster whose root is `tree`. `rest` is what the copy has not written yet.
 #[derive(Clone, Copy)]
-pub struct RoomGuard<'a>(pub &'a OpenTree);
+pub struct RoomGuard<'a> {
+    pub tree: &'a OpenTree,
+    /// From before the command began. The snapshots of volumes that it has just restored are no reason to stop.
+    pub has_scheduled_snapshots: bool,
+}
 
 impl RoomGuard<'_> {
+    /// What a copy that may not fit leaves free.
+    fn left_bytes(self, capacity_bytes: u64) -> u64 {
+        if !self.has_scheduled_snapshots {
+            return (capacity_bytes / LEFT_PARTS).min(LEFT_BYTES_MAX);
+        }
+        let short_bytes = SUMMED_DEVICES_MAX * short_bytes(capacity_bytes / SUMMED_DEVICES_MAX);
+        // The copy goes on between two checks, and so do the sites.
+        short_bytes + short_bytes / 2
+    }
+
     fn shortage(self, rest: DecodedSize) -> Option<RoomShortage> {
-        let space = self.0.space()?;
+        let space = self.tree.space()?;
         let free = StoredSize(space.free_bytes);
-        let is_nearly_full = space.free_bytes <= (space.capacity_bytes / LEFT_PARTS).min(LEFT_BYTES_MAX);
+        let is_nearly_full = space.free_bytes <= self.left_bytes(space.capacity_bytes);
         (rest.if_raw() > free).then_some(RoomShortage {
             rest,
             free,
@@ -81,7 +113,7 @@ impl RoomGuard<'_> {
         let Some(shortage) = urgent() else { return Ok(()) };
         let _paused = pause();
         // Unsynced bytes count as raw. If they are lost, no later sync says so again.
-        self.0.sync().map_err(|_| shortage)?;
+        self.tree.sync().map_err(|_| shortage)?;
         urgent().map_or(Ok(()), Err)
     }
 }

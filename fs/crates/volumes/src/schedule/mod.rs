@@ -8,7 +8,6 @@ mod scheduler;
 mod value;
 
 pub use ledger::SnapshotShortage;
-pub use period::is_scheduled_name;
 pub(super) use records::ScheduleTable;
 pub use scheduler::SnapshotScheduler;
 pub use value::ScheduleChoice;

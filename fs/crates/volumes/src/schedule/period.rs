@@ -56,15 +56,10 @@ impl SnapshotPeriod {
     }
 }
 
-/// Whether a name has the form that schedules use.
-pub fn is_scheduled_name(name: &str) -> bool {
-    let times = SnapshotPeriod::ALL.map(|period| name.strip_prefix(period.word()));
-    let has_form = |time: &str| time.replace(|c: char| c.is_ascii_digit(), "0") == "-0000-00-00T0000Z";
-    times.into_iter().flatten().any(has_form)
-}
-
 #[cfg(test)]
 mod tests {
+    use bramble_base::space::is_scheduled_name;
+
     use super::SnapshotPeriod::{Monthly, Weekly};
     use super::*;
 
