@@ -13,7 +13,7 @@ install_quick_packages() { want_packages acl attr e2fsprogs fio fuse3 iproute2 p
 install_cluster_tools() {
     install_quick_packages
     want_packages ansible-core apt-utils busybox-static curl docker.io git gnupg inotify-tools iputils-ping keepalived libacl1-dev \
-        mariadb-client-core mariadb-server-core openssh-sftp-server podman postgresql prometheus python3 redis-server restic rsync strace stress-ng \
+        mariadb-client-core mariadb-server-core openssh-sftp-server podman postgresql prometheus python3 python3-lmdb redis-server restic rsync strace stress-ng \
         systemd udev unzip
     for tool in pjdfstest@0.2.2 "$FSX"; do
         # Fast if this version is already installed. An unoptimised build is enough, because the filesystem

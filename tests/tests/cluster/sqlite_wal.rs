@@ -1,4 +1,4 @@
-//! SQLite databases in WAL mode that two nodes want to use.
+//! Databases that share memory through a file, and that two nodes want to use: SQLite in WAL mode, and LMDB.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::path::Path;
@@ -12,7 +12,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const INSERT: &str = "insert into t values (randomblob(900))";
 const COUNT: &str = "select count(*) from t";
 
-/// One sqlite3 process, which keeps its database open.
+/// One process, which keeps its database open.
 struct Connection {
     process: Child,
     answers: Lines<BufReader<ChildStdout>>,
@@ -20,9 +20,13 @@ struct Connection {
 
 impl Connection {
     fn open(path: &Path) -> Self {
-        let mut process = Command::new("sh")
-            .args(["-c", "exec sqlite3 \"$0\" 2>&1"])
-            .arg(path)
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec sqlite3 \"$0\" 2>&1"]).arg(path);
+        Self::of(command)
+    }
+
+    fn of(mut command: Command) -> Self {
+        let mut process = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -106,17 +110,16 @@ fn twelve_databases_that_two_nodes_use_lose_no_row() {
     eprintln!("rows confirmed and found: {rows:?}");
 }
 
-fn wait_for_warning(seen_by: &Node, name: &str, holder: &Node) {
-    let warning = format!("\"/{name}\", because {} uses it", holder.name);
-    wait_for(&warning, PATIENCE, || {
+fn wait_for_warning(seen_by: &Node, name: &str, holder: &Node) -> String {
+    let parts = [
+        format!("database \"/{name}\", because "),
+        format!(" on {} has it open", holder.name),
+    ];
+    wait_for(&parts.concat(), PATIENCE, || {
         let status = String::from_utf8(seen_by.cli(&["status"]).stdout).unwrap();
-        status
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ")
-            .contains(&warning)
-            .then_some(())
-    });
+        let status = Vec::from_iter(status.split_whitespace()).join(" ");
+        parts.iter().all(|part| status.contains(part)).then_some(status)
+    })
 }
 
 /// Checks that a reader on `second` waits until the writer on `first` has closed the new database `name`.
@@ -159,16 +162,16 @@ fn the_second_node_waits_through_restarts_and_status_names_the_file() {
     Connection::open(&first.path(name))
         .execute(INSERT)
         .expect("processes of one node share a database");
-    wait_for_warning(third, name, first);
-    let url = second.listen.replace(":7400", ":7401");
-    let public = run("curl", ["-sf", "--noproxy", "*", &url, &format!("{url}/metrics")]);
-    assert!(
-        public.contains("has a warning") && !public.contains("private.db"),
-        "{public}"
-    );
 
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| Connection::open(&second.path(name)).execute_when_free(COUNT));
+        wait_for_warning(third, name, first);
+        let url = second.listen.replace(":7400", ":7401");
+        let public = run("curl", ["-sf", "--noproxy", "*", &url, &format!("{url}/metrics")]);
+        assert!(
+            public.contains("has a warning") && !public.contains("private.db") && !public.contains("sqlite3"),
+            "{public}"
+        );
         (0..20).for_each(|_| drop(writer.execute(INSERT).unwrap()));
         first.kill9();
         // A notification that waits for a mapped page keeps the connection open. The next daemon would abort it like this.
@@ -179,4 +182,58 @@ fn the_second_node_waits_through_restarts_and_status_names_the_file() {
         writer.process.kill().unwrap();
         assert_eq!(reader.join().unwrap(), "23");
     });
+}
+
+#[test]
+fn a_service_waits_for_a_viewer_without_an_error_and_a_signal_ends_the_wait() {
+    let cluster = Cluster::own("wal_viewer", Options::default());
+    let [first, second, third] = cluster.nodes() else {
+        panic!("three nodes")
+    };
+    let viewer = Connection::create(&first.path("db"));
+    std::thread::scope(|scope| {
+        let service = scope.spawn(|| Connection::open(&second.path("db")).execute(COUNT));
+        let status = wait_for_warning(third, "db", first);
+        assert_eq!(status.matches("sqlite3 (process").count(), 2, "{status}");
+        // SQLite handles SIGINT. Its own retries would end after ten seconds.
+        for signal in ["INT", "TERM"] {
+            let script = format!(
+                "timeout --signal={signal} --kill-after=20 6 sqlite3 db '{COUNT}' 2>/dev/null || echo $?"
+            );
+            assert_eq!(sh(&third.mount, &script), "124\n", "{signal}");
+        }
+        drop(viewer);
+        assert_eq!(service.join().unwrap().as_deref(), Some("0"));
+    });
+}
+
+#[test]
+fn lmdb_on_a_second_node_waits_and_loses_no_row() {
+    const PROGRAM: &str = "import lmdb, sys\ndb = lmdb.open(sys.argv[1], subdir=sys.argv[1] == 'env')\nfor key in sys.stdin:\n \
+        with db.begin(write=True) as txn: txn.put(key.encode(), b'x' * 5000)\n print(db.stat()['entries'], flush=True)";
+    let cluster = Cluster::own("lmdb", Options::default());
+    for (name, shown) in [("env", "env/"), ("file", "file")] {
+        let start = |index: usize| {
+            let mut command = Command::new("/usr/bin/python3");
+            command
+                .args(["-c", PROGRAM, name])
+                .current_dir(&cluster.node(index).mount);
+            Connection::of(command)
+        };
+        let put = |program: &mut Connection, key: usize| {
+            writeln!(program.process.stdin.as_ref().unwrap(), "{key}").unwrap();
+            assert_eq!(program.answers.next().unwrap().unwrap(), key.to_string());
+        };
+        let mut first = start(0);
+        put(&mut first, 1);
+        let mut second = start(1);
+        let status = wait_for_warning(cluster.node(2), shown, cluster.node(0));
+        assert!(
+            status.contains("LMDB") && status.matches("python3 (process").count() == 2,
+            "{status}"
+        );
+        (2..=5).for_each(|key| put(&mut first, key));
+        drop(first);
+        (6..=10).for_each(|key| put(&mut second, key));
+    }
 }

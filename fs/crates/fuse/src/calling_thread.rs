@@ -9,6 +9,8 @@ use bramble_posix::load::CallingProgram;
 const SLEEP_CHECKS_MAX: u32 = 500;
 const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Signals whose default action does not end a process.
 const HARMLESS_SIGNALS: [i32; 8] = [
     libc::SIGCHLD,
@@ -42,6 +44,23 @@ impl CallingThread {
     /// Whether a pending signal ends the thread's process. `None` if /proc does not show the thread.
     pub(super) fn is_killed(self) -> Option<bool> {
         has_fatal_signal(&self.read("status")?)
+    }
+
+    /// Completes once SIGINT or SIGTERM waits for this thread, also if its program handles them. Other handled signals
+    /// are routine, and their programs expect no error.
+    pub(super) async fn stop_request(self) {
+        let is_pending = || {
+            let status = self.read("status")?;
+            let set = |name| signal_set(&status, name);
+            let pending = (set("SigPnd:")? | set("ShdPnd:")?) & !set("SigBlk:")?;
+            Some(pending & (bit(libc::SIGINT) | bit(libc::SIGTERM)) != 0)
+        };
+        loop {
+            tokio::time::sleep(SIGNAL_CHECK_INTERVAL).await;
+            if is_pending() == Some(true) {
+                return;
+            }
+        }
     }
 
     /// The effective uid and gid.
@@ -107,6 +126,19 @@ impl CallingThread {
     }
 }
 
+/// Names the program of a process or thread on this machine, as in `python3 (process 55)`.
+#[must_use]
+pub fn describe_process(id: u32) -> Option<String> {
+    let (program, process) = (CallingThread(id).program()?, CallingThread(id).process()?);
+    let container = program.container_id.map(|id| format!(", container {id:.12}"));
+    // A name can have control characters.
+    let name = program.name.escape_debug();
+    Some(format!(
+        "{name} (process {process}{})",
+        container.unwrap_or_default()
+    ))
+}
+
 /// Both of Docker's drivers put the 64 digits of the id into the path of the control group.
 fn container_id(control_groups: &str) -> Option<String> {
     let mut words = control_groups.rsplit(|letter: char| !letter.is_ascii_hexdigit());
@@ -116,13 +148,15 @@ fn container_id(control_groups: &str) -> Option<String> {
 /// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
 /// pending signal already. So all pending signals count.
 fn has_fatal_signal(status: &str) -> Option<bool> {
-    let set = |name: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-        u64::from_str_radix(value.trim(), 16).ok()
-    };
+    let set = |name| signal_set(status, name);
     let pending = set("SigPnd:")? | set("ShdPnd:")?;
     let harmless = HARMLESS_SIGNALS.iter().fold(0, |set, signal| set | bit(*signal));
     Some(pending & !(set("SigBlk:")? | set("SigIgn:")? | set("SigCgt:")? | harmless) != 0)
+}
+
+fn signal_set(status: &str, name: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+    u64::from_str_radix(value.trim(), 16).ok()
 }
 
 const fn bit(signal: i32) -> u64 {

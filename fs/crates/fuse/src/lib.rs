@@ -23,6 +23,7 @@ mod tasks;
 mod tests;
 mod write_queue;
 
+pub use calling_thread::describe_process;
 pub use mount::{
     MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount,
     needs_cached_writes,

@@ -29,6 +29,7 @@ mod pieces;
 mod read;
 mod read_ahead;
 mod removals;
+mod shared_memory;
 mod space;
 mod sync;
 pub mod testing;
@@ -45,7 +46,6 @@ mod tests;
 mod tests_leased;
 mod types;
 mod vfs;
-mod wal_index;
 pub mod watches;
 mod write;
 mod xattr;
@@ -58,6 +58,7 @@ pub use lock::LockRequest;
 pub use lock_directories::DirectoryLock;
 pub use open_inodes::OpenInodes;
 pub use pid_file::{PID_FILE_NAME, claims_pid_file};
+pub use shared_memory::remote_process_words;
 pub use space::Seek;
 pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,

@@ -195,7 +195,7 @@ impl Vfs {
     /// Returns a lock that conflicts with `request`, from any node of the cluster.
     pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         loop {
-            let blocker = match self.wal_index_blocker(request).await? {
+            let blocker = match self.shared_memory_blocker(request).await? {
                 None => self.present_blocker(request).await?,
                 blocker => blocker,
             };
@@ -296,7 +296,7 @@ impl Vfs {
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        if let Some(blocker) = self.wal_index_blocker(request).await? {
+        if let Some(blocker) = self.shared_memory_blocker(request).await? {
             return Ok(Some(blocker));
         }
         let active = self
@@ -313,7 +313,7 @@ impl Vfs {
             LockOutcome::Granted(grant) => {
                 // Two nodes can pass the first check together. Each check makes the other node commit its locks, so the
                 // later node sees the earlier lock here.
-                let blocker = self.wal_index_blocker(request).await?;
+                let blocker = self.shared_memory_blocker(request).await?;
                 match blocker {
                     None => grant.keep(),
                     Some(_) => grant.take_back().await?,

@@ -89,7 +89,7 @@ impl Vfs {
         self.check_space(ENTRY_BYTES).await?;
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
-                self.wal_indexes.note_name(parent, name, file.inode.ino);
+                self.memory_files.note_name(parent, name, file.inode.ino);
                 self.load
                     .trees
                     .note_parent(file.inode.ino, file.inode.kind, parent);

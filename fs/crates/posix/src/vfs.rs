@@ -32,7 +32,7 @@ use super::open_handles::{FIRST_REQUEST_HANDLE, OpenHandle, handle_of_request};
 use super::path_walks::PathWalks;
 use super::read_ahead::ReadAhead;
 use super::removals::Removals;
-use super::wal_index::WalIndexes;
+use super::shared_memory::MemoryFiles;
 use super::watches::ReplayState;
 use super::{FsError, Invalidations, OpenInodes};
 
@@ -142,7 +142,7 @@ pub struct Vfs {
     pub(super) orphans: KernelOrphans,
     pub(super) replay: ReplayState,
     pub(super) walks: PathWalks,
-    pub(super) wal_indexes: WalIndexes,
+    pub(super) memory_files: MemoryFiles,
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
     pub(super) uncached_until: Mutex<Duration>,
     pub(super) space: Mutex<SpaceAccount>,
@@ -174,7 +174,7 @@ impl Vfs {
             orphans: KernelOrphans::default(),
             replay: ReplayState::default(),
             walks: PathWalks::default(),
-            wal_indexes: WalIndexes::default(),
+            memory_files: MemoryFiles::default(),
             uncached_until: Mutex::default(),
             open: Arc::default(),
             backend,
@@ -323,7 +323,7 @@ impl Vfs {
             }
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
-                self.wal_indexes.note_name(parent, name, ino);
+                self.memory_files.note_name(parent, name, ino);
                 self.load.trees.note_parent(ino, inode.kind, parent);
                 let is_new = attempt > 0 || known != Some(ino);
                 return Ok(Some(FoundName { inode, is_new }));

@@ -314,6 +314,9 @@ pub struct NodeVitals {
     pub store_device: Option<crate::StoreDevice>,
     /// When the node has last ended its mount after a lost session. `null` if not since the boot.
     pub fenced_s_ago: Option<u64>,
+    /// By process id: the programs that keep a SQLite or LMDB database to this node. Other nodes know only the id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub database_programs: BTreeMap<u32, String>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
     /// These texts can contain paths.

@@ -1,5 +1,6 @@
 //! Collects what `status` and `health` report.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -71,6 +72,9 @@ pub trait DaemonState: Send + Sync + 'static {
     fn leftovers(&self) -> Vec<Leftover>;
     /// For [`Status::warnings`].
     fn warnings(&self) -> Vec<String>;
+    /// For [`NodeVitals::database_programs`].
+    fn database_programs(&self) -> BTreeMap<u32, String>;
+
     /// For [`Status::volume_warnings`].
     fn volume_warnings(&self) -> Vec<String>;
     /// The time of the last fence, on the monotonic clock.
@@ -306,6 +310,7 @@ impl Inspector {
                     &parts.maintenance.scrub_progress(),
                 ))
                 .collect(),
+            database_programs: parts.daemon.database_programs(),
             chunks_damaged: stored.damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
             copies: Some(parts.maintenance.copies_report()),

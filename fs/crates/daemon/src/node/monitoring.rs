@@ -1,5 +1,6 @@
 //! Connects the parts of a node to [`bramble_status`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bramble_backend::lease::HolderStatus;
@@ -9,6 +10,7 @@ use bramble_base::task::{self, SpawnBoxed as _};
 use bramble_chunk::ChunkMaintenance;
 use bramble_data_dir::layout::Store;
 use bramble_data_dir::memory_dir::{MemoryDir, is_run_dir_in_memory};
+use bramble_fuse::describe_process;
 use bramble_status::alerts::{AlertCommands, AlertState, AlertWatch, ProcessSender};
 use bramble_status::events::EventRecorder;
 use bramble_status::host::HostWatch;
@@ -69,12 +71,23 @@ impl DaemonState for ThisDaemon {
         self.mount.lost_programs.fenced_s()
     }
 
+    fn database_programs(&self) -> BTreeMap<u32, String> {
+        let vfs = self.mount.vfs.lock().upgrade();
+        let users = vfs.iter().flat_map(|vfs| vfs.shared_memory_users());
+        users
+            .filter_map(|pid| Some((pid, describe_process(pid)?)))
+            .collect()
+    }
+
     fn volume_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.mount.given_up_containers.warning());
         warnings.extend(self.mount.lost_programs.program_warnings());
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
-        warnings.extend(vfs.iter().flat_map(|vfs| vfs.wal_warnings()));
+        warnings.extend(
+            vfs.iter()
+                .flat_map(|vfs| vfs.shared_memory_warnings(describe_process)),
+        );
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
         warnings.extend(crate::process::variables::warnings());
         warnings

@@ -29,6 +29,13 @@ impl BrambleFilesystem {
             req,
             reply,
             |vfs| async move {
+                // F_GETLK comes without a process id.
+                let asking = LockRequest {
+                    pid: thread,
+                    ..request
+                };
+                vfs.wait_for_shared_memory(&asking, CallingThread(thread).stop_request())
+                    .await?;
                 kernel_locks.await_release(&request, thread).await?;
                 vfs.get_lock(&request).await
             },
@@ -66,6 +73,8 @@ impl BrambleFilesystem {
             if action == LockAction::Unlock {
                 return vfs.unlock(&request).await;
             }
+            vfs.wait_for_shared_memory(&request, thread.stop_request())
+                .await?;
             let request = processes.prepare(request, thread).await;
             if action == LockAction::Wait {
                 vfs.lock_until(request, interrupt.notified()).await

@@ -21,9 +21,9 @@ mod ranges;
 mod read_ahead;
 mod replaced;
 mod sessions;
+mod shared_memory;
 mod successors;
 mod volume_commands;
-mod wal_index;
 mod watches;
 mod xattrs;
 

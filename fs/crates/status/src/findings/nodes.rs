@@ -159,7 +159,7 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
         vitals
             .warnings
             .iter()
-            .map(|text| warning(name, &format!("On {name}, "), text)),
+            .map(|text| warning(name, &format!("On {name}, "), &with_programs(status, text))),
     );
     findings
 }
@@ -175,7 +175,19 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
         .iter()
         .cloned()
         .chain(status.scrub_problem());
-    of_node.chain(others.map(|text| warning(name, "", &text)))
+    of_node.chain(others.map(|text| warning(name, "", &with_programs(status, &text))))
+}
+
+/// Puts the names of programs into a warning that mentions processes of other nodes.
+fn with_programs(status: &Status, text: &str) -> String {
+    let mut text = text.to_owned();
+    for node in &status.cluster.nodes {
+        for (pid, program) in node.vitals.iter().flat_map(|vitals| &vitals.database_programs) {
+            let process = bramble_posix::remote_process_words(*pid, &node.name);
+            text = text.replace(&format!("{process} "), &format!("{program} on {} ", node.name));
+        }
+    }
+    text
 }
 
 fn warning(name: &str, prefix: &str, text: &str) -> Finding {

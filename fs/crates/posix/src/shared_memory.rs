@@ -1,0 +1,311 @@
+//! Lets one node at a time use a database whose programs share memory through a file.
+//!
+//! All processes of such a database change one file through a shared mapping: SQLite's WAL index, or LMDB's lock file.
+//! Two nodes would overwrite each other's changes, and so lose rows or hang. Each process holds a read lock on one byte
+//! of the file while it has the mapping, and first asks for the write lock to learn whether it is alone. That request
+//! waits while another node holds the read lock. An error would be worse: some programs take it for a damaged database.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raftstore::meta::{Ino, Lock, LockKind};
+use tokio::time::Instant;
+
+use super::name_search::{NameSearch, SearchedName};
+use super::vfs::present;
+use super::{FsError, LockRequest, Vfs};
+
+/// Files in [`MemoryFiles`]. A search finds a forgotten name again.
+const FILES_MAX: usize = 256;
+const WARNINGS_MAX: usize = 16;
+/// A waiter asks the holder's node after this share of its wait, because each question costs that node a commit.
+const QUESTION_SHARE: u32 = 8;
+const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
+/// Between its questions, a waiter reads the committed locks at this interval.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A library that shares memory through a file.
+struct MemoryLibrary {
+    name: &'static str,
+    /// The ends of the file's name. The database has the name without them.
+    suffixes: &'static [&'static [u8]],
+    in_use_byte: u64,
+    /// Whether a file of this size can be in use.
+    fits_size: fn(u64) -> bool,
+    /// Whether other programs hardly lock this byte. A file then counts also if no search finds its name.
+    has_rare_byte: bool,
+    advice: &'static str,
+}
+
+const LIBRARIES: [MemoryLibrary; 2] = [
+    MemoryLibrary {
+        name: "SQLite",
+        suffixes: &[b"-shm"],
+        in_use_byte: 128,
+        fits_size: |_| true,
+        has_rare_byte: true,
+        advice: "Run all its programs on one node, or use `PRAGMA journal_mode=DELETE`",
+    },
+    MemoryLibrary {
+        name: "LMDB",
+        suffixes: &[b"lock.mdb", b"-lock"],
+        in_use_byte: 0,
+        // The file is a table of cache lines. Plain lock files are empty, or have a process id.
+        fits_size: |size| size > 0 && size.is_multiple_of(64),
+        has_rare_byte: false,
+        advice: "Run all its programs on one node",
+    },
+];
+
+impl MemoryLibrary {
+    fn of_request(request: &LockRequest) -> Option<&'static Self> {
+        let is_one_byte = request.kind == LockKind::Posix && request.range.start == request.range.end;
+        LIBRARIES
+            .iter()
+            .find(|library| is_one_byte && library.in_use_byte == request.range.start)
+    }
+
+    fn database_of<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+        self.suffixes.iter().find_map(|suffix| name.strip_suffix(*suffix))
+    }
+
+    fn owns(&self, name: &SearchedName) -> bool {
+        match name {
+            SearchedName::Found { name, .. } => self.database_of(name).is_some(),
+            SearchedName::Missing => false,
+            // A wrong wait does less harm than lost rows.
+            SearchedName::Unknown => self.has_rare_byte,
+        }
+    }
+
+    /// The lock can be longer than one byte, because adjacent locks are joined.
+    fn marks_use(&self, lock: &Lock) -> bool {
+        lock.owner.kind == LockKind::Posix
+            && !lock.exclusive
+            && (lock.start..=lock.end).contains(&self.in_use_byte)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct MemoryFiles {
+    /// The files that may be shared memory, the least recently used first.
+    names: Mutex<VecDeque<(Ino, SearchedName)>>,
+    /// By inode and lock owner. Each waiter is a request of the kernel, which limits their number.
+    waiters: Mutex<BTreeMap<(Ino, u64), MemoryWaiter>>,
+}
+
+#[derive(Clone)]
+struct MemoryWaiter {
+    pid: u32,
+    library: &'static MemoryLibrary,
+    database: String,
+}
+
+/// `status` names the waiter until this is dropped.
+struct ListedWaiter<'a>(&'a MemoryFiles, (Ino, u64));
+
+impl Drop for ListedWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiters.lock().remove(&self.1);
+    }
+}
+
+impl MemoryFiles {
+    /// A lock request has no name, so this remembers the names that lookups have seen.
+    pub(super) fn note_name(&self, parent: Ino, name: &[u8], ino: Ino) {
+        if LIBRARIES
+            .iter()
+            .any(|library| library.database_of(name).is_some())
+        {
+            let name = Bytes::copy_from_slice(name);
+            self.put(ino, SearchedName::Found { parent, name });
+        }
+    }
+
+    fn get(&self, ino: Ino) -> Option<SearchedName> {
+        let names = self.names.lock();
+        names
+            .iter()
+            .find(|(file, _)| *file == ino)
+            .map(|(_, name)| name.clone())
+    }
+
+    fn put(&self, ino: Ino, name: SearchedName) {
+        let mut names = self.names.lock();
+        names.retain(|(file, _)| *file != ino);
+        if names.len() == FILES_MAX {
+            names.pop_front();
+        }
+        names.push_back((ino, name));
+    }
+}
+
+/// How a warning names a process of another node. Only that node knows its program.
+#[must_use]
+pub fn remote_process_words(pid: u32, node: &str) -> String {
+    format!("process {pid} on {node}")
+}
+
+impl Vfs {
+    /// If `request` asks whether its process is alone with a database, waits until no other node uses that database, or
+    /// until `interrupted` completes.
+    pub async fn wait_for_shared_memory(
+        &self,
+        request: &LockRequest,
+        interrupted: impl Future<Output = ()>,
+    ) -> Result<(), FsError> {
+        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
+        let Some(library) = MemoryLibrary::of_request(request).filter(|_| request.exclusive) else {
+            return Ok(());
+        };
+        if self.shared_memory_blocker(request).await?.is_none() {
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            // In a box, because few requests need this large future.
+            waited = Box::pin(self.wait_as_listed(request, library)) => waited,
+            () = interrupted => Err(FsError::Interrupted),
+        }
+    }
+
+    async fn wait_as_listed(
+        &self,
+        request: &LockRequest,
+        library: &'static MemoryLibrary,
+    ) -> Result<(), FsError> {
+        let database = self.describe_database(request.ino, library).await?;
+        let key = (request.ino, request.token);
+        let waiter = MemoryWaiter {
+            pid: request.pid,
+            library,
+            database,
+        };
+        self.memory_files.waiters.lock().insert(key, waiter.clone());
+        let _listed = ListedWaiter(&self.memory_files, key);
+        let (begun, mut is_logged) = (Instant::now(), false);
+        while self.shared_memory_blocker(request).await?.is_some() {
+            let question_at = Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_SHARE);
+            while let Some(held) = self.foreign_use(request.ino, library)?
+                && Instant::now() < question_at
+                && !self.backend.end_if_silent(held.owner.session).await?
+            {
+                tokio::time::sleep_until(question_at.min(Instant::now() + WATCH_INTERVAL)).await;
+            }
+            // Programs that take short turns would fill the log.
+            if begun.elapsed() >= WATCH_INTERVAL && !std::mem::replace(&mut is_logged, true) {
+                let database = &waiter.database;
+                tracing::warn!(%database, "a program waits, because another node uses this database");
+            }
+        }
+        Ok(())
+    }
+
+    /// If a library makes this request to use a database that another node uses, returns that node's lock.
+    pub(super) async fn shared_memory_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+        let (Some(library), ino) = (MemoryLibrary::of_request(request), request.ino) else {
+            return Ok(None);
+        };
+        let (inode, known) = (
+            || present(&self.backend.reader(), ino),
+            self.memory_files.get(ino),
+        );
+        // Locks of other files must not cost an exclusive lease. The size is at least as new as the file's open.
+        let may_be_owned = match &known {
+            Some(name) => library.owns(name),
+            None => (library.fits_size)(inode()?.size),
+        };
+        if !may_be_owned {
+            return Ok(None);
+        }
+        self.backend.refresh_shared_locks(ino).await?;
+        let inode = inode()?;
+        let Some(held) = self
+            .foreign_use(ino, library)?
+            .filter(|_| (library.fits_size)(inode.size))
+        else {
+            return Ok(None);
+        };
+        let name = match known {
+            Some(name) => name,
+            // The file has another name, or the kernel got its name from a listing or from an earlier daemon.
+            None => Box::pin(self.name_search().in_project(&inode)).await?,
+        };
+        let is_refused = library.owns(&name);
+        self.memory_files.put(ino, name);
+        // F_GETLK must show a write lock. After a read lock, SQLite would trust the index, although the other node can die
+        // at that moment with the newest pages.
+        Ok(is_refused.then_some(Lock {
+            exclusive: true,
+            ..held
+        }))
+    }
+
+    /// Names the databases for which programs on this node wait. `describe` names a process of this machine.
+    #[must_use]
+    pub fn shared_memory_warnings(&self, describe: impl Fn(u32) -> Option<String>) -> Vec<String> {
+        let waiters = self.memory_files.waiters.lock().clone();
+        // `status` has another warning for metadata that cannot be read.
+        let warning = |((ino, _), waiter): ((Ino, u64), MemoryWaiter)| {
+            let held = self.foreign_use(ino, waiter.library).ok()??;
+            Some(format!(
+                "{} waits for the {} database {}, because {} has it open. {}",
+                describe(waiter.pid).as_deref().unwrap_or("a program"),
+                waiter.library.name,
+                waiter.database,
+                remote_process_words(held.pid, &self.node_name_of(held.owner)?),
+                waiter.library.advice
+            ))
+        };
+        waiters
+            .into_iter()
+            .filter_map(warning)
+            .take(WARNINGS_MAX)
+            .collect()
+    }
+
+    /// The processes of this machine for which a program on another node can wait.
+    #[must_use]
+    pub fn shared_memory_users(&self) -> BTreeSet<u32> {
+        let (names, session) = (self.memory_files.names.lock().clone(), self.backend.session());
+        let mut users = BTreeSet::new();
+        for (ino, name) in names {
+            let Ok(locks) = self.backend.reader().file_locks(ino) else {
+                continue;
+            };
+            let marks_use = |lock: &Lock| {
+                LIBRARIES
+                    .iter()
+                    .any(|library| library.owns(&name) && library.marks_use(lock))
+            };
+            let first = locks
+                .iter()
+                .find(|lock| lock.owner.session == session && marks_use(lock));
+            users.extend(first.map(|lock| lock.pid));
+        }
+        users
+    }
+
+    fn foreign_use(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Lock>, FsError> {
+        let (locks, session) = (self.backend.reader().file_locks(ino)?, self.backend.session());
+        Ok(locks
+            .iter()
+            .find(|held| held.owner.session != session && library.marks_use(held)))
+    }
+
+    fn name_search(&self) -> NameSearch {
+        NameSearch::new(self.backend.reader(), self.limits.name_search_entries_max)
+    }
+
+    async fn describe_database(&self, ino: Ino, library: &MemoryLibrary) -> Result<String, FsError> {
+        let Some(SearchedName::Found { parent, name }) = self.memory_files.get(ino) else {
+            return Ok(format!("whose shared memory has inode {ino}"));
+        };
+        let database = library.database_of(&name).unwrap_or(&name);
+        // Quoted, because a name can have control characters.
+        Ok(format!("{:?}", self.name_search().path(parent, database).await?))
+    }
+}
