@@ -10,7 +10,7 @@ impl MemberStatus {
         self.vitals.as_ref()?.copies
     }
 
-    fn lacks_room(&self) -> bool {
+    pub(super) fn lacks_room(&self) -> bool {
         self.lacks_space || self.copies_report().map_or(self.full, |report| report.lacks_room)
     }
 
@@ -73,10 +73,9 @@ impl ClusterStatus {
         )
     }
 
-    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks, nor does a full witness.
+    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks, nor does a full one.
     pub(super) fn spare_nodes(&self) -> Option<usize> {
-        let staying =
-            self.count_nodes(|node| node.reachable && !node.leaving && !node.is_full_without_data());
+        let staying = self.count_nodes(|node| node.reachable && !node.leaving && !node.lacks_room());
         Some(staying.saturating_sub(self.copies.as_ref()?.synced))
     }
 

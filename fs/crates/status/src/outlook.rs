@@ -72,12 +72,20 @@ impl ClusterStatus {
         if !copying.is_empty() {
             return FaultTolerance::None(format!("{} has not got all chunks yet", names(&copying)));
         }
+        let full = Vec::from_iter(
+            self.nodes
+                .iter()
+                .filter(|node| node.reachable && node.lacks_room()),
+        );
         match (self.reachable_copies_min(), self.spare_nodes()) {
             (Some(0 | 1), _) => {
                 FaultTolerance::None("some data has no second copy on the reachable nodes".into())
             }
             (_, Some(0)) if self.nodes.iter().any(MemberStatus::is_full_without_data) => {
                 FaultTolerance::None("the witness has no space to stand in".into())
+            }
+            (_, Some(0)) if !full.is_empty() => {
+                FaultTolerance::None(format!("{} has no space for new data", names(&full)))
             }
             (_, Some(0)) => FaultTolerance::None("writes need all nodes that are not leaving".into()),
             (Some(copies), Some(spare)) => FaultTolerance::MayFail(may_fail.min(copies - 1).min(spare)),
