@@ -10,6 +10,7 @@ mod pages;
 mod readers;
 mod replicas;
 mod stalls;
+mod wear;
 
 use std::fs::File;
 use std::io::Write as _;
@@ -73,7 +74,7 @@ fn single_rows() -> impl Iterator<Item = (&'static str, SingleRow)> {
     readers::READER_ROWS
         .into_iter()
         .chain(stalls::STALL_ROWS)
-        .chain([neighbours::TEXT_ROW])
+        .chain([neighbours::TEXT_ROW, wear::WEAR_ROW])
 }
 
 fn default_rows() -> impl Iterator<Item = &'static str> {
