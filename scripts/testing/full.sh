@@ -106,7 +106,7 @@ full_cluster() {
             ;;
         guests) install_guests ;;
         measurements)
-            want_packages glusterfs-server nginx-light
+            want_packages glusterfs-server nats-server nginx-light
             cargo build --locked --quiet --workspace --example many_chunks
             ;;
         monitoring) want_packages chromium php-cgi php-cli php-mysql zabbix-frontend-php zabbix-server-mysql ;;

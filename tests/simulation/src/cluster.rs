@@ -38,6 +38,8 @@ pub struct Cluster {
     has_ready_journals: bool,
     founding_level: u32,
     synced_copies_min: AtomicUsize,
+    /// See [`SmallLimits::moment_bytes_max`].
+    pub moment_bytes_max: Option<usize>,
 }
 
 /// Calls `check` until it succeeds. Fails the run if that takes longer than `limit`.
@@ -128,6 +130,7 @@ impl Cluster {
             has_ready_journals,
             founding_level: feature_level,
             synced_copies_min: AtomicUsize::default(),
+            moment_bytes_max: limits.map_or(Some(64 << 10), |limits| limits.moment_bytes_max()),
         };
         trace::line(
             None,

@@ -10,11 +10,20 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
+/// That of the slowest device.
+const BACKGROUND_BYTES_MIN: usize = 512 << 10;
+
 #[derive(Debug, Clone, Copy)]
 pub struct SmallLimits {
     pack_bytes: u64,
     inline_bytes_max: usize,
     chunk_bytes_max: usize,
+    closed_bytes_max: usize,
+    early_commits_max: u32,
+    /// Divides the limits of memory for written bytes.
+    memory_divisor: usize,
+    batch_changes_max: usize,
+    file_stores_max: usize,
     leases_max: usize,
     grace: Duration,
     walk_every: Duration,
@@ -26,10 +35,25 @@ impl SmallLimits {
             pack_bytes: *[256 << 10, 2 << 20].choose(rng).unwrap(),
             inline_bytes_max: *[4 << 10, 8 << 10, 32 << 10].choose(rng).unwrap(),
             chunk_bytes_max: *[64 << 10, 1 << 20].choose(rng).unwrap(),
+            closed_bytes_max: *[4 << 10, 32 << 10, 288 << 10].choose(rng).unwrap(),
+            early_commits_max: *[0, 2, 20].choose(rng).unwrap(),
+            memory_divisor: *[1, 8, 64].choose(rng).unwrap(),
+            batch_changes_max: *[2, 1024, 1024].choose(rng).unwrap(),
+            file_stores_max: *[1, 3].choose(rng).unwrap(),
             leases_max: *[32, 6144].choose(rng).unwrap(),
             grace: Duration::from_secs(rng.random_range(2..5)),
             walk_every: Duration::from_secs(rng.random_range(10..20)),
         }
+    }
+
+    /// Up to this estimated memory, one batch takes all changes of a node. `None` if batches are too short for that.
+    pub fn moment_bytes_max(&self) -> Option<usize> {
+        let background_bytes = BACKGROUND_BYTES_MIN / self.memory_divisor;
+        let bytes = self
+            .inline_bytes_max
+            .min(self.closed_bytes_max)
+            .min(background_bytes);
+        (self.batch_changes_max == WriteBehindOptions::default().batch_changes_max).then_some(bytes)
     }
 }
 
@@ -46,6 +70,22 @@ impl Tuning for SmallLimits {
     fn write_behind(&self, options: &mut WriteBehindOptions) {
         options.inline_bytes_max = self.inline_bytes_max;
         options.chunk_bytes_max = self.chunk_bytes_max;
+        options.closed_bytes_max = self.closed_bytes_max;
+        options.early_commits_max = self.early_commits_max;
+        options.batch_changes_max = self.batch_changes_max;
+        options.queued_max = 8 * self.batch_changes_max;
+        options.file_stores_max = self.file_stores_max;
         options.leases_max = self.leases_max;
+        for bytes in [
+            &mut options.dirty_bytes_min,
+            &mut options.dirty_bytes_max,
+            &mut options.synced_bytes_max,
+            &mut options.large_bytes_max,
+            &mut options.background_bytes,
+            &mut options.queue_bytes_min,
+            &mut options.queue_bytes_max,
+        ] {
+            *bytes /= self.memory_divisor;
+        }
     }
 }

@@ -254,7 +254,6 @@ impl<'a> Round<'a> {
             cluster,
             hosts: &hosts,
             stop: &stop,
-            has_full_devices: self.fills_devices(),
             failed_calls: Mutex::default(),
         };
         let consequences = scope(|scope| {

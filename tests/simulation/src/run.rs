@@ -18,9 +18,9 @@ use crate::report::Report;
 use crate::round::{self, Round, RoundLoad};
 use crate::scenarios::Scenario;
 use crate::storm::{self, Storm};
-use crate::tree::Tree;
+use crate::tree::{self, Tree};
 use crate::{
-    Options, aging, audit, kernel, leftovers, limping, lost_bytes, os, outage, progress, promises,
+    Options, aging, audit, kernel, leftovers, limping, os, outage, progress, promises, refused_chunks,
     silent_node, trace,
 };
 
@@ -41,7 +41,7 @@ pub enum RunStyle {
     Limping,
     /// A database overwrites its pages on nearly full devices
     Aging,
-    /// One of the shorter scenarios
+    /// Each scenario in turn
     Scenario,
 }
 
@@ -49,7 +49,7 @@ pub enum RunStyle {
 const LONG_STYLES: [RunStyle; 12] = {
     use RunStyle::*;
     [
-        Silence, Limping, Aging, Limping, Outage, Scenario, Silence, Limping, Outage, Limping, Outage, Heavy,
+        Silence, Limping, Aging, Limping, Outage, Scenario, Silence, Limping, Outage, Scenario, Outage, Heavy,
     ]
 };
 
@@ -106,10 +106,13 @@ struct Run<'a> {
 pub fn simulate(seed: u64, options: &Options) -> Report {
     let (mut rng, (style, earlier_seeds)) = (StdRng::seed_from_u64(seed), RunStyle::of(seed, options));
     let rounds = options.rounds.unwrap_or(style.rounds()) as usize;
-    let dealt = (style == RunStyle::Scenario).then(|| Scenario::SHORT[earlier_seeds % Scenario::SHORT.len()]);
-    let scenario = options
-        .scenario
-        .or(dealt.filter(|_| options.nodes.or(options.without_data).is_none()));
+    let dealt = (style == RunStyle::Scenario).then(|| Scenario::dealt(earlier_seeds));
+    let fits = |scenario: &Scenario| {
+        let (nodes, without_data) = scenario.nodes();
+        options.nodes.unwrap_or(nodes) == nodes
+            && options.without_data.unwrap_or(without_data) == without_data
+    };
+    let scenario = options.scenario.or(dealt.filter(fits));
     let (nodes, without_data) = scenario.map(Scenario::nodes).unzip();
     // This also selects the newest feature level. Older programs promise less to silent and limping nodes.
     let newest = matches!(style, RunStyle::Silence | RunStyle::Limping).then(|| rng.random_range(0..5) / 3);
@@ -155,9 +158,9 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
         run.check(true);
     }
     if style == RunStyle::Silence && options.rounds.is_none() {
-        // In a storm, full devices seldom lose bytes that a program syncs afterwards.
+        // In a storm, full devices seldom refuse bytes that a program syncs afterwards.
         for has_restart in [false, true] {
-            lost_bytes::play(&cluster, has_restart, &mut run.report);
+            refused_chunks::play(&cluster, has_restart, &mut run.report);
         }
     }
     for round in 0..rounds {
@@ -288,6 +291,7 @@ impl Run<'_> {
             "invalidated answers".into(),
             kernel::INVALIDATIONS.load(Ordering::Relaxed),
         );
+        report.situations.extend(tree::checked_orders());
         Report {
             simulated_s: os::now().as_secs(),
             compared_checksums: report.compared_checksums + trace::compared_checksums(),

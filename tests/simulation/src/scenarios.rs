@@ -32,12 +32,12 @@ const DROP_TIME_MAX: Duration = Duration::from_secs(75);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
+    /// A is away, B and the witness write, B dies, and A returns
+    LoneWitness,
     /// A voter stays silent until a learner has its vote. The leader may crash during that change
     SilentVoter,
     /// Of seven nodes, three voters die in turn, and writes go on
     ThreeDeadVoters,
-    /// A is away, B and the witness write, B dies, and A returns
-    LoneWitness,
     /// Beside a witness, a blank device replaces that of a node with data. Then the other one dies
     ReplacedHome,
     /// Round trips to the leader take 0.4 to 5 seconds
@@ -63,8 +63,11 @@ impl Scenario {
         }
     }
 
-    /// Those that seeds play in turn. Each of the others has a cluster test.
-    pub const SHORT: [Self; 3] = [Self::LoneWitness, Self::ReplacedHome, Self::SilentVoter];
+    /// Seeds play all scenarios in turn.
+    pub fn dealt(turn: usize) -> Self {
+        let all = Self::value_variants();
+        all[turn % all.len()]
+    }
 
     pub fn play(self, cluster: &Cluster, report: &mut Report) {
         trace::line(None, format_args!("begins: {self:?}"));

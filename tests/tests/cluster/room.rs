@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::second;
-use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, sh, wait_for_ok};
+use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, figure, sh, wait_for, wait_for_ok};
 use rand::RngCore as _;
 
 use crate::backups::{admin, expect, switch_on};
 use crate::compression::{offered_bytes, wait_for_compression};
+use crate::copies::{leave_free, wait_for_summary, with_devices};
 use crate::limits::succeeds;
 
 const MIB: u64 = 1 << 20;
@@ -31,7 +32,7 @@ fn small_devices() -> Options {
     }
 }
 
-fn photo(len: usize) -> Vec<u8> {
+pub(crate) fn photo(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     Seed::new().fill_bytes(&mut bytes);
     bytes
@@ -150,6 +151,88 @@ fn what_a_cluster_holds_returns_by_restore_and_by_import() {
     wait_for_room(node, empty_bytes * 3 / 4);
     admin(node, &format!("{import} --no-space-check"), true);
     assert_eq!(sums(&node.path("volumes/imported")), saved);
+    let unchecked = import.replace("imported", "more --no-space-check");
+    expect(node, &unchecked, false, "No space left");
+}
+
+#[test]
+fn an_import_that_does_not_fit_leaves_the_schedules_their_room() {
+    let cluster = Cluster::own("import_room", small_devices());
+    let (node, source) = (cluster.node(0), cluster.local_dir("photos"));
+    admin(node, "volume create web --snapshots daily:7", true);
+    let snapshots = || fs::read_dir(node.path(".snapshots/web")).map_or(0, Iterator::count);
+    wait_for("a scheduled snapshot", PATIENCE, || {
+        (snapshots() > 0).then_some(())
+    });
+    sh(&source, "head -c 100M /dev/urandom | split -b 500k");
+    let import = format!("import {} --volume photos --stopped", source.display());
+    expect(node, &import, false, "cost scheduled snapshots");
+    // Below a tenth, the schedules would delete snapshots after three minutes.
+    let space = rustix::fs::statvfs(&node.mount).unwrap();
+    assert!(
+        (space.f_blocks / 10..space.f_blocks / 4).contains(&space.f_bavail),
+        "{} of {} blocks",
+        space.f_bavail,
+        space.f_blocks
+    );
+}
+
+#[test]
+fn no_call_waits_long_beside_a_full_card_and_a_dead_node() {
+    let cluster = Cluster::own("full_card", with_devices(3, 1024));
+    let [writer, full, dead] = cluster.nodes() else {
+        panic!("three nodes")
+    };
+    sh(
+        &writer.mount,
+        "mkdir films; head -c 1M /dev/urandom >films/old; sync films/old",
+    );
+    leave_free(full, 35);
+    wait_for_summary(writer, "has no space for new data");
+    let (mut film, piece) = (
+        fs::File::create(writer.path("films/new")).unwrap(),
+        photo(200_000),
+    );
+    dead.kill9();
+    let (accepted, longest) = std::thread::scope(|scope| {
+        let recorder = scope.spawn(|| {
+            let pause = || std::thread::sleep(Duration::from_millis(100));
+            let (pieces, error) = (0..)
+                .find_map(|pieces| Some((pieces, film.write_all(&piece).inspect(|()| pause()).err()?)))
+                .unwrap();
+            assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
+            film.sync_all().unwrap();
+            pieces
+        });
+        std::thread::sleep(Duration::from_secs(3));
+        let timed = |node: &Node, script| {
+            let begun = Instant::now();
+            sh(&node.mount, script);
+            begun.elapsed()
+        };
+        let calls = [
+            (full, "ls -l films"),
+            (writer, "sleep 1; rm films/old"),
+            (writer, "echo x >a; sync a; mv a b; sync ."),
+        ];
+        let calls = calls.map(|(node, script)| scope.spawn(move || timed(node, script)));
+        (
+            recorder.join().unwrap(),
+            calls.map(|call| call.join().unwrap()).into_iter().max().unwrap(),
+        )
+    });
+    figure::time("longest call beside a full card and a dead node", longest);
+    assert!(
+        accepted > 1,
+        "the recorder has got no bytes accepted that need a chunk"
+    );
+    assert!(fs::read(full.path("films/new")).unwrap() == piece.repeat(accepted));
+    assert_in_time!(longest < Duration::from_secs(30), "{longest:?}");
+    // Writes need no restart.
+    cluster.start(2);
+    wait_for("room", PATIENCE, || {
+        film.write_all(&piece).and_then(|()| film.sync_all()).ok()
+    });
 }
 
 #[test]
@@ -223,7 +306,11 @@ fn a_program_saves_its_settings_on_a_full_cluster() {
     let cluster = Cluster::own("settings", small_devices());
     let (dir, other) = (&cluster.node(0).mount, cluster.node(1));
     let is_refused = |script| succeeds(dir, script).unwrap_err().contains("No space left");
-    sh(dir, "seq 700 >settings; sync settings");
+    let save_certificates = "head -c 400K /dev/urandom >acme.json; sync acme.json";
+    sh(
+        dir,
+        &format!("seq 700 >settings; sync settings; {save_certificates}"),
+    );
     for _ in 0..2 {
         assert!(is_refused("head -c 200M /dev/urandom >>upload"));
         sh(dir, "sleep 2");
@@ -233,6 +320,9 @@ fn a_program_saves_its_settings_on_a_full_cluster() {
         "seq 701 >settings; head -c 200K /dev/urandom >new; mv new certificates; sync settings certificates",
     );
     assert_eq!(fs::read(other.path("certificates")).unwrap().len(), 200 << 10);
+    // Traefik writes its file in place.
+    sh(dir, save_certificates);
+    assert_eq!(fs::read(other.path("acme.json")).unwrap().len(), 400 << 10);
 
     // Many small files meet the limit, too. Even then, a file can get back what it has given up.
     assert!(is_refused(

@@ -22,7 +22,7 @@ use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Re
 
 pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
 pub use self::losses::{LossMark, Losses};
-pub use self::space::{ClusterSpace, SMALL_FILE_BYTES_MAX, SpacePressure};
+pub use self::space::{ClusterSpace, SpacePressure};
 pub use self::unflushed::Unflushed;
 pub use self::unflushed::{LayerView, index};
 
@@ -43,8 +43,6 @@ pub enum BackendError {
     NoQuorum(String),
     #[error("no space left: too few nodes have room for the chunk")]
     NoSpace,
-    #[error("the file has lost bytes, so it cannot get this name: write it again")]
-    Incomplete,
     /// See [`mount_log::MountLog::fence`].
     #[error("this node has lost its session, and ends its mount")]
     Fenced,
@@ -219,6 +217,11 @@ pub trait Backend: Propose {
     /// Space for file data in the cluster, for statfs. Garbage counts as available.
     async fn space(&self) -> Result<ClusterSpace, BackendError>;
 
+    /// Whether the devices have refused a chunk of this node. An earlier [`Backend::space`] may offer too much then.
+    fn refuses_chunks(&self) -> bool {
+        false
+    }
+
     /// Returns once the changes that `what` covers are on the devices of a majority.
     ///
     /// # Errors
@@ -238,7 +241,7 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
-    /// A program has closed a descriptor of this file. Its written bytes should commit with the next sync of any file.
+    /// A program has closed a descriptor of this file. Its written bytes should commit soon.
     fn note_close(&self, _ino: Ino) {}
 
     /// As [`Backend::refresh`] of a file. Also shows the shared locks that other nodes have taken or released in memory.

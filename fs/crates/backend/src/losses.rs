@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::meta::{Ino, Inode, MetaError, Refusal};
+use raftstore::meta::{Ino, MetaError, Refusal};
 
 use super::{BackendError, SyncWhat};
 use crate::mount_log::{KeptLoss, KeptLosses, LossRecord, LossSubject, MountLog};
@@ -17,8 +17,6 @@ use crate::mount_log::{KeptLoss, KeptLosses, LossRecord, LossSubject, MountLog};
 const INODES_MAX: usize = 65_536;
 /// Subjects of losses that are no inode.
 const COMMON_SUBJECTS: usize = 3;
-/// In place of a `data_version`: the file's writer may go on without knowing of the loss, so a write repairs nothing.
-const UNNOTICED: u64 = u64::MAX;
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +36,6 @@ struct LossTable {
     log: Arc<MountLog>,
     newest: u64,
     losses: BTreeMap<LossSubject, Loss>,
-    /// Files that lost bytes, with the `data_version` of what is left of them, or [`UNNOTICED`].
-    incomplete: BTreeMap<Ino, u64>,
 }
 
 /// The lost changes of one node.
@@ -67,9 +63,6 @@ impl Losses {
             table.newest = table.newest.max(loss.number);
             table.set(*subject, loss);
         }
-        for (ino, version) in &earlier.incomplete {
-            table.set_incomplete(*ino, version.unwrap_or(UNNOTICED));
-        }
     }
 
     /// Records that changes of these inodes are lost. `names` says whether changes of names or attributes are
@@ -91,54 +84,6 @@ impl Losses {
                 table.make_room();
             }
             table.set(subject, loss.clone());
-        }
-    }
-
-    /// Records files with bytes that the cluster could not store.
-    pub fn add_unstored(&self, files: Vec<Ino>, cause: BackendError) {
-        self.add(files.iter().copied(), false, cause);
-        let mut table = self.lock();
-        files
-            .into_iter()
-            .for_each(|ino| table.set_incomplete(ino, UNNOTICED));
-        // The files with the lowest inode numbers are the oldest. Most likely they have been removed or
-        // written again.
-        while table.incomplete.len() > INODES_MAX
-            && let Some(oldest) = table.incomplete.keys().next().copied()
-        {
-            table.set_complete(oldest);
-        }
-    }
-
-    /// A program has truncated the file to nothing, so it misses no lost bytes.
-    pub fn note_emptied(&self, ino: Ino) {
-        self.lock().set_complete(ino);
-    }
-
-    /// Whether [`Losses::refuses_name`] can be true for any file.
-    #[must_use]
-    pub fn has_incomplete(&self) -> bool {
-        !self.lock().incomplete.is_empty()
-    }
-
-    /// Whether a rename or link of the file must fail, because it has lost bytes and no program has repaired it.
-    /// `is_rotation` is true for a rename to a free name.
-    #[must_use]
-    pub fn refuses_name(&self, inode: &Inode, is_rotation: bool) -> bool {
-        let mut table = self.lock();
-        match table.incomplete.get(&inode.ino).copied() {
-            None => false,
-            // The name may be free because the program has moved the old version aside. This error tells it of the loss.
-            Some(UNNOTICED) => {
-                table.set_incomplete(inode.ino, inode.data_version);
-                true
-            }
-            Some(version) if version != inode.data_version => {
-                table.set_complete(inode.ino);
-                false
-            }
-            // If a log could not be rotated, its program would never open a new one.
-            Some(_) => !is_rotation,
         }
     }
 
@@ -205,17 +150,6 @@ impl LossTable {
         };
         self.log.loss(LossRecord::Loss(subject, Some(kept)));
         self.losses.insert(subject, loss);
-    }
-
-    fn set_incomplete(&mut self, ino: Ino, version: u64) {
-        self.log.loss(LossRecord::Incomplete(ino, Some(version)));
-        self.incomplete.insert(ino, version);
-    }
-
-    fn set_complete(&mut self, ino: Ino) {
-        if self.incomplete.remove(&ino).is_some() {
-            self.log.loss(LossRecord::Complete(ino));
-        }
     }
 
     fn of_inode(&self, ino: Ino) -> Option<&Loss> {

@@ -20,8 +20,8 @@ use super::store::{ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
-/// Beside a full witness, a chunk waits this long for a silent home, which may only restart.
-const FULL_WITNESS_WAIT: Duration = Duration::from_secs(20);
+/// Beside a full device, a chunk waits this long for a silent home, which may only restart.
+const SILENT_HOME_WAIT: Duration = Duration::from_secs(20);
 
 /// Result of one request: the node that was asked, and the nodes that now have the chunk.
 type Copied = (NodeId, Result<Vec<NodeId>, CopyError>);
@@ -186,12 +186,7 @@ impl<'a> Replication<'a> {
     }
 
     fn check_room(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
-        let waits_for_silent = self.begun.elapsed() < FULL_WITNESS_WAIT
-            || self
-                .replicator
-                .view
-                .nodes_without_data()?
-                .is_disjoint(&self.unable);
+        let waits_for_silent = self.begun.elapsed() < SILENT_HOME_WAIT;
         let may_store =
             |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));
         let is_able = |node: &&NodeId| self.durable.contains(node) || may_store(**node);

@@ -28,7 +28,7 @@ impl Vfs {
             self.collect_changed_pages(ino).await;
         }
         let changes_owner = change.uid.is_some() || change.gid.is_some();
-        let mut cut_bytes = 0;
+        let (mut earlier_size, mut cut_bytes) = (0, 0);
         if changes_owner || change.size.is_some() {
             self.refresh(ReadSet::whole(&[ino])).await?;
             let inode = present(&self.backend.reader(), ino)?;
@@ -38,13 +38,14 @@ impl Vfs {
             // chown clears setuid and setgid on all files except directories, even if root calls it.
             change.kill_suid_sgid |= changes_owner && inode.kind != FileKind::Directory;
             self.drop_capability(&inode).await?;
+            earlier_size = inode.size;
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
         }
         let inode = self
             .submit_fenced_for_inode(fence, Op::SetAttr { ino, change })
             .await?;
         self.removals.note_truncation(ino, cut_bytes);
-        self.repay_bytes(cut_bytes);
+        self.repay_truncation(ino, earlier_size, cut_bytes);
         Ok(inode)
     }
 }

@@ -122,7 +122,6 @@ fn backend_errno(error: &BackendError) -> i32 {
         BackendError::Meta(_)
         | BackendError::ChunkGone(_)
         | BackendError::ChunkLost(_)
-        | BackendError::Incomplete
         | BackendError::Fenced
         | BackendError::NoQuorum(_)
         | BackendError::Kv(_)

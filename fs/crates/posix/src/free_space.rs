@@ -3,12 +3,15 @@
 //! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
 //! into their range may use that much.
 //!
-//! On a full cluster, small files *borrow* from the reserve of the devices. So programs can still save their settings.
+//! On a full cluster, small and truncated files *borrow* from the reserve of the devices. So programs can still save
+//! their settings.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use bramble_backend::{ClusterSpace, SMALL_FILE_BYTES_MAX, SyncWhat};
+use bramble_backend::{ClusterSpace, SyncWhat};
+use parking_lot::Mutex;
 use raftstore::meta::{Ino, NAME_BYTES_MAX, NO_PROJECT, Project, Refusal, Source};
 
 use super::removals::RemovalWait;
@@ -17,6 +20,10 @@ use super::{FileSystemSpace, FsError, Vfs};
 /// A new name or attribute only requires that any space is left. Its size on the devices depends on the
 /// engine.
 pub(super) const ENTRY_BYTES: u64 = 1;
+/// On a full cluster, a file can reach this length, in addition to the one that a truncation has taken from it.
+const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
+/// Files in [`TruncatedFiles`].
+const TRUNCATED_FILES_MAX: usize = 256;
 /// The small files of a node can grow by this much on a full cluster.
 const BORROWED_BYTES_MAX: u64 = 4 << 20;
 /// What a new name or attribute borrows at least.
@@ -76,15 +83,36 @@ impl SpaceAccount {
 
     /// Counts a change of `len` bytes if the reserve takes it.
     fn borrow(&mut self, len: u64, growth_bytes: u64) -> bool {
-        let fits = self.devices.takes_small_files
-            && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX
-            // The devices may refuse each chunk, so the log must be able to carry all accepted bytes.
-            && self.devices.uncommitted_bytes + len <= SMALL_FILE_BYTES_MAX;
+        let fits = self.devices.takes_small_files && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX;
         if fits {
             self.devices.uncommitted_bytes += len;
             self.borrowed_bytes += growth_bytes;
         }
         fits
+    }
+}
+
+/// The last truncated files, each with its greatest length before a truncation. The most recent one is last.
+#[derive(Default)]
+pub(super) struct TruncatedFiles(Mutex<VecDeque<(Ino, u64)>>);
+
+impl TruncatedFiles {
+    fn note(&self, ino: Ino, size: u64) {
+        let mut files = self.0.lock();
+        let known = files.iter().rposition(|(file, _)| *file == ino);
+        let earlier_size = known.and_then(|at| files.remove(at)).map_or(0, |(_, size)| size);
+        if files.len() == TRUNCATED_FILES_MAX {
+            files.pop_front();
+        }
+        files.push_back((ino, size.max(earlier_size)));
+    }
+
+    fn earlier_size(&self, ino: Ino) -> u64 {
+        let files = self.0.lock();
+        files
+            .iter()
+            .rfind(|(file, _)| *file == ino)
+            .map_or(0, |(_, size)| *size)
     }
 }
 
@@ -194,15 +222,25 @@ impl Vfs {
             }
         };
         let (size, end) = (self.size(ino).unwrap_or(0), offset.saturating_add(len));
-        let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX;
+        // A program that saves a file in place has no other copy of it after the truncation.
+        let earlier_size = self.truncated_files.earlier_size(ino).min(BORROWED_BYTES_MAX);
+        let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX + earlier_size;
         self.admit(|space| {
             space.take(len, reserved) || (is_small && space.borrow(len, end.saturating_sub(size)))
         })
         .await
     }
 
-    /// Lets small files use the bytes of a truncation. A few freed bytes do not lift the devices above their reserve.
-    pub(super) fn repay_bytes(&self, bytes: u64) {
+    /// A truncation has taken `cut_bytes` from a file that had `size` bytes.
+    pub(super) fn repay_truncation(&self, ino: Ino, size: u64, cut_bytes: u64) {
+        if cut_bytes > 0 {
+            self.truncated_files.note(ino, size);
+            self.repay_bytes(cut_bytes);
+        }
+    }
+
+    /// Lets small files use these bytes. A few freed bytes do not lift the devices above their reserve.
+    fn repay_bytes(&self, bytes: u64) {
         let mut space = self.space.lock();
         space.borrowed_bytes = space.borrowed_bytes.saturating_sub(bytes);
     }
@@ -261,6 +299,7 @@ impl Vfs {
         space
             .measured_at
             .is_some_and(|at| now.saturating_sub(at) < SPACE_AGE_MAX)
+            && !self.backend.refuses_chunks()
             && fits(&mut space)
     }
 

@@ -150,6 +150,14 @@ impl Vfs {
 
     /// Closes a handle, and releases its open-file-description and flock locks.
     pub async fn release(&self, ino: Ino, handle: u64) -> Result<(), FsError> {
+        // A mapping outlives its descriptor, so this can be the first sign that its writes have ended.
+        if self
+            .locks
+            .open_handle(ino, Some(handle))
+            .is_some_and(|open| open.writes)
+        {
+            self.backend.note_close(ino);
+        }
         let unlocked = self.unlock_handle(ino, handle).await;
         self.close(ino, handle);
         self.forget_unreadable(ino);
@@ -250,7 +258,7 @@ impl Vfs {
         let op = Op::SetAttr { ino, change };
         let truncated = self.submit_fenced_for_inode(fence, op).await?;
         self.removals.note_truncation(ino, inode.allocated_bytes);
-        self.repay_bytes(inode.size);
+        self.repay_truncation(ino, inode.size, inode.size);
         Ok(truncated)
     }
 }

@@ -20,7 +20,7 @@ use raftstore::meta::{
 };
 use tokio::sync::Semaphore;
 
-use super::free_space::SpaceAccount;
+use super::free_space::{SpaceAccount, TruncatedFiles};
 use super::kernel_inodes::KernelOrphans;
 use super::listings::Listings;
 use super::load::LoadMeter;
@@ -146,6 +146,7 @@ pub struct Vfs {
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
     pub(super) uncached_until: Mutex<Duration>,
     pub(super) space: Mutex<SpaceAccount>,
+    pub(super) truncated_files: TruncatedFiles,
     pub(super) removals: Removals,
     pub(super) load: LoadMeter,
     pub(super) description_turn: Arc<tokio::sync::Mutex<()>>,
@@ -181,6 +182,7 @@ impl Vfs {
             clock,
             limits,
             space: Mutex::default(),
+            truncated_files: TruncatedFiles::default(),
             removals: Removals::default(),
             load: LoadMeter::default(),
             description_turn: Arc::default(),

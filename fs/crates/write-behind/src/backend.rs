@@ -58,6 +58,8 @@ pub(super) struct WriteBehindShared {
     /// Notified when the state has changed, so that waiting calls try again.
     pub(super) changed: Notify,
     pub(super) wake_flusher: Notify,
+    /// Whether the devices refuse chunks. The log then carries the accepted bytes, and the cluster counts as full.
+    pub(super) refuses_chunks: watch::Sender<bool>,
     pub(super) open_orphans: OpenOrphans,
     reader: Reader,
     reserving_inodes: tokio::sync::Mutex<()>,
@@ -169,6 +171,10 @@ impl WriteBehindShared {
                     }
                     self.flush(&Files::These(files)).await?;
                 }
+                Err(Attempt::AwaitBytes(files)) => {
+                    drop(pins.take());
+                    self.flush_for(FlushCause::Removal, &Files::These(files)).await?;
+                }
                 Err(_) => {
                     // A silent node must be able to give these leases up.
                     drop(pins.take_if(|_| !self.state().is_valid(self.now())));
@@ -249,10 +255,10 @@ impl WriteBehindShared {
     /// If the session ended first: then the changes are lost. Losses of single files are only in
     /// [`WriteBehindShared::losses`].
     pub(super) async fn flush(&self, files: &Files) -> Result<(), BackendError> {
-        self.flush_for(FlushCause::Call, files).await
+        self.flush_for(FlushCause::Other, files).await
     }
 
-    pub(super) async fn flush_for(&self, cause: FlushCause, files: &Files) -> Result<(), BackendError> {
+    async fn flush_for(&self, cause: FlushCause, files: &Files) -> Result<(), BackendError> {
         let answer = {
             let mut state = self.state();
             state.failure()?;
@@ -271,11 +277,7 @@ impl WriteBehindShared {
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
-        let files = match op {
-            // A snapshot must contain everything that was written on this node before.
-            Op::Volume(_) => Files::All,
-            _ => Files::These(gate.pinned.inodes.iter().copied().collect()),
-        };
+        let files = self.state().files_before_direct(&op, &gate.pinned.inodes);
         self.flush(&files).await?;
         self.state().note_renamed(&op, self.now());
         let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
@@ -328,6 +330,7 @@ impl WriteBehindShared {
         payload: &Bytes,
         pages: Option<PageWrite>,
     ) -> Result<Reply, BackendError> {
+        let mut has_waited_for_bytes = false;
         let done = self.attempt(|state, pinned| {
             let attempt = state.attempt(&RequestedChange {
                 required_session,
@@ -335,6 +338,7 @@ impl WriteBehindShared {
                 payload,
                 pages,
                 pinned,
+                has_waited_for_bytes,
                 time: self.clock.wall(),
                 now: self.now(),
                 applied: self.applied(),
@@ -349,6 +353,7 @@ impl WriteBehindShared {
                 }
                 _ => {}
             }
+            has_waited_for_bytes |= matches!(attempt, Attempt::AwaitBytes(_));
             if state.is_writer_waiting {
                 self.wake_flusher.notify_one();
             }
@@ -357,6 +362,7 @@ impl WriteBehindShared {
                 | Attempt::CatchUp(_)
                 | Attempt::ReserveInodes
                 | Attempt::Flush(_)
+                | Attempt::AwaitBytes(_)
                 | Attempt::Pause(_)
                 | Attempt::Wait => Err(attempt),
                 done => Ok(done),
@@ -443,7 +449,8 @@ impl WriteBehindShared {
             SyncWhat::Inode(ino) => {
                 let needs_flush = {
                     let mut state = self.state();
-                    state.note_synced(ino);
+                    state.leases.note_synced(ino);
+                    state.turn.note_sync(self.now());
                     state.pending.needs_flush(ino)
                 };
                 if !needs_flush {
@@ -452,7 +459,7 @@ impl WriteBehindShared {
                 Files::These(BTreeSet::from([ino]))
             }
         };
-        self.flush(&files).await?;
+        self.flush_for(FlushCause::Sync, &files).await?;
         self.inner.sync(what).await
     }
 }
@@ -499,6 +506,7 @@ impl LeasedBackend {
                 log,
                 changed: Notify::new(),
                 wake_flusher: Notify::new(),
+                refuses_chunks: watch::Sender::new(false),
                 open_orphans: OpenOrphans::default(),
                 reserving_inodes: tokio::sync::Mutex::default(),
                 kernel_cache: OnceLock::new(),
@@ -686,11 +694,20 @@ impl Backend for LeasedBackend {
     }
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
-        let space = self.shared.inner.space().await?;
+        let mut space = self.shared.inner.space().await?;
+        // The reports of the devices come late, and the journal has no room for an endless stream.
+        if self.refuses_chunks() {
+            space.is_estimated |= space.available_bytes > 0;
+            space.available_bytes = 0;
+        }
         Ok(ClusterSpace {
             uncommitted_bytes: self.shared.unreserved_dirty_bytes()?,
             ..space
         })
+    }
+
+    fn refuses_chunks(&self) -> bool {
+        *self.shared.refuses_chunks.borrow()
     }
 
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
@@ -747,10 +764,7 @@ impl Backend for LeasedBackend {
     }
 
     fn note_close(&self, ino: Ino) {
-        let state = &mut *self.shared.state();
-        // A shell closes a copy of the descriptor before the first write.
-        let is_new = state.pending.is_active(ino) && state.leases.take_first_close(ino);
-        state.closed.note_close(ino, is_new, &state.pending);
+        self.shared.state().pending.note_close(ino);
     }
 
     fn forget_unreadable(&self, ino: Ino, is_open: &dyn Fn() -> bool) {
@@ -800,10 +814,42 @@ mod tests {
     use std::sync::mpsc;
     use std::thread;
 
+    use bramble_backend::lease::{LINK_MESSAGES_MAX, LeaseHolder as _, LeaseLink, ToLeader};
     use raftstore::clock::SystemClock;
+    use raftstore::meta::ROOT_INO;
+    use raftstore::testing::ManualClock;
 
     use super::*;
     use bramble_posix::testing::LocalCluster;
+
+    /// A grant pins its leases until the call takes it.
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_waits_for_something_else_keeps_no_lease_from_other_nodes() {
+        let cluster = LocalCluster::new(1 << 30).unwrap();
+        let (inner, applied) = (cluster.node().unwrap(), cluster.store().applied());
+        let (session, clock) = (inner.session(), Arc::new(ManualClock::default()));
+        let (options, timeout) = (WriteBehindOptions::default(), QuorumTimeout::default());
+        let backend = LeasedBackend::new(inner, applied, clock.clone(), options, timeout, Arc::default());
+        let (holder, (link, mut leader)) = (crate::holder(&backend), LeaseLink::new(LINK_MESSAGES_MAX));
+        holder.connected(session, link);
+        holder.valid_until(session, clock.monotonic() + Duration::from_secs(1));
+        let call = tokio::spawn(async move { backend.refresh(ReadSet::whole(&[ROOT_INO])).await });
+        let id = loop {
+            if let (ToLeader::Acquire { id, .. }, _) = leader.recv().await.unwrap() {
+                break id;
+            }
+        };
+        // The call wakes up, and now waits for valid leases. Only then the grant arrives, and a recall.
+        clock.advance(2000);
+        holder.recalled(Vec::new());
+        tokio::task::yield_now().await;
+        holder.granted(id, 0);
+        holder.recalled(vec![(ROOT_INO, None)]);
+        let released = async { while !matches!(leader.recv().await, Some((ToLeader::Release { .. }, _))) {} };
+        let released = tokio::time::timeout(Duration::from_secs(60), released).await;
+        released.expect("the recall waits for the call");
+        assert!(!call.is_finished());
+    }
 
     /// A thread that reads requests has the lock, and waits for a slow device.
     #[test]

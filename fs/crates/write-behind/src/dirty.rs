@@ -55,6 +55,14 @@ impl Layer {
         self.cut = Some(self.cut.map_or(size, |cut| cut.min(size)));
     }
 
+    /// Adds the writes of a later layer that has no truncation.
+    pub(super) fn absorb(&mut self, later: Self) {
+        debug_assert!(later.cut.is_none());
+        for (offset, data) in later.ranges {
+            self.write(offset, data);
+        }
+    }
+
     /// Drops the written bytes in `start..end`.
     fn clear(&mut self, start: u64, end: u64) {
         let before = self.ranges.range(..start).next_back().map(|(offset, _)| *offset);

@@ -1,5 +1,5 @@
 //! Uncommitted bytes of one file. Writes go into the newest layer. Below it are *parts*, which later writes
-//! do not change: a rename or link needs them, or they are being stored or committed.
+//! do not change: a change of a name needs them, or they are being stored or committed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use super::dirty::{Layer, runs};
 
 /// Longest run of bytes in one piece. It fits into a chunk.
 const RUN_BYTES_MAX: usize = 1 << 20;
+/// Removals join the bytes of one file into parts of at most this estimated memory.
+const JOINED_BYTES_MAX: usize = 256 << 10;
 
 /// Number of a change, and when it was made on the monotonic clock.
 #[derive(Debug, Clone, Copy)]
@@ -68,8 +70,10 @@ struct Part {
     since: Duration,
     /// The file's attributes after the last write of this part.
     state: FileState,
-    /// Number of the rename or link that must not be committed without this part.
+    /// Number of the rename, link or removal that must not be committed without this part.
     name_change: Option<u64>,
+    /// Number of the last truncation in this part that destroys data.
+    cut_number: Option<u64>,
     progress: PartProgress,
 }
 
@@ -118,7 +122,7 @@ pub(super) struct Sizes {
     pub(super) cost_bytes: usize,
     /// Estimated memory for parts that are being stored, stored, or being committed.
     pub(super) flushing_bytes: usize,
-    /// Estimated memory for parts that a rename or link needs.
+    /// Estimated memory for parts that a change of a name needs.
     pub(super) named_bytes: usize,
     /// Files with bytes that were written after their last part.
     pub(super) active_files: usize,
@@ -141,7 +145,7 @@ impl Sizes {
     }
 }
 
-/// The parts of a file that a rename or link needs.
+/// The parts of a file that a change of a name needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Needs {
     /// Estimated memory for parts that a batch must carry, or that must be stored first.
@@ -166,6 +170,39 @@ pub(super) struct DirtyFile {
     /// Nobody can read the file once all changes up to this number are committed: it has lost its last name
     /// and is not open.
     unreadable_since: Option<u64>,
+    /// As [`Part::cut_number`], for `active`.
+    cut_number: Option<u64>,
+    /// Number of the newest change when a program last closed the file.
+    pub(super) closed_number: u64,
+    /// A program that syncs this file has overwritten bytes in place, as a database does with its pages.
+    pub(super) has_pages: bool,
+    /// The file has no name, so no program finds it after the death of this node.
+    pub(super) is_nameless: bool,
+}
+
+/// What a batch may take of one file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FileShare {
+    /// The batch takes the queue up to this change, with the parts that these changes need.
+    pub(super) upto: u64,
+    /// Whether it may take further parts.
+    pub(super) has_stored: bool,
+    /// Whether it may also take the newest bytes.
+    pub(super) has_active: bool,
+    /// Only truncations below this number may commit.
+    pub(super) cut_limit: u64,
+}
+
+impl FileShare {
+    fn allows(&self, cut_number: Option<u64>) -> bool {
+        cut_number.is_none_or(|number| number < self.cut_limit)
+    }
+
+    fn takes(&self, part: &Part) -> bool {
+        part.is_committing()
+            || part.name_change.is_some_and(|number| number <= self.upto)
+            || (self.has_stored && part.is_stored() && self.allows(part.cut_number))
+    }
 }
 
 impl DirtyFile {
@@ -177,6 +214,10 @@ impl DirtyFile {
             first: 0,
             since: now,
             unreadable_since: None,
+            cut_number: None,
+            closed_number: 0,
+            has_pages: false,
+            is_nameless: false,
         }
     }
 
@@ -209,6 +250,60 @@ impl DirtyFile {
     /// Whether a change up to `number` was written after the last part.
     pub(super) fn is_active_upto(&self, number: u64) -> bool {
         self.is_active() && self.first <= number
+    }
+
+    /// Whether the bytes have a place in the [order of commits](crate::pending::order).
+    pub(super) fn is_ordered(&self) -> bool {
+        !self.is_nameless && (!self.has_pages || self.oldest_number() <= self.closed_number)
+    }
+
+    /// Whether a program has closed the file since it began to write the newest bytes.
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_active_upto(self.closed_number)
+    }
+
+    /// Whether bytes from before the last close are neither in a batch nor being stored.
+    pub(super) fn waits_since_close(&self) -> bool {
+        let waits = |part: &Part| part.is_waiting() && part.first <= self.closed_number;
+        self.is_closed() || self.parts.iter().any(waits)
+    }
+
+    /// Whether a part gives the file more than `size` bytes.
+    pub(super) fn has_part_beyond(&self, size: u64) -> bool {
+        self.parts.iter().any(|part| part.state.size > size)
+    }
+
+    /// Whether [`DirtyFile::attach_to_name`] would find bytes.
+    pub(super) fn has_unattached(&self) -> bool {
+        let is_free = |part: &Part| part.name_change.is_none() && !part.is_committing();
+        self.is_active() || self.parts.iter().any(is_free)
+    }
+
+    /// Estimated memory for the bytes that a batch would have to carry. `None` if some are being stored.
+    pub(super) fn unstored_bytes(&self) -> Option<usize> {
+        let sizes = self.sizes();
+        (!self.is_storing()).then_some(sizes.cost_bytes - sizes.flushing_bytes)
+    }
+
+    /// Number of the last truncation that is in no batch yet, and that destroys data.
+    /// Without `has_active`, only stored parts count.
+    pub(super) fn last_cut(&self, has_active: bool) -> Option<u64> {
+        let counts = |part: &&Part| part.is_stored() || (has_active && !part.is_committing());
+        let parts = self.parts.iter().filter(counts).map(|part| part.cut_number);
+        parts.max().flatten().max(self.cut_number.filter(|_| has_active))
+    }
+
+    /// Number of the oldest change that stays uncommitted if a batch takes this share.
+    pub(super) fn oldest_beyond(&self, share: FileShare) -> Option<u64> {
+        let part = self.parts.iter().find(|part| !share.takes(part));
+        let stays = self.is_active() && !(share.has_active && share.allows(self.cut_number));
+        part.map(|part| part.first).or(stays.then_some(self.first))
+    }
+
+    /// Whether a batch with this share commits a stored part.
+    pub(super) fn has_stored_within(&self, share: FileShare) -> bool {
+        let mut taken = self.parts.iter().take_while(|part| share.takes(part));
+        taken.any(Part::is_stored)
     }
 
     /// Estimated memory for bytes that were written after the last part.
@@ -265,8 +360,24 @@ impl DirtyFile {
         self.active.write(offset, data);
     }
 
-    pub(super) fn truncate(&mut self, change: ChangeStamp, size: u64) {
+    /// Lets the truncations after change `older` wait for all bytes before change `number`.
+    pub(super) fn postpone_cuts(&mut self, older: u64, number: u64) {
+        let parts = self.parts.iter_mut().map(|part| &mut part.cut_number);
+        for cut in parts
+            .chain([&mut self.cut_number])
+            .flatten()
+            .filter(|cut| **cut > older)
+        {
+            *cut = number;
+        }
+    }
+
+    /// With `cuts_data`, the truncation must not commit before earlier bytes of other files.
+    pub(super) fn truncate(&mut self, change: ChangeStamp, size: u64, cuts_data: bool) {
         self.begin(change);
+        if cuts_data {
+            self.cut_number = Some(change.number);
+        }
         self.active.truncate(size);
     }
 
@@ -296,13 +407,30 @@ impl DirtyFile {
             since: self.since,
             state,
             name_change,
+            cut_number: self.cut_number.take(),
             progress,
         });
     }
 
-    /// The rename or link with this number has given the file a name. All bytes that were written before must
-    /// be committed with it. `state` has the file's attributes from before the change. Returns whether there
-    /// are such bytes.
+    /// Adds the newest bytes to the last part, if a removal after change `number` needs that part. Without this, each
+    /// removal would keep one more version of a file that a program overwrites in a loop. Returns whether it did so.
+    pub(super) fn join_last_part(&mut self, number: u64, state: FileState) -> bool {
+        let Some(last) = self.parts.back_mut().filter(|last| {
+            last.is_waiting()
+                && last.name_change.is_some_and(|removal| removal > number)
+                && last.layer.cost_bytes() + self.active.cost_bytes() <= JOINED_BYTES_MAX
+                // A truncation must not pass the bytes that later removals need.
+                && self.active.cut().is_none()
+        }) else {
+            return false;
+        };
+        last.layer.absorb(std::mem::take(&mut self.active));
+        last.state = state;
+        true
+    }
+
+    /// All bytes that were written before the rename, link or removal with this number must be committed with it.
+    /// `state` has the file's attributes from before the change. Returns whether there are such bytes.
     pub(super) fn attach_to_name(&mut self, number: u64, state: FileState) -> bool {
         let mut is_needed = false;
         for part in &mut self.parts {
@@ -339,7 +467,7 @@ impl DirtyFile {
 
     /// Drops bytes, because nobody can read the file once all changes up to `number` are committed.
     pub(super) fn forget(&mut self, number: u64) {
-        self.active = Layer::default();
+        (self.active, self.cut_number) = (Layer::default(), None);
         self.unreadable_since.get_or_insert(number);
         // A rename or link may need the other parts: it can be committed before the file loses that name.
         self.parts
@@ -369,22 +497,18 @@ impl DirtyFile {
             .collect()
     }
 
-    /// Gives the stored parts to `batch`, up to the first part that is not stored. If there is no such part
-    /// and `has_active` is true, it also gives the newest bytes. `now` has the file's present attributes.
+    /// Gives the stored parts and the newest bytes to `batch`, as far as `share` allows. `now` has the file's present
+    /// attributes.
     pub(super) fn commit_rest(
         &mut self,
         ino: Ino,
         batch: u64,
         now: FileState,
-        has_active: bool,
+        share: FileShare,
     ) -> Vec<FileFlush> {
-        let next = self
-            .parts
-            .iter()
-            .take_while(|part| part.is_committing() || part.is_stored());
-        let next = next.count();
+        let next = self.parts.iter().take_while(|part| share.takes(part)).count();
         let is_last = next == self.parts.len();
-        let has_active = has_active && is_last && self.is_active();
+        let has_active = self.is_active() && self.oldest_beyond(share).is_none();
         let written_since = !is_last || self.is_active();
         let mut flushes = Vec::new();
         for (index, part) in self.parts.iter_mut().enumerate().take(next) {
@@ -438,18 +562,13 @@ impl DirtyFile {
         part.name_change
     }
 
-    /// The store operation `store` has failed. Drops its bytes, unless they fit into the log, or a rename or link
-    /// needs them. Returns whether it has dropped any.
-    pub(super) fn store_failed(&mut self, store: u64, fits_log: bool) -> bool {
-        let before = self.parts.len();
-        self.parts.retain_mut(|part| {
-            if !matches!(part.progress, PartProgress::Storing(by) if by == store) {
-                return true;
+    /// No device has taken the bytes of the store operation `store`, so the log must carry them.
+    pub(super) fn store_failed(&mut self, store: u64) {
+        for part in &mut self.parts {
+            if matches!(part.progress, PartProgress::Storing(by) if by == store) {
+                part.progress = PartProgress::ForLog;
             }
-            part.progress = PartProgress::ForLog;
-            fits_log || part.name_change.is_some()
-        });
-        self.parts.len() < before
+        }
     }
 
     /// Batch `batch` is committed. Returns whether it had bytes of this file.

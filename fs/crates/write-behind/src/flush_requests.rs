@@ -18,10 +18,12 @@ const GROUP_THREADS_MIN: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlushCause {
-    /// A call on this node waits.
-    Call,
-    /// Another node waits for a lease.
-    Recall,
+    /// An fsync waits. It may take its files ahead of all others.
+    Sync,
+    /// A removal waits for earlier bytes.
+    Removal,
+    /// Another call waits, or another node waits for a lease.
+    Other,
 }
 
 /// A flush that waits until all changes up to `number` are committed. Written bytes count only for `files`.
@@ -66,6 +68,10 @@ impl FlushRequests {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &FlushRequest> {
         self.waiting.iter()
+    }
+
+    pub(super) fn has(&self, cause: FlushCause) -> bool {
+        self.iter().any(|request| request.cause == cause)
     }
 
     /// Notes that a batch or store operation has started for all present requests.
@@ -125,10 +131,10 @@ mod tests {
         let delay_after = |threads, duration| {
             let mut requests = FlushRequests::default();
             requests.note_completed(threads, duration, Duration::ZERO);
-            let _first = requests.add(1, Files::These([1].into()), FlushCause::Call);
+            let _first = requests.add(1, Files::These([1].into()), FlushCause::Sync);
             let delay = requests.batch_delay(Duration::ZERO);
             let _others: Vec<_> = (1..threads)
-                .map(|_| requests.add(1, Files::These([1].into()), FlushCause::Call))
+                .map(|_| requests.add(1, Files::These([1].into()), FlushCause::Sync))
                 .collect();
             assert_eq!(requests.batch_delay(Duration::ZERO), None, "all threads are back");
             delay

@@ -21,6 +21,10 @@ use super::schedule::{FlushPlan, RunningTasks};
 /// How often the flusher checks the age of pending changes and the memory of the process.
 const TICK: Duration = Duration::from_millis(500);
 
+/// While the devices refuse chunks, the flusher offers them a chunk of this size at this interval.
+const PROBE_CHUNK: Bytes = Bytes::from_static(&[0; 4096]);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Tasks that run while the flusher plans the next one.
 #[derive(Default)]
 struct FlushTasks {
@@ -73,6 +77,25 @@ impl LeasedBackend {
         tokio::select! {
             () = self.push_when_due() => {}
             () = self.watch_memory(resident_bytes) => {}
+            () = self.watch_room() => {}
+        }
+    }
+
+    /// Finds out when the devices take chunks again. Never returns.
+    async fn watch_room(&self) {
+        let shared = self.shared();
+        loop {
+            shared.wait_for_refusal().await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let has_room = shared
+                .inner
+                .space()
+                .await
+                .is_ok_and(|space| space.available_bytes > 0);
+            if has_room && shared.inner.write_chunk(PROBE_CHUNK).await.is_ok() {
+                tracing::info!("the devices take chunks again");
+                shared.refuses_chunks.send_replace(false);
+            }
         }
     }
 
@@ -157,42 +180,42 @@ impl WriteBehindShared {
     }
 
     fn complete_flushes(&self) {
-        self.state().complete_flushes();
+        self.state().complete_flushes(self.now());
     }
 
-    /// Stores files' bytes as chunks. If the cluster cannot store them, those that the log cannot carry are lost.
+    async fn wait_for_refusal(&self) {
+        // The sender lives as long as `self`, so this cannot fail.
+        let _ = self.refuses_chunks.subscribe().wait_for(|refuses| *refuses).await;
+    }
+
+    /// Stores files' bytes as chunks. If too few devices take them, the log carries them.
     ///
     /// # Errors
     /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next daemon stores
     /// them.
     async fn store(self: Arc<Self>, session: SessionId, job: StoreJob) -> Result<(), BackendError> {
-        let stored = self.store_chunks(&job.files).await;
-        let has_failed = stored.is_err();
+        let stored = tokio::select! {
+            biased;
+            // Beside an absent node, a refusal takes long. No call should wait for a second one.
+            () = self.wait_for_refusal() => Err(BackendError::NoSpace),
+            stored = self.store_chunks(&job.files) => stored,
+        };
         {
             let mut state = self.state();
             // If the session has ended, its changes are lost already.
             if state.session == Some(session) {
-                state.is_storing_refused = has_failed;
                 match stored {
                     Ok(stored) => state.pending.stored(job.number, stored),
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
-                        let bytes_max = self.options.inline_bytes_max.max(self.options.rescued_bytes_max);
-                        let files = state.pending.store_failed(&job, bytes_max);
-                        if files.is_empty() {
-                            tracing::warn!(%error, "written data could not be stored as chunks: the journal takes what is needed");
-                        } else {
-                            tracing::error!(files = files.len(), %error, "written data could not be stored and is lost");
-                            self.losses.add_unstored(files, error);
+                        if !self.refuses_chunks.send_replace(true) {
+                            tracing::warn!(%error, "too few devices take chunks: the journal takes the accepted bytes");
                         }
+                        state.pending.store_failed(&job);
                     }
                 }
-                state.complete_flushes();
+                state.complete_flushes(self.now());
             }
-        }
-        if let Some(kernel_cache) = self.kernel_cache().filter(|_| has_failed) {
-            // The kernel may have cached bytes that will not be committed.
-            kernel_cache.drop_all_pages();
         }
         self.changed.notify_waiters();
         Ok(())
@@ -225,7 +248,7 @@ impl WriteBehindShared {
                 state
                     .queue_limit
                     .note_batch(measured_changes, now.saturating_sub(began));
-                let completed = state.complete_flushes();
+                let completed = state.complete_flushes(now);
                 if completed > 0 {
                     state
                         .flush_requests

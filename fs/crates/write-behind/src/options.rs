@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bramble_backend::SMALL_FILE_BYTES_MAX;
 use bramble_base::device::DeviceSpeed;
 use raftstore::meta::CHUNK_BYTES_MAX;
 
@@ -38,6 +37,8 @@ pub struct WriteBehindOptions {
     pub large_bytes_max: usize,
     /// From this number of pending bytes on, the flusher commits them although nobody waits.
     pub background_bytes: usize,
+    /// Queued changes in one batch, at most 1,024.
+    pub batch_changes_max: usize,
     /// Changes that may wait in the queue, if the cluster commits them quickly.
     pub queued_max: usize,
     /// Memory that the queue and the overlay's rows may always take.
@@ -51,12 +52,14 @@ pub struct WriteBehindOptions {
     /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
     /// count less.
     pub inline_bytes_max: usize,
-    /// If no device takes a chunk, the log carries this much of its smallest files, or `inline_bytes_max` if that is more.
-    pub rescued_bytes_max: usize,
+    /// Estimated memory of the closed files that travel with each batch.
+    pub closed_bytes_max: usize,
+    /// Early commits that a node can make in a row, after a quiet time.
+    pub early_commits_max: u32,
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.
     pub chunk_writes_max: usize,
-    /// Store operations that run at a time, without those for renames and links.
+    /// Store operations that run at a time, without those for changes of names.
     pub file_stores_max: usize,
     /// Leases that this node holds at most.
     pub leases_max: usize,
@@ -74,13 +77,16 @@ impl Default for WriteBehindOptions {
             synced_bytes_max: 256 << 10,
             large_bytes_max: 4 << 20,
             background_bytes: 3 << 19,
+            batch_changes_max: 1024,
             queued_max: 8192,
             queue_bytes_min: 4 << 20,
             queue_bytes_max: 8 << 20,
             memory_bytes_aim: 80 << 20,
             age_max: Duration::from_secs(5),
             inline_bytes_max: 256 << 10,
-            rescued_bytes_max: SMALL_FILE_BYTES_MAX as usize,
+            // 256 KiB that were written in pages.
+            closed_bytes_max: 288 << 10,
+            early_commits_max: 20,
             chunk_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 3,
             file_stores_max: 1,

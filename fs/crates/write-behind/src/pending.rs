@@ -3,6 +3,7 @@
 
 mod batch;
 mod locks;
+pub(super) mod order;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -12,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, BatchItem, Event, FileState, Ino, Inode, Lock, MetaError, NO_PROJECT, Op, Overlay, ProjectId,
-    Proposal, Reader, RenameMode, Reply, SetTime, Usage,
+    AttrChange, BatchItem, Event, Ino, Inode, Lock, MetaError, NO_PROJECT, Op, Overlay, ProjectId, Proposal,
+    Reader, Reply, SetTime, Usage,
 };
 
-pub(super) use self::batch::{Batch, Entry, StoreJob, WaitingName};
+pub(super) use self::batch::{Batch, BatchFiles, Entry, StoreJob, WaitingName};
 
 use self::usage::PendingUsage;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
@@ -51,11 +52,16 @@ pub(super) enum Files {
 /// Changes that are not committed yet.
 pub(super) struct Pending {
     log: Arc<MountLog>,
+    batch_changes_max: usize,
+    /// No uncommitted truncation has a higher number.
+    newest_cut: u64,
+    /// Reads the committed state alone.
+    base: Reader,
     overlay: Overlay,
     queue: VecDeque<Queued>,
     /// For each inode, the number of the newest queued change that modifies its record.
     touched: HashMap<Ino, u64>,
-    /// Renames and links that are in no batch yet, by number. Each is listed with the file whose bytes must
+    /// Renames, links and removals that are in no batch yet, by number. Each is listed with the files whose bytes must
     /// be committed together with it.
     names: BTreeSet<(u64, Ino)>,
     dirty: BTreeMap<Ino, DirtyFile>,
@@ -76,9 +82,12 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(base: &Reader, log: Arc<MountLog>) -> Self {
+    pub(super) fn new(base: &Reader, batch_changes_max: usize, log: Arc<MountLog>) -> Self {
         Self {
             log,
+            batch_changes_max,
+            newest_cut: 0,
+            base: base.clone(),
             overlay: Overlay::new(base),
             queue: VecDeque::new(),
             touched: HashMap::new(),
@@ -133,13 +142,12 @@ impl Pending {
         self.sizes.active_files
     }
 
-    /// Estimated memory for written bytes that renames and links need.
+    /// Estimated memory for written bytes that changes of names need.
     pub(super) fn named_bytes(&self) -> usize {
         self.sizes.named_bytes
     }
 
-    /// If the newest change is a rename or link: estimated memory for the bytes that must be committed with
-    /// it.
+    /// Estimated memory for the bytes that must be committed with the newest change.
     pub(super) fn newest_name_bytes(&self) -> usize {
         let newest = self.names.range((self.number, 0)..);
         let files = newest.filter_map(|(number, ino)| Some(self.dirty.get(ino)?.needs(*number)));
@@ -265,7 +273,8 @@ impl Pending {
         now: Duration,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
-        let named = self.dirty_files_named_by(&proposal.op)?;
+        let effect_on_files = self.effect_on_files(&proposal.op)?;
+        let needed = self.files_needed_by(&effect_on_files)?;
         let earlier_locks = self.locks_of_owner(&proposal.op)?;
         let (reply, events) = match self.overlay.apply(number, proposal)? {
             Ok(done) => done,
@@ -283,7 +292,7 @@ impl Pending {
         if let Some((project, added)) = effect {
             self.projects.entry(project).or_default().enqueue(added);
         }
-        if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now) {
+        if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now)? {
             let inodes = changed_records(&op, &reply, inodes);
             self.touched.extend(inodes.iter().map(|ino| (*ino, number)));
             self.queue.push_back(Queued {
@@ -297,32 +306,22 @@ impl Pending {
                 },
                 earlier_locks,
             });
-            for (ino, state) in named {
-                if self.edit(ino, |file| file.attach_to_name(number, state)) == Some(true) {
-                    self.names.insert((number, ino));
-                }
-            }
+            self.attach_files(&effect_on_files, needed);
             self.cancel_undone_locks(&proposal.op)?;
         }
         Ok(Ok((reply, events)))
     }
 
-    /// The files that get a name through `op` and have uncommitted bytes, with their present attributes.
-    /// Other nodes must find these bytes under the new name.
-    fn dirty_files_named_by(&self, op: &Op) -> Result<Vec<(Ino, FileState)>, KvError> {
-        let reader = self.overlay.reader();
-        let files = files_named_by(op, &reader)?;
-        let mut named = Vec::new();
-        for ino in files.into_iter().filter(|ino| self.dirty.contains_key(ino)) {
-            named.extend(reader.inode(ino)?.map(|inode| (ino, FileState::from(&inode))));
-        }
-        Ok(named)
-    }
-
     /// Keeps the bytes that a change writes or truncates with their file. Returns what remains of the change
     /// for the queue.
-    fn keep_bytes(&mut self, op: Op, payload: &Bytes, reply: &Reply, now: Duration) -> Option<Op> {
-        match (&op, reply) {
+    fn keep_bytes(
+        &mut self,
+        op: Op,
+        payload: &Bytes,
+        reply: &Reply,
+        now: Duration,
+    ) -> Result<Option<Op>, KvError> {
+        Ok(match (&op, reply) {
             (Op::Write { .. }, Reply::Written { offset, inode }) => {
                 let data = payload.clone();
                 self.edit_file(inode, now, |file, change| file.write(change, *offset, data));
@@ -330,9 +329,14 @@ impl Pending {
             }
             (Op::SetAttr { ino, change }, Reply::Inode(inode)) => {
                 let Some(size) = change.size else {
-                    return Some(op);
+                    return Ok(Some(op));
                 };
-                self.edit_file(inode, now, |file, change| file.truncate(change, size));
+                let cuts_data =
+                    inode.nlink > 0 && (self.has_data_beyond(*ino, size)? || self.may_be_copy(*ino));
+                if cuts_data {
+                    self.newest_cut = self.number;
+                }
+                self.edit_file(inode, now, |file, change| file.truncate(change, size, cuts_data));
                 // The file's bytes are committed with its size, times and mode. So only what the caller has
                 // set explicitly goes into the queue.
                 let mut rest = AttrChange {
@@ -348,7 +352,7 @@ impl Pending {
                 })
             }
             _ => Some(op),
-        }
+        })
     }
 
     fn edit_file(&mut self, inode: &Inode, now: Duration, edit: impl FnOnce(&mut DirtyFile, ChangeStamp)) {
@@ -357,7 +361,8 @@ impl Pending {
             at: now,
         };
         let file = self.dirty.entry(inode.ino);
-        file.or_insert_with(|| DirtyFile::new(now, inode.project));
+        let file = file.or_insert_with(|| DirtyFile::new(now, inode.project));
+        file.is_nameless = inode.nlink == 0;
         self.edit(inode.ino, |file| edit(file, change));
     }
 
@@ -649,26 +654,4 @@ pub(super) fn inodes_of(op: &Op) -> Vec<Ino> {
         Op::SetAttr { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => vec![*ino],
         _ => Vec::new(),
     }
-}
-
-/// The files that get a name through `op`.
-pub(super) fn files_named_by(op: &Op, reader: &Reader) -> Result<Vec<Ino>, KvError> {
-    Ok(match op {
-        Op::Link { ino, .. } => vec![*ino],
-        Op::Rename {
-            parent,
-            name,
-            new_parent,
-            new_name,
-            mode,
-        } => {
-            let exchanged = match mode {
-                RenameMode::Exchange => reader.lookup(*new_parent, new_name)?,
-                _ => None,
-            };
-            let entries = reader.lookup(*parent, name)?.into_iter().chain(exchanged);
-            entries.map(|entry| entry.ino).collect()
-        }
-        _ => Vec::new(),
-    })
 }

@@ -11,7 +11,6 @@ use bramble_base::task;
 use raftstore::meta::{FileKind, Ino, SessionId};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
-use super::flush_requests::FlushCause;
 use super::pending::Files;
 
 /// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
@@ -23,9 +22,9 @@ const DEADLOCK_INTERVAL: Duration = Duration::from_secs(2);
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
 const HOLD_PAUSE: Duration = Duration::from_millis(2);
-/// The same two times for a reader. It loses its cached pages with the lease, and the daemon does not see it use them.
-const READER_HOLD_TIME_MAX: Duration = Duration::from_millis(250);
-const READER_HOLD_PAUSE: Duration = Duration::from_millis(20);
+/// A long reader delays a recall for this time. It loses its cached pages with the lease, and the daemon does not see it
+/// use them.
+const READER_HOLD_TIME: Duration = Duration::from_millis(250);
 /// A reader whose last request is younger than this may only have waited for the lease.
 const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -168,7 +167,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
                 }
 
                 // The session has ended, and the lease with it.
-                if let Err(error) = shared.flush_for(FlushCause::Recall, &files).await {
+                if let Err(error) = shared.flush(&files).await {
                     tracing::debug!(ino, %error, "a recalled lease ended before its changes were committed");
                     break;
                 }
@@ -198,29 +197,23 @@ impl WriteBehindShared {
     /// for many calls.
     async fn hold_while_busy(&self, ino: Ino) {
         let last_write = || self.state().leases.last_write(ino, self.now());
-        let idle_time = || {
-            self.kernel_cache()?
-                .reader_idle_time(ino)
-                .filter(|time| *time < READER_WAIT_MAX)
-        };
+        let idle_time = self
+            .kernel_cache()
+            .and_then(|kernel_cache| kernel_cache.reader_idle_time(ino));
         let Some(since) = self.state().leases.granted_at(ino) else {
             return;
         };
         let writes = last_write().is_some();
-        if !writes && idle_time().is_none() {
+        if !writes && idle_time.is_none_or(|time| time >= READER_WAIT_MAX) {
             return;
         }
         // The recall can arrive together with the grant. After a failure, no program can use the lease.
         let _ = tokio::time::timeout(HOLD_TIME_MAX, self.wait_applied(since)).await;
-        let (begun, commit_time) = (self.now(), self.state().commit_time);
-        let busy_until = || {
-            Some(if writes {
-                (last_write()? + HOLD_PAUSE).min(begun + commit_time.min(HOLD_TIME_MAX))
-            } else {
-                let read_at = self.now().saturating_sub(idle_time()?).max(begun);
-                (read_at + READER_HOLD_PAUSE).min(begun + READER_HOLD_TIME_MAX)
-            })
-        };
+        if !writes {
+            return tokio::time::sleep(READER_HOLD_TIME).await;
+        }
+        let latest = self.now() + self.state().commit_time.min(HOLD_TIME_MAX);
+        let busy_until = || Some(latest.min(last_write()? + HOLD_PAUSE));
         while let Some(end) = busy_until().filter(|end| *end > self.now()) {
             tokio::time::sleep(end.saturating_sub(self.now())).await;
         }

@@ -5,7 +5,7 @@
 //!   meanwhile, so a program that syncs little data does not wait for what others have written. The next
 //!   batch commits what is stored.
 //!
-//! All later changes of names wait for the bytes that a rename or link needs, and so does every fsync. So
+//! All later changes of names wait for the bytes that a change of a name needs, and so does every fsync. So
 //! these bytes are stored in parallel to all others, and at once if no batch can carry them.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
 
 use super::flush_requests::FlushCause;
 use super::options::INLINE_BYTES;
-use super::pending::{Batch, Files, StoreJob, WaitingName};
+use super::pending::{Batch, BatchFiles, Files, StoreJob, WaitingName};
 use super::state::WriteBehindState;
 
 /// Bytes that a batch carries in the log if nobody waits for it.
@@ -28,17 +28,17 @@ const BACKGROUND_INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct RunningTasks {
     /// A batch is being committed.
     pub(super) committing: bool,
-    /// Store operations for bytes that no rename or link needs.
+    /// Store operations for bytes that no change of a name needs.
     pub(super) storing_files: usize,
-    /// Bytes that a rename or link needs are being stored.
+    /// Bytes that a change of a name needs are being stored.
     pub(super) storing_names: bool,
 }
 
 /// What the flusher does next.
 pub(super) enum FlushPlan {
-    /// Store bytes that no rename or link needs as chunks, under this session.
+    /// Store bytes that no change of a name needs as chunks, under this session.
     StoreFiles(SessionId, StoreJob),
-    /// Store bytes that a rename or link needs as chunks, under this session.
+    /// Store bytes that a change of a name needs as chunks, under this session.
     StoreNames(SessionId, StoreJob),
     /// Commit this batch under this session.
     Commit(SessionId, Batch),
@@ -50,11 +50,13 @@ pub(super) enum FlushPlan {
 #[derive(Default)]
 struct FlushSelection {
     /// Files whose bytes travel in the log.
-    small: BTreeSet<Ino>,
+    batch: BatchFiles,
     /// Files whose bytes must be stored first. Those for which somebody waits come first.
     large: Vec<Ino>,
     /// Whether a batch is needed now, even if nothing stored waits for one.
     needs_batch: bool,
+    /// Whether a batch can commit stored bytes.
+    has_stored: bool,
 }
 
 impl WriteBehindState {
@@ -69,8 +71,8 @@ impl WriteBehindState {
             self.due = self.pending.dirty_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
-            self.closed.forget_new(now);
-        } else if is_idle && self.closed.make_new_due(now, &self.pending) {
+        } else if is_idle && self.early.begin(now, &self.pending, &self.options) {
+            self.due = self.pending.closed_files();
             self.queue_due = self.pending.number();
         }
         let large_bytes = self.budget.large_bytes(&self.options);
@@ -81,8 +83,8 @@ impl WriteBehindState {
                 return Ok(FlushPlan::StoreNames(session, job));
             }
         }
-        let has_stored = self.pending.has_stored();
-        let selection = self.select_files(running.storing_files > 0 || running.storing_names || has_stored);
+        let selection = self.select_files(running.storing_files > 0 || running.storing_names);
+        let has_stored = selection.has_stored;
         if running.storing_files < self.options.file_stores_max && !has_stored {
             let mut files = selection.large;
             // Other files come first, or one long write would keep them waiting.
@@ -101,10 +103,9 @@ impl WriteBehindState {
             return Ok(FlushPlan::Idle);
         }
         let inline_bytes_max = self.options.inline_bytes_max;
-        let Some(batch) = self.pending.next_batch(&selection.small, inline_bytes_max)? else {
+        let Some(batch) = self.pending.next_batch(&selection.batch, inline_bytes_max)? else {
             return Ok(FlushPlan::Idle);
         };
-        self.closed.are_due = false;
         let pending = &self.pending;
         self.due.retain(|ino| pending.is_active(*ino));
         self.flush_requests.mark_batched();
@@ -124,7 +125,7 @@ impl WriteBehindState {
         self.flush_requests.mark_batched();
     }
 
-    /// The renames and links whose files' bytes must be stored now. The others wait for a batch that carries
+    /// The changes of names whose files' bytes must be stored now. The others wait for a batch that carries
     /// their bytes.
     fn names_to_store(&self) -> Vec<WaitingName> {
         let inline_bytes_max = self.options.inline_bytes_max;
@@ -135,7 +136,7 @@ impl WriteBehindState {
         }
         if self.flush_requests.iter().next().is_none() {
             let due = names.partition_point(|name| name.number <= self.queue_due);
-            if sum(&names[..due]) > inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX) {
+            if sum(&names[..due]) > self.background_inline_bytes_max() {
                 names.truncate(due);
                 return names;
             }
@@ -152,17 +153,69 @@ impl WriteBehindState {
         if is_worth_it { names } else { Vec::new() }
     }
 
-    /// Selects the files for waiting flushes, and those that are due. `has_stored` says whether bytes are
-    /// being stored, or are stored and not committed.
-    fn select_files(&mut self, has_stored: bool) -> FlushSelection {
+    /// Selects the files for waiting flushes, and those that are due. `is_storing` says whether a store operation runs.
+    fn select_files(&mut self, is_storing: bool) -> FlushSelection {
+        let (mut selection, synced_bytes) = self.select_for_flushes();
+        let mut small = self.small_files();
+        // Their own flushes wait for these files' chunks.
+        for ino in &selection.large {
+            small.remove(ino);
+        }
+        let mut has_closed = false;
+        if self.flush_requests.iter().next().is_some() {
+            // A row must not point to an empty upload for long. No flush waits for a large one.
+            let closed = self.pending.closed_files();
+            has_closed = !closed.is_disjoint(&small);
+            self.due.extend(closed.difference(&small));
+        }
+        self.add_due(&mut selection, &small, synced_bytes);
+        // Only an fsync may take its files ahead. So a database alone never carries the bytes of other programs.
+        if has_closed
+            || self.pending.has_names()
+            || self.pending.has_stored()
+            || !selection.batch.small.is_subset(&selection.batch.synced)
+        {
+            selection.batch.small.append(&mut small);
+        }
+        let cut_limit = self.pending.cut_limit(&selection.batch, u64::MAX);
+        if cut_limit < u64::MAX {
+            self.add_for_truncations(&mut selection, cut_limit);
+        }
+        selection.has_stored = self.pending.can_commit_stored(&selection.batch, cut_limit);
+        // Nobody waits for these queued changes. If bytes are being stored, they can share the batch that
+        // will commit those.
+        selection.needs_batch |= self.queue_is_due() && selection.large.is_empty() && !is_storing;
+        let small = &selection.batch.small;
+        selection.large.retain(|ino| !small.contains(ino));
+        selection
+    }
+
+    /// The files whose bytes travel with each batch that commits more than the files of an fsync.
+    pub(super) fn small_files(&self) -> BTreeSet<Ino> {
+        let open_bytes_max = self.background_inline_bytes_max();
+        self.pending
+            .small_files(open_bytes_max, self.options.closed_bytes_max)
+    }
+
+    fn background_inline_bytes_max(&self) -> usize {
+        self.options.inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX)
+    }
+
+    /// Selects the files for waiting flushes. Also returns what the batch carries for them.
+    fn select_for_flushes(&self) -> (FlushSelection, usize) {
         let mut selection = FlushSelection::default();
         let inline_bytes_max = self.options.inline_bytes_max;
         let mut small_bytes = 0;
         let mut overflow: Vec<Ino> = Vec::new();
         let mut overflow_bytes = 0;
         for request in self.flush_requests.iter() {
+            if let (FlushCause::Sync, Files::These(files)) = (request.cause, &request.files) {
+                selection.batch.synced.extend(files);
+            }
             let (files, is_storing) = self.pending.files_to_flush(&request.files, request.number);
-            let new = files.iter().filter(|(ino, _)| !selection.small.contains(ino));
+            let new = files
+                .iter()
+                .filter(|(ino, _)| !selection.batch.small.contains(ino));
             let bytes = self.inline_cost_bytes(new.copied());
             let inodes = files.iter().map(|(ino, _)| *ino);
             if bytes > inline_bytes_max {
@@ -175,39 +228,14 @@ impl WriteBehindState {
                 let queued = !is_storing && self.pending.has_queued(request.number);
                 selection.needs_batch |= queued || !files.is_empty();
                 small_bytes += bytes;
-                selection.small.extend(inodes);
+                selection.batch.small.extend(inodes);
             }
         }
         if overflow_bytes >= self.options.chunk_bytes_max {
             // Many small files fill a chunk. Fewer of them wait for the next batch.
             selection.large.extend(overflow);
         }
-        if self.closed.are_due || self.flush_requests.iter().next().is_some() {
-            let mut carried = self.closed.carried(&self.pending);
-            // Their own flushes wait for these files' chunks.
-            for ino in &selection.large {
-                carried.remove(ino);
-            }
-            self.closed.are_due &= !carried.is_empty();
-            selection.needs_batch |= self.closed.are_due;
-            selection.small.append(&mut carried);
-        }
-        selection.large.extend(self.closed.left_behind(&self.pending));
-        self.add_due(&mut selection, small_bytes);
-        if selection.needs_batch
-            && self
-                .flush_requests
-                .iter()
-                .any(|request| request.cause == FlushCause::Recall)
-        {
-            self.add_small_files(&mut selection);
-        }
-        // Nobody waits for these queued changes. If bytes are being stored, they can share the batch that
-        // will commit those.
-        selection.needs_batch |= self.queue_is_due() && selection.large.is_empty() && !has_stored;
-        let small = &selection.small;
-        selection.large.retain(|ino| !small.contains(ino));
-        selection
+        (selection, small_bytes)
     }
 
     /// What these files count against `inline_bytes_max`. A chunk's header and its sync do not shrink with its data. So the
@@ -230,36 +258,43 @@ impl WriteBehindState {
         stored_bytes.max(limit_bytes * bytes / decoded_bytes_max)
     }
 
-    /// Fills the batch of a recall with other small files. Their own recalls then need no commit.
-    fn add_small_files(&self, selection: &mut FlushSelection) {
-        let taken_bytes: usize = selection
-            .small
-            .iter()
-            .map(|ino| self.pending.active_bytes_of(*ino))
-            .sum();
-        let bytes_max = self.options.inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX);
-        let mut room_bytes = bytes_max.saturating_sub(taken_bytes + self.pending.named_bytes());
-        for (ino, bytes) in self.pending.files_to_flush(&Files::All, u64::MAX).0 {
-            // A database overwrites its bytes until its own sync.
-            if bytes <= room_bytes && !self.synced.contains(&ino) && selection.small.insert(ino) {
-                room_bytes -= bytes;
-            }
-        }
-    }
-
-    /// Adds the files that are due although nobody waits for them.
-    fn add_due(&mut self, selection: &mut FlushSelection, small_bytes: usize) {
+    /// Adds the files that are due although nobody waits for them. The `small` ones travel with the next batch anyway.
+    fn add_due(&mut self, selection: &mut FlushSelection, small: &BTreeSet<Ino>, synced_bytes: usize) {
         let (due, _) = self
             .pending
             .files_to_flush(&Files::These(std::mem::take(&mut self.due)), u64::MAX);
-        let bytes: usize = due.iter().map(|(_, bytes)| bytes).sum();
+        let others = due.iter().filter(|(ino, _)| !small.contains(ino));
+        let bytes: usize = others.map(|(_, bytes)| bytes).sum();
         self.due = due.into_iter().map(|(ino, _)| ino).collect();
-        let inline_bytes_max = self.options.inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX);
-        if bytes > inline_bytes_max {
+        if bytes > self.background_inline_bytes_max() {
+            self.due.retain(|ino| !small.contains(ino));
             selection.large.extend(&self.due);
-        } else if small_bytes + bytes <= self.options.inline_bytes_max {
+        } else if synced_bytes + bytes <= self.options.inline_bytes_max {
             selection.needs_batch |= !self.due.is_empty();
-            selection.small.extend(&self.due);
+            selection.batch.small.extend(&self.due);
         }
+    }
+
+    /// If a truncation holds up a file that must commit, stores the older bytes for which it waits.
+    fn add_for_truncations(&mut self, selection: &mut FlushSelection, cut_limit: u64) {
+        let mut wanted = self.due.clone();
+        for request in self.flush_requests.iter() {
+            let (files, _) = self.pending.files_to_flush(&request.files, request.number);
+            wanted.extend(files.into_iter().map(|(ino, _)| ino));
+        }
+        let held = self.pending.held_files(&selection.batch, &wanted, cut_limit);
+        let Some(last_cut) = held.iter().map(|(_, cut)| *cut).max() else {
+            return;
+        };
+        // Also a small file is stored. In memory, each further truncation would make it wait for newer bytes.
+        let held = held
+            .into_iter()
+            .map(|(ino, _)| ino)
+            .filter(|ino| wanted.contains(ino));
+        let held = Vec::from_iter(held);
+        selection.batch.small.retain(|ino| !held.contains(ino));
+        selection.large.extend(held);
+        selection.large.extend(self.pending.ordered_before(last_cut));
+        self.queue_due = self.queue_due.max(last_cut);
     }
 }

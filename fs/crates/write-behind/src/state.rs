@@ -1,7 +1,7 @@
 //! The leases and pending changes of one node. One lock protects them, so each function here decides in one
 //! step.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,21 @@ use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses
 use bytes::Bytes;
 use raftstore::clock::Timestamp;
 use raftstore::kv::KvError;
-use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId};
+use raftstore::meta::{
+    Event, Fallocate, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId,
+};
 
 use super::WriteBehindOptions;
-use super::closed_files::ClosedFiles;
+use super::closed_files::EarlyCommits;
 use super::file_runs::RecentRuns;
-use super::flush_requests::FlushRequests;
+use super::flush_requests::{FlushCause, FlushRequests};
 use super::lock_waits::LockWaits;
 use super::memory_budget::MemoryBudget;
-use super::pending::Pending;
+use super::pending::{Files, Pending};
 use super::preallocation;
 use super::queue_limit::QueueLimit;
 use super::refusals;
+use super::removal_turn::RemovalTurn;
 use super::required_leases::{self, Route};
 
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
@@ -38,8 +41,6 @@ const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
 const BACKGROUND_FILES: usize = 1000;
 /// With this number of such files, further changes wait.
 const ACTIVE_FILES_MAX: usize = 3 * BACKGROUND_FILES;
-/// Files that are remembered because programs sync them.
-const SYNCED_MAX: usize = 64;
 
 /// The outcome of an attempt to answer a call.
 #[derive(Debug)]
@@ -64,8 +65,10 @@ pub(super) enum Attempt {
     Direct(SessionId, Pinned),
     /// The change needs no lease. The caller must propose it.
     Unleased,
-    /// These files must be flushed first. Then this node knows their exact usage, and whether they found room.
+    /// These files must be flushed first. Then this node knows their exact usage.
     Flush(BTreeSet<Ino>),
+    /// A removal must wait for the bytes of these files.
+    AwaitBytes(BTreeSet<Ino>),
 }
 
 /// A requested change, and the circumstances in which it is to be made.
@@ -78,6 +81,8 @@ pub(super) struct RequestedChange<'a> {
     pub(super) pages: Option<PageWrite>,
     /// Inodes whose leases the caller has pinned.
     pub(super) pinned: &'a [Ino],
+    /// The call has followed an [`Attempt::AwaitBytes`].
+    pub(super) has_waited_for_bytes: bool,
     /// Wall clock, for timestamps.
     pub(super) time: Timestamp,
     /// Monotonic clock.
@@ -108,9 +113,8 @@ pub(super) struct WriteBehindState {
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
-    /// Files that programs sync, the most recent one last.
-    pub(super) synced: VecDeque<Ino>,
-    pub(super) closed: ClosedFiles,
+    pub(super) early: EarlyCommits,
+    pub(super) turn: RemovalTurn,
     /// The unanswered recalls, by the time of their arrival.
     pub(super) recalls: BTreeSet<(Duration, Ino)>,
     /// The mean duration of the last batches.
@@ -129,13 +133,11 @@ pub(super) struct WriteBehindState {
     pub(super) queue_due: u64,
     /// A writer waits for memory. Only a flush frees it, even if there is less than a full batch.
     pub(super) is_writer_waiting: bool,
-    /// The last store operation has failed.
-    pub(super) is_storing_refused: bool,
 }
 
 impl WriteBehindState {
     pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
-        let pending = Pending::new(base, Arc::clone(&log));
+        let pending = Pending::new(base, options.batch_changes_max, Arc::clone(&log));
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
@@ -154,8 +156,8 @@ impl WriteBehindState {
             gated: BTreeSet::new(),
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
-            synced: VecDeque::new(),
-            closed: ClosedFiles::default(),
+            early: EarlyCommits::default(),
+            turn: RemovalTurn::default(),
             recalls: BTreeSet::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,
@@ -165,7 +167,6 @@ impl WriteBehindState {
             due: BTreeSet::new(),
             queue_due: 0,
             is_writer_waiting: false,
-            is_storing_refused: false,
         }
     }
 
@@ -330,11 +331,16 @@ impl WriteBehindState {
     }
 
     /// Completes the flushes whose changes are committed. Returns their number.
-    pub(super) fn complete_flushes(&mut self) -> usize {
+    pub(super) fn complete_flushes(&mut self, now: Duration) -> usize {
         if self.flush_requests.iter().next().is_some() {
             self.pending.drop_committed_rows();
         }
-        self.flush_requests.complete(&self.pending)
+        let had_removal = self.flush_requests.has(FlushCause::Removal);
+        let completed = self.flush_requests.complete(&self.pending);
+        if had_removal && !self.flush_requests.has(FlushCause::Removal) {
+            self.turn.begin(now);
+        }
+        completed
     }
 
     /// Whether this daemon ends because of `error`, and the next one commits what this one could not.
@@ -475,9 +481,6 @@ impl WriteBehindState {
         if inodes.iter().any(|ino| self.gated.contains(ino)) {
             return Ok(Attempt::Wait);
         }
-        if let Some(attempt) = self.check_new_names(requested.op)? {
-            return Ok(attempt);
-        }
         for Lease { ino, mode } in &required.leases {
             let (is_exclusive, applied) = (*mode == LeaseMode::Exclusive, requested.applied);
             tracing::trace!(
@@ -496,6 +499,9 @@ impl WriteBehindState {
             return Ok(Attempt::Wait);
         }
         if let Some(attempt) = self.check_quota(requested)? {
+            return Ok(attempt);
+        }
+        if let Some(attempt) = self.check_removal_turn(requested)? {
             return Ok(attempt);
         }
         Ok(self.change(session, requested, &inodes)?)
@@ -578,22 +584,30 @@ impl WriteBehindState {
         }
     }
 
-    /// Remembers that a program syncs this file.
-    pub(super) fn note_synced(&mut self, ino: Ino) {
-        if self.pending.is_dirty(ino) && self.synced.back() != Some(&ino) {
-            self.synced.retain(|synced| *synced != ino);
-            self.synced.push_back(ino);
-            if self.synced.len() > SYNCED_MAX {
-                self.synced.pop_front();
-            }
+    /// The files whose bytes must be committed before a direct change of these inodes.
+    pub(super) fn files_before_direct(&self, op: &Op, inodes: &[Ino]) -> Files {
+        let mut files = BTreeSet::from_iter(inodes.iter().copied());
+        match op {
+            // A snapshot must contain everything that was written on this node before.
+            Op::Volume(_) => return Files::All,
+            Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => {}
+            // These can destroy data. A database punches holes into its own files, and must not wait for other programs.
+            Op::SetAttr { ino, .. }
+            | Op::Fallocate {
+                ino,
+                what: Fallocate::PunchHole | Fallocate::ZeroRange | Fallocate::ZeroRangeKeepSize,
+                ..
+            } if !self.leases.is_synced(*ino) => files.extend(self.pending.ordered_before(u64::MAX)),
+            _ => files.extend(self.small_files()),
         }
+        Files::These(files)
     }
 
     /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
     fn has_room(&self, requested: &RequestedChange<'_>) -> bool {
         let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
         if let Op::Write { ino, .. } = requested.op
-            && self.synced.contains(ino)
+            && self.leases.is_synced(*ino)
             && fits(self.pending.active_bytes_of(*ino), self.options.synced_bytes_max)
             // Not the present budget: it can shrink below the bytes that other programs have written already.
             && fits(
@@ -610,7 +624,7 @@ impl WriteBehindState {
                 self.pending.active_bytes_of(*ino),
                 self.budget.large_bytes(&self.options),
             ),
-            // Every later fsync waits for the bytes that renames and links need.
+            // Every later fsync waits for the bytes that changes of names need.
             Op::Rename { .. } | Op::Link { .. } => {
                 self.pending.named_bytes() <= self.budget.large_bytes(&self.options)
             }
@@ -657,10 +671,15 @@ impl WriteBehindState {
             Err(error) => return Ok(Attempt::Refused(error)),
         };
         self.note_renamed(&proposal.op, requested.now);
-        if let Op::SetAttr { ino, change } = &proposal.op
-            && change.size == Some(0)
-        {
-            self.losses.note_emptied(*ino);
+        match (&proposal.op, &reply) {
+            (Op::Rename { .. } | Op::Link { .. }, _) => self.early.last_naming = self.pending.number(),
+            // A write that reaches the end may be the next line of a log, which its program syncs only now and then.
+            (Op::Write { ino, .. }, Reply::Written { offset, inode })
+                if offset + (proposal.payload.len() as u64) < inode.size && self.leases.is_synced(*ino) =>
+            {
+                self.pending.note_pages(*ino);
+            }
+            _ => {}
         }
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
@@ -757,7 +776,7 @@ impl WriteBehindState {
             || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
     }
 
-    /// Whether a change must wake the flusher. Either many changes are pending, or the newest rename or link
+    /// Whether a change must wake the flusher. Either many changes are pending, or the newest change of a name
     /// needs more bytes than a batch can carry, and all later changes of names wait for it.
     pub(super) fn is_urgent(&self) -> bool {
         // Each plan of the flusher visits all dirty files. It makes the next one anyway when its running task ends.

@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bramble_tests::consistency::mount::OpenFile;
@@ -175,12 +176,18 @@ impl KernelFile {
     }
 
     /// `None` as `offset` is the end of the file, as far as this kernel knows.
+    /// At least the memory that all writes through this file's mount have taken in its daemons.
+    pub fn mount_written_bytes(&self) -> u64 {
+        self.kernel.written_bytes.load(Ordering::Relaxed)
+    }
+
     fn write(&self, bytes: &[u8], offset: Option<u64>) -> Result<usize, Errno> {
         let kernel = &self.kernel;
         assert!(self.open_flags & DIRECT_IO != 0, "the model has no cached writes");
         kernel.locked(self.ino, true, || {
             let offset = offset.unwrap_or_else(|| kernel.caches.lock().inode(self.ino).attributes.size);
             let bytes = &bytes[..bytes.len().min(REQUEST_BYTES_MAX)];
+            kernel.count_write(bytes.len() as u64);
             let request = self.transfer(Opcode::Write, offset, bytes.len(), HAS_LOCK_OWNER);
             let reply = kernel.connection.call(request.bytes(bytes));
             let mut caches = kernel.caches.lock();

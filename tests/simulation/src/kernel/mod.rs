@@ -29,6 +29,8 @@ use crate::os::{self, CharacterDevice, Errno, HostId, ThreadId};
 pub static INVALIDATIONS: AtomicU64 = AtomicU64::new(0);
 
 const ROOT: u64 = 1;
+/// A daemon counts 128 bytes for each range, and a write can split an earlier one.
+const WRITE_OVERHEAD_BYTES: u64 = 256;
 
 /// One mount of one host.
 pub struct Kernel {
@@ -37,6 +39,8 @@ pub struct Kernel {
     caches: Mutex<Caches>,
     /// Threads that wait for a lock of an inode or a page.
     lock_waiters: Mutex<Vec<ThreadId>>,
+    /// See [`KernelFile::mount_written_bytes`].
+    written_bytes: AtomicU64,
 }
 
 impl Kernel {
@@ -46,6 +50,7 @@ impl Kernel {
             connection: Connection::default(),
             caches: Mutex::default(),
             lock_waiters: Mutex::default(),
+            written_bytes: AtomicU64::default(),
         })
     }
 
@@ -104,6 +109,12 @@ impl Kernel {
             inode.drop_pages();
             self.connection.send(Request::new(Opcode::Forget, ino).u64(1));
         }
+    }
+
+    /// Call this before a request that can leave `len` bytes in the daemon's memory.
+    fn count_write(&self, len: u64) {
+        self.written_bytes
+            .fetch_add(len + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
     }
 
     fn now(&self) -> Duration {

@@ -23,12 +23,14 @@ impl KernelFile {
     }
 
     pub fn allocate(&self, flags: FallocateFlags, offset: u64, len: u64) -> io::Result<()> {
+        self.kernel.count_write(len);
         let request = self.request(Opcode::Allocate).u64(offset).u64(len);
         self.change_range(request.u32(flags.bits()).u32(0)).map(drop)
     }
 
     /// Returns the number of copied bytes.
     pub fn copy_from(&self, source: &Self, from: u64, to: u64, len: u64) -> io::Result<u64> {
+        self.kernel.count_write(len);
         let request = source
             .request(Opcode::CopyRange)
             .u64(from)

@@ -58,20 +58,31 @@ pub enum ByteEdit {
     },
 }
 
-fn random_len() -> usize {
-    match pick(0..40) {
-        // No log entry carries so much.
-        0 => 600 << 10,
-        1..8 => pick(1..9) * 4096,
-        _ => 1 + (pick(0..128 << 10) >> pick(0..10)),
+/// The lengths that a writer chooses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EditLengths {
+    Any,
+    /// One batch carries many of them.
+    Tiny,
+}
+
+impl EditLengths {
+    fn random(self) -> usize {
+        match pick(0..40) {
+            _ if self == Self::Tiny => pick(1..100),
+            // No log entry carries so much.
+            0 => 600 << 10,
+            1..8 => pick(1..9) * 4096,
+            _ => 1 + (pick(0..128 << 10) >> pick(0..10)),
+        }
     }
 }
 
 impl NewBytes {
-    pub fn random() -> Self {
+    pub fn random(lengths: EditLengths) -> Self {
         Self {
             record: pick(0..u64::MAX),
-            len: random_len(),
+            len: lengths.random(),
         }
     }
 
@@ -120,7 +131,7 @@ impl Change {
     }
 
     /// The change may be impossible.
-    pub fn random(state: &BranchState, path: &str) -> Self {
+    pub fn random(state: &BranchState, path: &str, lengths: EditLengths) -> Self {
         let Some(inode) = state.at(path) else {
             return Self::creation();
         };
@@ -132,7 +143,7 @@ impl Change {
             7 => Self::RenameTo(other, [RenameFlags::NOREPLACE, RenameFlags::EXCHANGE][pick(0..2)]),
             8 => Self::SetMode(inode.mode & libc::S_IFMT | pick(0..=0o777)),
             9 => Self::SetXattr((pick(0..3) > 0).then(|| vec![pick(0..=u8::MAX); pick(0..4)])),
-            _ => Self::Edit(ByteEdit::random(state, path)),
+            _ => Self::Edit(ByteEdit::random(state, path, lengths)),
         }
     }
 
@@ -217,12 +228,12 @@ impl Change {
 }
 
 impl ByteEdit {
-    pub fn random(state: &BranchState, path: &str) -> Self {
+    pub fn random(state: &BranchState, path: &str, lengths: EditLengths) -> Self {
         let size = state.at(path).map_or(0, |file| file.bytes.len());
-        let (offset, len) = (pick(0..size + size / 4 + 4096), random_len());
+        let (offset, len) = (pick(0..size + size / 4 + 4096), lengths.random());
         let offset = [offset, offset / 4096 * 4096][pick(0..2)];
         match pick(0..16) {
-            0..2 => Self::Append(NewBytes::random()),
+            0..2 => Self::Append(NewBytes::random(lengths)),
             2..4 => Self::SetLen(offset),
             4 => Self::SetLen(size + len),
             5 => Self::Empty,
@@ -251,7 +262,7 @@ impl ByteEdit {
                     len: source_size - from,
                 }
             }
-            _ => Self::Write(offset, NewBytes::random()),
+            _ => Self::Write(offset, NewBytes::random(lengths)),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rustix::fs::RenameFlags;
 
 use super::changes::{ByteEdit, Change};
+use super::order::{FoundBytes, OrderRecord};
 use super::state::{BranchState, FileId, ListedFile, Listing, TOP, differences};
 use crate::os::HostId;
 
@@ -21,7 +22,8 @@ pub struct BranchHistory {
     pub synced: usize,
     /// The same for its names and attributes.
     pub synced_names: usize,
-    /// If the names of a version survive, so do the bytes of this file: it was synced, renamed or linked there.
+    /// If the names of a version survive, so do the bytes of this file: it was synced, renamed or linked there, or
+    /// that version has removed data.
     carried_bytes: Vec<(usize, FileId)>,
     /// The last append or copy of each file whose result depends on unsynced bytes. A loss can give it other contents.
     derived: BTreeMap<FileId, usize>,
@@ -31,6 +33,7 @@ pub struct BranchHistory {
     pub needs_loss: Vec<String>,
     /// The node that has made each version.
     writers: BTreeMap<usize, HostId>,
+    pub(super) order: OrderRecord,
 }
 
 /// Whether each byte of `found`, and its length, is that of `range` in one of the `versions` of a file.
@@ -62,8 +65,9 @@ impl BranchHistory {
         self.versions.last().unwrap()
     }
 
-    /// Adds the version that a call is about to make. Returns false if the change is impossible.
-    pub fn begin(&mut self, writer: HostId, path: &str, change: &Change) -> bool {
+    /// Adds the version that a call is about to make. Returns false if the change is impossible. The `page_files` are open, and
+    /// have had an fsync.
+    pub fn begin(&mut self, writer: HostId, path: &str, change: &Change, page_files: Vec<FileId>) -> bool {
         let Some(state) = change.apply(self.newest(), path) else {
             return false;
         };
@@ -84,6 +88,9 @@ impl BranchHistory {
         }
         self.versions.push(state);
         self.writers.insert(version, writer);
+        let needed = self.note_order(change, path, page_files);
+        self.carried_bytes
+            .extend(needed.into_iter().map(|id| (version, id)));
         true
     }
 
@@ -140,27 +147,37 @@ impl BranchHistory {
             .all(|state| state.resolve(path) == id)
     }
 
-    /// The state that a loss or a snapshot has left: the names of one version, with the bytes that they promise.
-    pub fn explain(&self, what: &str, found: &Listing) -> BranchState {
+    /// The state that a loss or a snapshot has left: the names of one version, with the bytes that they promise. With
+    /// `is_small`, the writer's node has never had more bytes than one batch carries.
+    pub fn explain(&self, what: &str, found: &Listing, is_small: bool) -> BranchState {
         let mut failure = "no version since the last fsync has its names and attributes".to_owned();
         let without_bytes =
             |(path, file): (&String, &ListedFile)| (path.clone(), file.mode, file.links, file.xattr.clone());
-        for version in (self.synced_names..self.versions.len()).rev() {
-            let mut state = self.versions[version].clone();
-            if !state
-                .listing()
+        let has_names_of = |version: usize| {
+            let listing = self.versions[version].listing();
+            listing
                 .iter()
                 .map(without_bytes)
                 .eq(found.iter().map(without_bytes))
-            {
-                continue;
-            }
+        };
+        for version in (self.synced_names..self.versions.len())
+            .rev()
+            .filter(|version| has_names_of(*version))
+        {
+            let mut state = self.versions[version].clone();
             let paths = state.paths();
             if let Some((path, _)) = paths
                 .iter()
                 .find(|(path, id)| !self.may_have(version, **id, &found[*path].bytes))
             {
-                failure = format!("{path} lacks the bytes of its last fsync, rename or link");
+                failure = format!(
+                    "{path} lacks the bytes of its last fsync, rename or link, or of a later removal"
+                );
+                continue;
+            }
+            let bytes = FoundBytes::from_iter(paths.iter().map(|(path, id)| (*id, &found[path].bytes[..])));
+            if let Err(wrong) = self.check_order(version, &bytes, is_small.then_some(&has_names_of)) {
+                failure = wrong;
                 continue;
             }
             // Nobody can tell what is left of a removed file.
@@ -182,7 +199,11 @@ impl BranchHistory {
     }
 
     fn may_have(&self, names_version: usize, id: FileId, bytes: &[u8]) -> bool {
-        let oldest = self.oldest_bytes(self.synced, names_version, id);
+        self.is_at_least(self.oldest_bytes(self.synced, names_version, id), id, bytes)
+    }
+
+    /// Whether these bytes of a file need no version before `oldest`.
+    pub(super) fn is_at_least(&self, oldest: usize, id: FileId, bytes: &[u8]) -> bool {
         self.is_derived_after(oldest, id) || is_mixture(bytes, 0..usize::MAX, &self.versions[oldest..], id)
     }
 

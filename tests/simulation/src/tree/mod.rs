@@ -5,6 +5,7 @@
 
 mod changes;
 mod history;
+mod order;
 mod reader;
 mod snapshots;
 mod state;
@@ -27,6 +28,7 @@ use rustix::fs::OFlags;
 
 use self::changes::Change;
 use self::history::BranchHistory;
+pub use self::order::checked_orders;
 use self::reader::BranchReader;
 use self::snapshots::BranchCopy;
 use self::state::{BranchState, FileId, differences, read_listing};
@@ -35,7 +37,6 @@ use crate::admin;
 use crate::cluster::{Cluster, must_work};
 use crate::injector::pick;
 use crate::node::Node;
-use crate::os::HostId;
 use crate::report::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
@@ -49,10 +50,8 @@ struct Branch {
     copies: Mutex<Vec<BranchCopy>>,
     /// Counts the beginnings and the ends of restores in this round.
     restores: AtomicU32,
-    /// Files of which full devices may have lost bytes.
-    incomplete_files: Mutex<BTreeSet<FileId>>,
-    /// Those whose node has not reported that loss to an fsync.
-    unreported_losses: Mutex<BTreeSet<(HostId, FileId)>>,
+    /// A node can remember an fsync for as long as the file lives.
+    synced_files: Mutex<BTreeSet<FileId>>,
 }
 
 impl Branch {
@@ -62,8 +61,7 @@ impl Branch {
             history: Mutex::new(BranchHistory::new(BranchState::empty())),
             copies: Mutex::default(),
             restores: AtomicU32::default(),
-            incomplete_files: Mutex::default(),
-            unreported_losses: Mutex::default(),
+            synced_files: Mutex::default(),
         };
         if let Some(name) = branch.volume() {
             let size = (name == LIMITED_VOLUME).then(|| ("size".to_owned(), QUOTA_BYTES.to_string()));
@@ -91,35 +89,11 @@ impl Branch {
         self.restores.load(Ordering::Relaxed)
     }
 
-    fn note_incomplete_files(&self, node: &Node) {
-        let history = self.history.lock();
-        let dirty = history.newest().0.keys().filter(|id| history.is_dirty(**id));
-        self.unreported_losses
-            .lock()
-            .extend(dirty.clone().map(|id| (node.host, *id)));
-        self.incomplete_files.lock().extend(dirty);
-    }
-
-    fn take_unreported_loss(&self, node: &Node, path: &str) -> bool {
-        let file = self.history.lock().newest().resolve(path);
-        file.is_some_and(|id| self.unreported_losses.lock().remove(&(node.host, id)))
-    }
-
-    fn is_incomplete(&self, path: &str) -> bool {
-        let file = self.history.lock().newest().resolve(path);
-        file.is_some_and(|id| self.incomplete_files.lock().contains(&id))
-    }
-
     /// Whether a change may fail with `error` although no fault lasts.
-    fn may_refuse(&self, path: &str, change: &Change, error: &io::Error) -> bool {
-        match (error.raw_os_error(), change) {
-            (_, Change::Remove | Change::SetMode(_)) => false,
-            (Some(libc::EDQUOT), _) => self.volume() == Some(LIMITED_VOLUME),
-            (Some(libc::EIO), Change::RenameTo(to, _) | Change::LinkTo(to)) => {
-                self.is_incomplete(to) || self.is_incomplete(path)
-            }
-            _ => false,
-        }
+    fn may_refuse(&self, change: &Change, error: &io::Error) -> bool {
+        !matches!(change, Change::Remove | Change::SetMode(_))
+            && error.raw_os_error() == Some(libc::EDQUOT)
+            && self.volume() == Some(LIMITED_VOLUME)
     }
 }
 
@@ -185,7 +159,6 @@ pub struct TreeWork<'a> {
     pub cluster: &'a Cluster,
     pub hosts: &'a [Arc<dyn ProgramHost>],
     pub stop: &'a AtomicBool,
-    pub has_full_devices: bool,
     pub failed_calls: Mutex<Vec<FailedCall>>,
 }
 

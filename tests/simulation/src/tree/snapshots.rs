@@ -117,7 +117,7 @@ impl BranchWriter<'_> {
             Err(error) => return self.work.note_error(node, format!("a walk of {top}"), &error),
         };
         let mut history = self.branch.history.lock();
-        copy.state = history.explain(&top, &found);
+        copy.state = history.explain(&top, &found, self.is_small());
         let missing = differences(&found, &history.newest().listing());
         if node.host == self.node().host && !missing.is_empty() {
             history

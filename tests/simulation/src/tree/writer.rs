@@ -7,8 +7,8 @@ use std::time::Duration;
 use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::{OFlags, RenameFlags};
 
-use super::changes::{ByteEdit, Change, NewBytes, random_letter, random_path};
-use super::state::read_listing;
+use super::changes::{ByteEdit, Change, EditLengths, NewBytes, random_letter, random_path};
+use super::state::{FileId, read_listing};
 use super::{Branch, RETRY_PAUSE, TreeWork};
 use crate::injector::pick;
 use crate::kernel::KernelFile;
@@ -29,7 +29,10 @@ pub struct BranchWriter<'a> {
     /// An fsync has failed. The next one would not report the same loss.
     has_loss: bool,
     /// Stays open until the next edit, as a database's file does.
-    last_file: Option<KernelFile>,
+    last_file: Option<(FileId, KernelFile)>,
+    lengths: EditLengths,
+    /// [`KernelFile::mount_written_bytes`] before a sync of the whole node. Only a writer of tiny edits makes one.
+    synced_bytes: Option<u64>,
 }
 
 impl<'a> BranchWriter<'a> {
@@ -46,7 +49,13 @@ impl<'a> BranchWriter<'a> {
             roots: vec![(node, root)],
             has_loss: false,
             last_file: None,
+            lengths: [EditLengths::Any, EditLengths::Any, EditLengths::Tiny][pick(0..3)],
+            synced_bytes: None,
         };
+        if writer.lengths == EditLengths::Tiny {
+            let written_bytes = writer.root().mount_written_bytes();
+            writer.synced_bytes = writer.sync_root().ok().map(|()| written_bytes);
+        }
         for _ in 0..pick(1..20) {
             if work.is_over() || writer.step().is_err() {
                 break;
@@ -63,25 +72,39 @@ impl<'a> BranchWriter<'a> {
         &self.roots.last().unwrap().1
     }
 
+    /// Whether one batch could carry all that the programs of this node have written since this writer began.
+    pub(super) fn is_small(&self) -> bool {
+        let written_bytes = self
+            .synced_bytes
+            .map(|before| self.root().mount_written_bytes() - before);
+        let limits = written_bytes.zip(self.work.cluster.moment_bytes_max);
+        limits.is_some_and(|(bytes, bytes_max)| bytes < bytes_max as u64)
+    }
+
+    fn file_at(&self, path: &str) -> Option<FileId> {
+        self.branch.history.lock().newest().resolve(path)
+    }
+
     fn random_path(&self, letter: char) -> String {
         random_path(self.branch.history.lock().newest(), letter)
     }
 
     fn random_change(&self, path: &str) -> Change {
-        Change::random(self.branch.history.lock().newest(), path)
+        Change::random(self.branch.history.lock().newest(), path, self.lengths)
     }
 
     fn step(&mut self) -> Result<(), StateUnknown> {
         match pick(0..20) {
             0..3 => self.publish()?,
             3..6 => self.commit()?,
-            6 => self.edit_elsewhere()?,
+            // Each node has an order of its own.
+            6 if self.lengths == EditLengths::Any => self.edit_elsewhere()?,
             7 => self.sync_names()?,
             8..11 => {
                 // These edits meet each other in the node's memory.
                 let path = self.random_path('f');
                 for _ in 0..pick(2..6) {
-                    let edit = ByteEdit::random(self.branch.history.lock().newest(), &path);
+                    let edit = ByteEdit::random(self.branch.history.lock().newest(), &path, self.lengths);
                     self.change(&path, Change::Edit(edit))?;
                 }
             }
@@ -101,16 +124,24 @@ impl<'a> BranchWriter<'a> {
 
     /// Returns false if the change is impossible.
     fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
-        if !self.branch.history.lock().begin(self.node().host, path, &change) {
+        let edited = self.file_at(path).filter(|_| matches!(change, Change::Edit(_)));
+        let mut page_files = Vec::from_iter(self.last_file.iter().map(|(id, _)| *id).chain(edited));
+        page_files.retain(|id| self.branch.synced_files.lock().contains(id));
+        if !self
+            .branch
+            .history
+            .lock()
+            .begin(self.node().host, path, &change, page_files)
+        {
             return Ok(false);
         }
         let what = format!("{}{path}: {change:?}", self.branch.top);
         trace::detail(self.node().host, format_args!("call {what}"));
         match change.call(self.root(), &self.branch.top, path) {
-            Err(error) if self.branch.may_refuse(path, &change, &error) => return Err(StateUnknown),
+            Err(error) if self.branch.may_refuse(&change, &error) => return Err(StateUnknown),
             result => {
-                self.last_file = self
-                    .note(&what, result)?
+                self.last_file = edited
+                    .zip(self.note(&what, result)?)
                     .or(self.last_file.take().filter(|_| pick(0..2) == 0))
             }
         }
@@ -138,7 +169,10 @@ impl<'a> BranchWriter<'a> {
     fn publish(&mut self) -> Result<(), StateUnknown> {
         let (draft, path) = (self.random_path('f'), self.random_path('f'));
         self.change(&draft, Change::creation())?;
-        self.change(&draft, Change::Edit(ByteEdit::Write(0, NewBytes::random())))?;
+        self.change(
+            &draft,
+            Change::Edit(ByteEdit::Write(0, NewBytes::random(self.lengths))),
+        )?;
         if pick(0..2) == 0 || !self.change(&draft, Change::LinkTo(path.clone()))? {
             self.change(&draft, Change::RenameTo(path, RenameFlags::empty()))?;
         }
@@ -151,30 +185,18 @@ impl<'a> BranchWriter<'a> {
     }
 
     fn commit(&mut self) -> Result<(), StateUnknown> {
-        let (path, new) = (self.random_path('f'), NewBytes::random());
+        let (path, new) = (self.random_path('f'), NewBytes::random(self.lengths));
         if !self.change(&path, Change::Edit(ByteEdit::Write(pick(0..8) * 4096, new)))? {
             return Ok(());
         }
-        match self.last_file.as_ref().unwrap().sync() {
-            // As on Linux, the first fsync reports a loss, however old it is.
-            Err(error)
-                if error.raw_os_error() == Some(libc::ENOSPC)
-                    && self.branch.take_unreported_loss(self.node(), &path) =>
-            {
-                return Err(StateUnknown);
-            }
-            synced => self.note(&format!("{}{path}: fsync", self.branch.top), synced)?,
-        }
+        let (id, file) = self.last_file.as_ref().unwrap();
+        self.branch.synced_files.lock().insert(*id);
+        self.branch.history.lock().begin_sync(*id);
+        self.note(&format!("{}{path}: fsync", self.branch.top), file.sync())?;
         if new.len >= records::SMALL_BYTES {
             self.work.cluster.check_synced_copies(new.record);
         }
-        let mut history = self.branch.history.lock();
-        // Full devices may have lost bytes before the open, and another fsync may have reported that.
-        let file = history
-            .newest()
-            .resolve(&path)
-            .filter(|_| !self.work.has_full_devices);
-        history.note_sync(file);
+        self.branch.history.lock().note_sync(Some(*id));
         Ok(())
     }
 
@@ -234,8 +256,6 @@ impl<'a> BranchWriter<'a> {
         }
         if !self.has_loss {
             self.branch.history.lock().note_full_sync();
-        } else if self.work.has_full_devices {
-            self.branch.note_incomplete_files(self.node());
         }
         let (node, found) = loop {
             let node = self.work.random_node();
@@ -252,7 +272,7 @@ impl<'a> BranchWriter<'a> {
         };
         trace::detail(node.host, format_args!("finds in {}: {found:?}", self.branch.top));
         let mut history = self.branch.history.lock();
-        let state = history.explain(&self.branch.top, &found);
+        let state = history.explain(&self.branch.top, &found, self.is_small());
         history.settle(state, self.has_loss);
     }
 }

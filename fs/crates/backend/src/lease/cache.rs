@@ -53,8 +53,8 @@ struct HeldLease {
     kernel: KernelUse,
     /// This node has created the inode.
     is_created_here: bool,
-    /// See [`LeaseCache::take_first_close`].
-    was_closed: bool,
+    /// A program has synced the file under this lease.
+    is_synced: bool,
 }
 
 /// Until when the kernel uses answers that rely on a lease, on the monotonic clock.
@@ -302,11 +302,16 @@ impl LeaseCache {
         Some(if held.pins > 0 { now } else { held.changed_at })
     }
 
-    /// True once for a file that this node has created.
-    pub fn take_first_close(&mut self, ino: Ino) -> bool {
-        self.held
-            .get_mut(&ino)
-            .is_some_and(|held| held.is_created_here && !std::mem::replace(&mut held.was_closed, true))
+    pub fn note_synced(&mut self, ino: Ino) {
+        if let Some(held) = self.held.get_mut(&ino) {
+            held.is_synced = true;
+        }
+    }
+
+    /// Whether a program has synced the file since this node has got its lease.
+    #[must_use]
+    pub fn is_synced(&self, ino: Ino) -> bool {
+        self.held.get(&ino).is_some_and(|held| held.is_synced)
     }
 
     /// Another node has taken this lease.
@@ -526,7 +531,7 @@ impl LeaseCache {
                     uncontended_since: now,
                     kernel: KernelUse::default(),
                     is_created_here: false,
-                    was_closed: false,
+                    is_synced: false,
                 };
                 self.held.insert(lease.ino, held);
             }

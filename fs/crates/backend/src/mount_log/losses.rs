@@ -26,7 +26,7 @@ pub struct KeptLoss {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LossRecord {
     Loss(LossSubject, Option<KeptLoss>),
-    /// The file has lost bytes. With the `data_version` of what is left, once that is known.
+    /// Only versions up to 0.5 write these two, for files that have lost bytes. A `Loss` covers each such file.
     Incomplete(Ino, Option<u64>),
     Complete(Ino),
     /// An open file need not report the losses up to this number.
@@ -40,7 +40,6 @@ pub enum LossRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeptLosses {
     pub losses: BTreeMap<LossSubject, KeptLoss>,
-    pub incomplete: BTreeMap<Ino, Option<u64>>,
     /// By inode and handle. A file without a mark reports each loss that concerns it.
     pub marks: BTreeMap<(Ino, u64), u64>,
 }
@@ -50,8 +49,7 @@ impl KeptLosses {
         match record {
             LossRecord::Loss(subject, Some(loss)) => drop(self.losses.insert(subject, loss)),
             LossRecord::Loss(subject, None) => drop(self.losses.remove(&subject)),
-            LossRecord::Incomplete(ino, version) => drop(self.incomplete.insert(ino, version)),
-            LossRecord::Complete(ino) => drop(self.incomplete.remove(&ino)),
+            LossRecord::Incomplete(..) | LossRecord::Complete(_) => {}
             LossRecord::Mark { ino, handle, upto } => drop(self.marks.insert((ino, handle), upto)),
         }
     }
@@ -61,14 +59,10 @@ impl KeptLosses {
             .losses
             .into_iter()
             .map(|(subject, loss)| LossRecord::Loss(subject, Some(loss)));
-        let incomplete = self
-            .incomplete
-            .into_iter()
-            .map(|(ino, version)| LossRecord::Incomplete(ino, version));
         let marks = self
             .marks
             .into_iter()
             .map(|((ino, handle), upto)| LossRecord::Mark { ino, handle, upto });
-        losses.chain(incomplete).chain(marks)
+        losses.chain(marks)
     }
 }

@@ -107,7 +107,11 @@ async fn closed_files_commit_with_the_next_sync_of_any_file() {
         }
     };
     tokio::time::timeout(PATIENCE, stored).await.unwrap();
-    assert_eq!(size(unclosed), 0);
+    assert_eq!(
+        size(unclosed),
+        5,
+        "a small open file travels with the closed ones"
+    );
 }
 
 #[tokio::test]
@@ -141,31 +145,4 @@ async fn the_log_carries_more_of_synced_bytes_that_shrink() {
         "the link carries decoded bytes"
     );
     assert!(!rides(COMPRESSION_LEVEL - 1, 0, 200).await);
-}
-
-#[tokio::test]
-async fn only_the_first_close_of_a_new_file_commits_it() {
-    let cluster = cluster();
-    let leader = LocalLeader::new(cluster.store());
-    let options = WriteBehindOptions {
-        age_max: Duration::MAX,
-        ..WriteBehindOptions::default()
-    };
-    let (_, vfs) = leased_node(&cluster, &leader, small_limits(), options);
-    let (ino, handle) = opened(&vfs, "upload").await;
-    vfs.sync(ino, None).await.unwrap();
-    vfs.close_descriptor(ino, handle, 1).await.unwrap();
-    write(&vfs, ino, 0, b"new").await;
-    vfs.close_descriptor(ino, handle, 1).await.unwrap();
-    let is_committed = async {
-        while committed(&cluster, ino).0 == 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, is_committed).await.unwrap();
-
-    write(&vfs, ino, 0, b"a session").await;
-    vfs.close_descriptor(ino, handle, 1).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1200)).await;
-    assert_eq!(committed(&cluster, ino).0, 3);
 }

@@ -1,6 +1,9 @@
 //! Programs replace files without fsync, while other programs fill the devices.
 
-use raftstore::meta::{AttrChange, RenameMode};
+use std::time::Duration;
+
+use bramble_backend::ClusterSpace;
+use raftstore::meta::RenameMode;
 
 use super::leases::{leased_pair, opened};
 use super::replaced::{rename, written};
@@ -69,69 +72,63 @@ async fn a_second_version_follows_one_that_found_no_room() {
 }
 
 #[tokio::test]
-async fn a_file_with_a_gap_replaces_no_other() {
+async fn the_log_carries_all_accepted_bytes() {
     let (cluster, one, other) = full_cluster().await;
-    let ino = written(&one, "new", &LARGE).await;
-    flush_unnoticed(&one).await;
-    cluster.set_full(false);
-    write(&one, ino, LARGE.len() as u64, b"the rest").await;
-    for _ in 0..2 {
-        refused(publish(&one).await, libc::EIO);
+    cluster.set_chunks_flow(false);
+    let contents = vec![7; 600_000];
+    let mut files = Vec::new();
+    for name in ["first", "second", "third"] {
+        files.push(written(&one, name, &contents).await);
     }
-    let exchange = one.rename(ROOT_INO, b"f", ROOT_INO, b"new", RenameMode::Exchange);
-    refused(exchange.await, libc::EIO);
-    assert_eq!(contents_of_f(&other).await, "old");
-    refused(one.sync(ino, None).await, libc::ENOSPC);
+    cluster.set_chunks_flow(true);
+    for ino in files {
+        one.sync(ino, None).await.unwrap();
+        assert!(other.read(ino, 0, 1 << 20).await.unwrap() == contents);
+    }
 }
 
 #[tokio::test]
-async fn the_first_rename_after_a_loss_fails_even_if_the_name_is_free() {
-    let (_, one, _) = full_cluster().await;
-    written(&one, "new", &LARGE).await;
+async fn large_writes_fail_from_the_first_refused_chunk_until_the_devices_take_one() {
+    let (cluster, one, _) = full_cluster().await;
+    let ino = written(&one, "large", &LARGE).await;
     flush_unnoticed(&one).await;
-    rename(&one, "f", "f.old", RenameMode::Replace).await;
-    // The program would remove `f.old` next.
-    refused(publish(&one).await, libc::EIO);
-    // A log that lost bytes must not grow without end.
-    rename(&one, "new", "rotated", RenameMode::Replace).await;
-}
-
-#[tokio::test]
-async fn a_file_that_is_written_from_the_start_is_whole_again() {
-    let (_, one, other) = full_cluster().await;
-    let ino = written(&one, "new", &LARGE).await;
-    flush_unnoticed(&one).await;
-    let empty = AttrChange {
-        size: Some(0),
-        ..AttrChange::default()
-    };
-    one.setattr(ino, empty).await.unwrap();
-    write(&one, ino, 0, b"small").await;
-    publish(&one).await.unwrap();
-    assert_eq!(contents_of_f(&other).await, "small");
-}
-
-#[tokio::test]
-async fn renames_do_not_fill_the_journal_while_the_devices_stay_full() {
-    let (cluster, one, other) = full_cluster().await;
-    written(&one, "first", &LARGE).await;
-    flush_unnoticed(&one).await;
-    written(&one, "new", &LARGE).await;
-    refused(publish(&one).await, libc::EIO);
-    assert_eq!(contents_of_f(&other).await, "old");
+    // The devices still report room.
+    refused(one.write(at(ino, 1 << 20, &LARGE)).await, libc::ENOSPC);
     cluster.set_full(false);
-    written(&one, "new", &LARGE).await;
-    publish(&one).await.unwrap();
-    assert!(contents_of_f(&other).await[..] == LARGE);
+    let accepted = async {
+        while one.write(at(ino, 1 << 20, &LARGE)).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), accepted)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
-async fn a_small_write_survives_beside_a_large_one() {
-    let (_, one, other) = full_cluster().await;
-    let large = written(&one, "large", &LARGE).await;
-    let small = written(&one, "f", b"row").await;
-    flush_unnoticed(&one).await;
-    refused(one.sync(large, None).await, libc::ENOSPC);
-    one.sync(small, None).await.unwrap();
-    assert_eq!(contents_of_f(&other).await, "row");
+async fn a_truncated_file_regains_its_length() {
+    let (cluster, _, one, other) = leased_pair();
+    let contents = vec![7; 400_000];
+    let (saved, untouched) = (
+        written(&one, "f", &contents).await,
+        written(&one, "g", &contents).await,
+    );
+    commit_all(&one).await;
+    cluster.set_full(true);
+    cluster.set_space(ClusterSpace {
+        takes_small_files: true,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    one.statfs(ROOT_INO).await.unwrap();
+    refused(one.write(at(untouched, 400_000, b"more")).await, libc::ENOSPC);
+    for len in [400_000, 405_000] {
+        let emptying = OpenFlags {
+            truncate: true,
+            ..READ_WRITE
+        };
+        one.open(saved, emptying).await.unwrap();
+        write(&one, saved, 0, &vec![8; len]).await;
+        assert!(contents_of_f(&other).await == vec![8; len]);
+    }
+    refused(one.write(at(saved, 1 << 20, b"more")).await, libc::ENOSPC);
 }

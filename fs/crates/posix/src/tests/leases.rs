@@ -143,7 +143,7 @@ pub(super) fn leased_vfs(
 fn small_batches() -> WriteBehindOptions {
     WriteBehindOptions {
         inline_bytes_max: 256,
-        rescued_bytes_max: 256,
+        closed_bytes_max: 1024,
         chunk_bytes_max: 4096,
         background_bytes: 16 << 10,
         leases_max: 64,
@@ -197,9 +197,8 @@ pub(super) fn node_with(
     leader.connect(session, holder.clone());
     let (leader, sessions) = (leader.clone(), inner.clone());
     tokio::spawn(async move {
-        let mut last = session;
-        loop {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+        let (mut last, mut applied) = (session, store.applied());
+        while applied.changed().await.is_ok() {
             if store.reader().session(last).unwrap().is_none() {
                 // This opens a new session.
                 sessions

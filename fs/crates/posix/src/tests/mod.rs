@@ -15,6 +15,7 @@ mod locks;
 mod mapped;
 mod model;
 mod names;
+mod order;
 mod orphans;
 mod projects;
 mod ranges;

@@ -58,7 +58,7 @@ impl Node {
         let _context = tasks.enter();
         let options = WriteBehindOptions {
             inline_bytes_max: 256,
-            rescued_bytes_max: 256,
+            closed_bytes_max: 1024,
             chunk_bytes_max: 4096,
             background_bytes: 8 << 10,
             age_max: Duration::from_millis(2),
@@ -543,12 +543,13 @@ fn each_open_file_reports_a_loss_once_whichever_daemon_has_lost_it() {
         commit_all(vfs).await;
         let early = vfs.open(ino, READ).await.unwrap().handle;
         let late = vfs.open(ino, READ).await.unwrap().handle;
-        node.inner.set_failure(Some(BackendError::NoSpace));
-        write(vfs, ino, 0, &[7; 20_000]).await;
+        vfs.backend
+            .losses()
+            .unwrap()
+            .add([ino], false, BackendError::NoSpace);
         refused(vfs.sync(ino, Some(early)).await, libc::ENOSPC);
         (ino, early, late)
     });
-    node.inner.set_failure(None);
     let afterwards = node.run(async |vfs| vfs.open(ino, READ).await.unwrap().handle);
     node.crash();
     node.crash();
@@ -557,32 +558,6 @@ fn each_open_file_reports_a_loss_once_whichever_daemon_has_lost_it() {
     for handle in [early, late, afterwards] {
         node.run(async |vfs| vfs.sync(ino, Some(handle)).await.unwrap());
     }
-}
-
-#[test]
-fn a_file_that_lost_bytes_replaces_no_other_under_the_next_daemon() {
-    let cluster = cluster();
-    let leader = LocalLeader::new(cluster.store());
-    let mut node = Node::new(&cluster, &leader);
-    let made = node.run(async |vfs| {
-        let (_old, made) = (file(vfs, "conf").await, file(vfs, "made").await);
-        commit_all(vfs).await;
-        vfs.backend
-            .losses()
-            .unwrap()
-            .add_unstored(vec![made], BackendError::NoSpace);
-        made
-    });
-    let replace = async |vfs: &Vfs| {
-        vfs.rename(ROOT_INO, b"made", ROOT_INO, b"conf", RenameMode::Replace)
-            .await
-    };
-    for _ in 0..2 {
-        node.crash();
-        refused(node.run(replace), libc::EIO);
-    }
-    node.run(async |vfs| write(vfs, made, 0, b"new").await);
-    node.run(replace).unwrap();
 }
 
 #[test]
@@ -626,30 +601,6 @@ fn changes_in_a_removed_volume_are_no_loss_for_the_next_daemon() {
 }
 
 /// On older kernels, no daemon can continue the mount. Then the failed one must still commit what it can.
-#[test]
-fn a_failed_chunk_store_loses_only_its_own_bytes_if_no_daemon_follows() {
-    let cluster = cluster();
-    let leader = LocalLeader::new(cluster.store());
-    let mut node = Node::new(&cluster, &leader);
-    node.start(Arc::default(), None);
-    node.connect();
-    node.run(async |vfs| {
-        let mut files = Vec::new();
-        for name in [b"large", b"small"] {
-            let made = vfs.make(ROOT_INO, name, new(FileKind::Regular, 0o644)).await;
-            files.push(made.unwrap().ino);
-        }
-        commit_all(vfs).await;
-        let failure = BackendError::stopped("the chunk store has failed");
-        node.inner.set_failure(Some(failure));
-        write(vfs, files[0], 0, &[7; 20_000]).await;
-        refused(vfs.sync(files[0], None).await, libc::EIO);
-        node.inner.set_failure(None);
-        write(vfs, files[1], 0, b"bytes").await;
-        vfs.sync(files[1], None).await.unwrap();
-    });
-}
-
 #[test]
 fn an_open_that_the_kernel_repeats_leaves_no_second_handle() {
     const REPEATED: u64 = 1 << 63;

@@ -93,7 +93,7 @@ fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
             match rng.random_range(0..14) {
                 0 => {
                     let size = rng.random_range(0..FILE_BYTES);
-                    file.truncate(change, size);
+                    file.truncate(change, size, true);
                     expected[index(size)..].fill(0);
                 }
                 1 if file.attach_to_name(step, STATE) => names.push_back((step, expected.clone())),
@@ -116,7 +116,13 @@ fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
                     if let Some((name, then)) = names.pop_front_if(is_ready) {
                         flushing = Some((step, file.commit_named(7, step, name), Some(then)));
                     } else if names.is_empty() {
-                        let flushes = file.commit_rest(7, step, STATE, rng.random());
+                        let share = FileShare {
+                            upto: 0,
+                            has_stored: true,
+                            has_active: rng.random(),
+                            cut_limit: rng.random_range(0..2 * step),
+                        };
+                        let flushes = file.commit_rest(7, step, STATE, share);
                         flushing = Some((step, flushes, None));
                     }
                 }

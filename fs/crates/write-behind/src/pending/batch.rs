@@ -1,9 +1,7 @@
 //! Chooses which pending changes form the next batch, and which bytes are stored as chunks before that.
 //!
-//! Changes of names commit in their order. A rename or link is committed together with the bytes that its
-//! file had at that moment. Otherwise the failure of a node could leave an empty file under a name that had
-//! contents before. If a batch cannot carry these bytes, they are stored first, and the queue stops before
-//! that rename or link.
+//! Changes of names commit in their order, each together with [the bytes that it needs](super::order). If a batch
+//! cannot carry these bytes, they are stored first, and the queue stops before that change.
 //!
 //! All other bytes can be committed once the queue has no earlier change of their file's own record.
 
@@ -14,7 +12,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{BATCH_ITEMS_MAX, BatchItem, FileState, Ino, Op};
 
 use super::Pending;
-use crate::dirty_file::{DirtyFile, FileFlush, StoredBytes};
+use crate::dirty_file::{DirtyFile, FileFlush, FileShare, StoredBytes};
 
 /// Queued changes in one batch.
 const ITEMS_MAX: usize = 1024;
@@ -24,7 +22,7 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const ITEM_BYTES: usize = 64;
 /// Files that one store operation takes.
 const FILES_MAX: usize = 1024;
-/// Parts of files that one batch carries because its renames and links need them.
+/// Parts of files that one batch carries because its changes of names need them.
 const NAMED_PARTS_MAX: usize = 768;
 /// Flushes of files in one batch. The rest is a reserve, since a flush with many pieces becomes several
 /// operations.
@@ -48,6 +46,14 @@ pub(crate) struct Batch {
     pub(crate) files: Vec<(Ino, u64)>,
 }
 
+/// The files whose newest bytes a batch should take.
+#[derive(Default)]
+pub(crate) struct BatchFiles {
+    pub(crate) small: BTreeSet<Ino>,
+    /// An fsync waits for these, so their truncations may pass the bytes of other files.
+    pub(crate) synced: BTreeSet<Ino>,
+}
+
 /// A store operation: bytes of files that must be stored as chunks before they are committed. Batches
 /// continue without them meanwhile.
 pub(crate) struct StoreJob {
@@ -56,7 +62,7 @@ pub(crate) struct StoreJob {
     pub(crate) files: Vec<(Ino, Vec<(u64, Bytes)>)>,
 }
 
-/// A rename or link whose file has bytes that are neither stored nor in a batch.
+/// A change of a name that needs bytes of this file which are neither stored nor in a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WaitingName {
     pub(crate) number: u64,
@@ -80,7 +86,11 @@ impl Pending {
     /// How many queued changes fit into a batch.
     fn fitting_items(&self) -> usize {
         let mut bytes = 0;
-        let next = self.queue.iter().skip(self.batched).take(ITEMS_MAX);
+        let next = self
+            .queue
+            .iter()
+            .skip(self.batched)
+            .take(self.batch_changes_max.min(ITEMS_MAX));
         next.take_while(|queued| {
             bytes += bytes_of(&queued.item.op);
             bytes <= BATCH_BYTES_MAX
@@ -101,7 +111,7 @@ impl Pending {
         items
     }
 
-    /// The first rename or link up to change `upto` that must wait, because a batch cannot carry the bytes
+    /// The first change of a name up to change `upto` that must wait, because a batch cannot carry the bytes
     /// that are needed until there.
     fn first_blocked(&self, upto: u64, inline_bytes_max: usize) -> Option<u64> {
         let (mut bytes, mut parts) = (0, 0);
@@ -116,7 +126,7 @@ impl Pending {
         None
     }
 
-    /// The renames and links up to change `upto`, with the files whose bytes they need. Without `all`, it
+    /// The changes of names up to change `upto`, with the files whose bytes they need. Without `all`, it
     /// leaves out files that nobody can read once all changes up to `upto` are committed.
     fn names_upto(&self, upto: u64, all: bool) -> impl Iterator<Item = ((u64, Ino), &DirtyFile)> {
         let names = self.names.range(..=(upto, Ino::MAX));
@@ -125,7 +135,7 @@ impl Pending {
             .filter(move |(_, file)| all || !file.is_unreadable_after(upto))
     }
 
-    /// The renames and links for the next batch whose files' bytes are not stored. Also returns whether the
+    /// The changes of names for the next batch whose files' bytes are not stored. Also returns whether the
     /// queue stops before the first of them.
     pub(crate) fn waiting_names(&self, inline_bytes_max: usize) -> (Vec<WaitingName>, bool) {
         if self.names.is_empty() {
@@ -148,20 +158,21 @@ impl Pending {
     /// [`Pending::commit`] must follow before the next call.
     pub(crate) fn next_batch(
         &mut self,
-        files: &BTreeSet<Ino>,
+        files: &BatchFiles,
         inline_bytes_max: usize,
     ) -> Result<Option<Batch>, KvError> {
         let items = self.next_items(inline_bytes_max);
         let upto = self.upto(items);
         let number = self.batches + 1;
+        let cut_limit = self.cut_limit(files, upto);
         let mut entries = self.take_changes(items, upto, number);
         let mut flushes = entries.len() - items;
-        for ino in self.stored.union(files).copied().collect::<Vec<_>>() {
-            let is_behind = self.touched.get(&ino).is_some_and(|last| *last > upto);
-            if is_behind || flushes >= FLUSHES_MAX {
+        for ino in self.truncated_last(self.stored.union(&files.small).copied()) {
+            let share = self.share_of(ino, files, upto, cut_limit);
+            if !share.has_stored || flushes >= FLUSHES_MAX {
                 continue;
             }
-            let rest = self.take_rest(ino, number, files.contains(&ino))?;
+            let rest = self.take_rest(ino, number, share)?;
             flushes += rest.len();
             entries.extend(rest.into_iter().map(Entry::Bytes));
         }
@@ -188,14 +199,15 @@ impl Pending {
         let mut entries = Vec::with_capacity(items);
         for queued in self.queue.iter().skip(self.batched).take(items) {
             let number = queued.number;
-            for (_, ino) in self.names.range((number, 0)..=(number, Ino::MAX)) {
-                let Some(file) = self.dirty.get_mut(ino) else {
+            let needed = self.names.range((number, 0)..=(number, Ino::MAX));
+            for ino in self.truncated_last(needed.map(|(_, ino)| *ino)) {
+                let Some(file) = self.dirty.get_mut(&ino) else {
                     continue;
                 };
                 if file.is_unreadable_after(upto) {
                     file.drop_named();
                 } else {
-                    let flushes = file.commit_named(*ino, batch, number);
+                    let flushes = file.commit_named(ino, batch, number);
                     entries.extend(flushes.into_iter().map(Entry::Bytes));
                 }
             }
@@ -205,13 +217,13 @@ impl Pending {
         entries
     }
 
-    /// Takes the stored bytes of a file. Also takes the newest bytes if `has_active`.
-    fn take_rest(&mut self, ino: Ino, batch: u64, has_active: bool) -> Result<Vec<FileFlush>, KvError> {
+    /// Takes the bytes of a file that no change of a name needs.
+    fn take_rest(&mut self, ino: Ino, batch: u64, share: FileShare) -> Result<Vec<FileFlush>, KvError> {
         let Some(now) = self.state_of(ino)? else {
             return Ok(Vec::new());
         };
         let file = self.dirty.get_mut(&ino);
-        Ok(file.map_or_else(Vec::new, |file| file.commit_rest(ino, batch, now, has_active)))
+        Ok(file.map_or_else(Vec::new, |file| file.commit_rest(ino, batch, now, share)))
     }
 
     /// The present attributes of a dirty file. If the file does not exist any more, nobody can read it: then
@@ -234,7 +246,7 @@ impl Pending {
             .collect()
     }
 
-    /// Takes bytes of `files` that must be stored and that no rename or link needs. Takes at most
+    /// Takes bytes of `files` that must be stored and that no change of a name needs. Takes at most
     /// `bytes_max`, unless a single file has more. `None` if there are none.
     ///
     /// [`Pending::stored`] or [`Pending::store_failed`] must follow.
@@ -262,7 +274,7 @@ impl Pending {
         Ok(self.begin_store(runs))
     }
 
-    /// Like [`Pending::store_files`], for the bytes that these renames and links need.
+    /// Like [`Pending::store_files`], for the bytes that these changes of names need.
     pub(crate) fn store_names(&mut self, names: &[WaitingName], bytes_max: usize) -> Option<StoreJob> {
         let number = self.batches + 1;
         let (mut runs, mut bytes) = (Vec::new(), 0);
@@ -306,33 +318,13 @@ impl Pending {
         file.is_some_and(|file| file.is_unreadable_after(self.number))
     }
 
-    /// A store operation has failed. The log carries the bytes that a rename or link needs, and those of the smallest
-    /// files up to `inline_bytes_max`. The others are dropped. Returns the files in which a program can miss them.
-    pub(crate) fn store_failed(&mut self, job: &StoreJob, inline_bytes_max: usize) -> Vec<Ino> {
-        let sized = job
-            .files
-            .iter()
-            .map(|(ino, runs)| (runs.iter().map(|(_, run)| run.len()).sum(), ino));
-        let (mut incomplete, mut total_bytes) = (Vec::new(), 0);
-        // A line of a log, or a page of a database, must not be lost because it shared a chunk with a large file.
-        for (bytes, ino) in sized.collect::<BTreeSet<(usize, _)>>() {
-            let Some(file) = self.dirty.get_mut(ino) else {
-                continue;
-            };
-            total_bytes += bytes;
-            if file.store_failed(job.number, total_bytes <= inline_bytes_max)
-                && !file.is_unreadable_after(self.number)
-            {
-                incomplete.push(*ino);
-            }
-            if file.is_stored() {
-                self.stored.insert(*ino);
-            }
+    /// No device has taken the bytes of a store operation. They count as stored, and the log carries them.
+    pub(crate) fn store_failed(&mut self, job: &StoreJob) {
+        for (ino, _) in &job.files {
+            self.edit(*ino, |file| file.store_failed(job.number));
+            self.stored.insert(*ino);
         }
-        self.recount();
-        // The overlay still shows the sizes with the dropped bytes.
-        self.drop_overlay_rows(self.newest_unqueued());
-        incomplete
+        self.update_stored();
     }
 }
 
