@@ -175,12 +175,12 @@ impl KernelFile {
         Ok(part(&pages?))
     }
 
-    /// `None` as `offset` is the end of the file, as far as this kernel knows.
     /// At least the memory that all writes through this file's mount have taken in its daemons.
     pub fn mount_written_bytes(&self) -> u64 {
         self.kernel.written_bytes.load(Ordering::Relaxed)
     }
 
+    /// `None` as `offset` is the end of the file, as far as this kernel knows.
     fn write(&self, bytes: &[u8], offset: Option<u64>) -> Result<usize, Errno> {
         let kernel = &self.kernel;
         assert!(self.open_flags & DIRECT_IO != 0, "the model has no cached writes");
