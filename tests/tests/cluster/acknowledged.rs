@@ -1,9 +1,11 @@
 //! Acknowledged changes that are not committed yet, beside volume commands and devices that fill up.
 
 use std::fs::{self, File};
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 #[test]
 fn commands_of_another_node_take_nothing_back() {
@@ -40,24 +42,25 @@ fn a_file_that_is_replaced_as_the_devices_fill_up_is_whole() {
     let cluster = Cluster::own("acknowledged_rename", options);
     let node = cluster.node(0);
     sh(&node.mount, "echo old >file; sync .");
-    // This amount waits in memory for five seconds, and then goes to a chunk.
+    // This amount waits in memory until its close, or for five seconds, and then goes to a chunk.
     let new = vec![7; 400 << 10];
-    let written_at = Instant::now();
-    fs::write(node.path("new"), &new).unwrap();
+    let (mut open, written_at) = (File::create(node.path("new")).unwrap(), Instant::now());
+    open.write_all(&new).unwrap();
+    // Without a child process, because that would close the file.
     for full in [1, 2] {
-        let device = cluster.node(full).store.parent().unwrap();
-        sh(
-            device,
-            "fallocate -l $(($(stat -f -c '(%a-%b/200)*%S' .))) others",
-        );
+        let others = File::create(cluster.node(full).store.with_file_name("others")).unwrap();
+        let space = fstatvfs(&others).unwrap();
+        let bytes = (space.f_bavail - space.f_blocks / 200) * space.f_frsize;
+        fallocate(&others, FallocateFlags::empty(), 0, bytes).unwrap();
     }
+    drop(open);
     assert_in_time!(
         written_at.elapsed() < Duration::from_secs(3),
         "filling the devices"
     );
     sh(&node.mount, "mv file old && mv new file");
     wait_for("the devices to refuse the chunk", Duration::from_secs(20), || {
-        node.log_contains("could not be stored").then_some(())
+        node.log_contains("too few devices take chunks").then_some(())
     });
     sh(&node.mount, "rm old");
     assert!(fs::read(cluster.node(1).path("file")).unwrap() == new);
