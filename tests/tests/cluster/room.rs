@@ -188,7 +188,7 @@ fn no_call_waits_long_beside_a_full_card_and_a_dead_node() {
         "mkdir films; head -c 1M /dev/urandom >films/old; sync films/old",
     );
     leave_free(full, 35);
-    wait_for_summary(writer, "has no space for new data");
+    wait_for_summary(writer, "NO node may fail now");
     let (mut film, piece) = (
         fs::File::create(writer.path("films/new")).unwrap(),
         photo(200_000),
