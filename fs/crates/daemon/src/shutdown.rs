@@ -33,7 +33,9 @@ pub(super) async fn shut_down(
     };
     events::save_end(&node.commands().events, state).await;
     match (end.mount, mounted) {
-        (MountEnd::Unmount | MountEnd::Untouched, mounted) => stop(node, mounted, signals).await,
+        // The mount of an earlier daemon is still there, and its kernel relies on the leases of that session.
+        (MountEnd::Unmount, None) => stop(node, None, false, signals).await,
+        (MountEnd::Unmount | MountEnd::Untouched, mounted) => stop(node, mounted, true, signals).await,
         (MountEnd::HandOver, Some(mounted)) => {
             let to_recheck = (end.device == DeviceEnd::Recheck).then_some(device);
             hand_over(&node, mounted, signals, to_recheck).await;
@@ -75,7 +77,12 @@ async fn hand_over(
 
 /// Unmounts, commits all changes, and stops the node, which gives leadership to another one. A second signal
 /// ends the process at once.
-async fn stop(node: RunningNode, mounted: Option<MountedFilesystem>, signals: &mut Signals) {
+async fn stop(
+    node: RunningNode,
+    mounted: Option<MountedFilesystem>,
+    ends_session: bool,
+    signals: &mut Signals,
+) {
     notify(&[NotifyState::Stopping]);
     tracing::info!("stopping");
     let mount = node.store().config.mount.clone();
@@ -84,7 +91,10 @@ async fn stop(node: RunningNode, mounted: Option<MountedFilesystem>, signals: &m
         if let Some(mounted) = mounted {
             mounted.stop(&mount).await;
         }
-        if tokio::time::timeout(STOP_TIMEOUT, node.stop()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, node.stop_with(ends_session))
+            .await
+            .is_err()
+        {
             tracing::warn!("the node did not stop in time. Nothing is lost: its journal is complete");
         }
     };

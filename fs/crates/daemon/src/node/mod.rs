@@ -348,10 +348,17 @@ impl RunningNode {
         self.journal.shutdown();
     }
 
-    /// Hands leadership over, flushes the metadata, and stops.
-    pub async fn stop(mut self) {
+    /// Hands leadership over, ends the session, flushes the metadata, and stops.
+    pub async fn stop(self) {
+        self.stop_with(true).await;
+    }
+
+    /// As [`RunningNode::stop`]. Without `ends_session`, other nodes wait until the leases have run out.
+    pub(super) async fn stop_with(mut self, ends_session: bool) {
         self.transfer.step_down().await;
-        self.session.end().await;
+        if ends_session {
+            self.session.end().await;
+        }
         if self.store.identity.is_temporary
             && let Err(error) = self.commands.remove_temporary().await
         {
