@@ -101,6 +101,15 @@ impl Caches {
             .collect()
     }
 
+    pub fn outdate_all(&mut self) {
+        self.names
+            .values_mut()
+            .for_each(|name| name.valid_until = Duration::ZERO);
+        self.inodes
+            .values_mut()
+            .for_each(|inode| inode.valid_until = Duration::ZERO);
+    }
+
     pub fn drop_all_pages(&mut self) {
         self.inodes.values_mut().for_each(CachedInode::drop_pages);
     }

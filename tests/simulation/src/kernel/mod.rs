@@ -72,6 +72,10 @@ impl Kernel {
     /// Ends the mount. All calls fail from now on.
     pub fn abort(&self) {
         self.connection.abort();
+        // Unlike real programs, the simulated ones outlive a power cut. The caches must not answer them.
+        if !os::has_power(self.host) {
+            self.caches.lock().outdate_all();
+        }
     }
 
     /// The next daemons die just before they answer a write, one for each number: that of the writes that it answers.
