@@ -116,6 +116,11 @@ impl<'a> FailoverSite<'a> {
         let found = look();
         self.cluster.network().heal(VICTIM);
         self.cluster.wait_healthy();
+        // GlusterFS connects again some seconds later.
+        let write = format!("cd {}; echo >back; sync back", self.victim.display());
+        wait_for("a write on the victim", PATIENCE, || {
+            try_sh(&self.local, &write).status.success().then_some(())
+        });
         found
     }
 
