@@ -92,6 +92,10 @@ impl Scenario {
             Self::Room => room::play(cluster, &run.order),
             Self::LateLeader => late_leader::play(cluster, report),
         }
+        if matches!(self, Self::FullStart | Self::RefusedStart) {
+            // These end daemons on purpose. The next round must not count that against its faults.
+            cluster.nodes.iter().for_each(|node| node.state().errors.clear());
+        }
         run.finish();
         *report.faults.entry(format!("{self:?}")).or_default() += 1;
     }
