@@ -27,10 +27,11 @@ impl NatsQueue {
         );
         let server = BackgroundScript::start(site.cluster, dir, &command);
         let stream = wait_for("NATS", PATIENCE, || TcpStream::connect(address).ok());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        // The server sends a PING every two minutes, which would renew a longer timeout.
+        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         write!(
             &stream,
-            "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB inbox 1\r\n"
+            "CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":true}}\r\nSUB inbox 1\r\n"
         )
         .unwrap();
         Self {
@@ -41,6 +42,13 @@ impl NatsQueue {
 
     /// Returns the subject for an answer, if there is one, and the text.
     fn request(&mut self, subject: &str, text: &str) -> (Option<String>, String) {
+        // A new server accepts clients before its consumers listen.
+        wait_for(subject, PATIENCE, || {
+            Some(self.request_once(subject, text)).filter(|(_, answer)| !answer.starts_with("NATS/1.0 503"))
+        })
+    }
+
+    fn request_once(&mut self, subject: &str, text: &str) -> (Option<String>, String) {
         write!(
             self.stream.get_ref(),
             "PUB {subject} inbox {}\r\n{text}\r\n",
