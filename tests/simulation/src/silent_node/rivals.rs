@@ -86,8 +86,11 @@ impl Rival {
             (Looker | Neighbour | Uploader | Overwriter, _) => true,
             // Here the kernel counts no I/O, so each start seems to make progress. Then the node is not silent.
             (_, FaultKind::StalledStart) => false,
-            // The node still answers recalls, and a daemon that starts may give up all leases without changes.
-            (Changes("idle"), FaultKind::StalledDevice | FaultKind::LateSuccessor) => false,
+            // The node still answers the recall, if only after its pause. A daemon that starts may give up all leases without
+            // changes.
+            (Changes("idle"), FaultKind::StalledDevice | FaultKind::Pause | FaultKind::LateSuccessor) => {
+                false
+            }
             // The node commits its last changes before it notices the stall.
             (_, FaultKind::StalledDevice) => !matches!(habit, Habit::HasDrafts | Habit::HasJustLocked),
             _ => true,
