@@ -1,16 +1,23 @@
 //! NATS JetStream appends to an open log, and saves the position of its consumer in a second file. It syncs neither.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bramble_tests::wait_for;
 
 use super::{BackgroundScript, DATABASE, FailoverSite, PATIENCE};
 
 const CONSUMER: &str = r#"{"stream_name":"s","config":{"durable_name":"c","ack_policy":"explicit"}}"#;
+
+/// Shorter than the two minutes between the server's PINGs, which would renew it.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+/// A server that has just started can drop a request for a message.
+const PULL_TIMEOUT: Duration = Duration::from_secs(10);
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A server, and one client.
 struct NatsQueue {
@@ -27,11 +34,9 @@ impl NatsQueue {
         );
         let server = BackgroundScript::start(site.cluster, dir, &command);
         let stream = wait_for("NATS", PATIENCE, || TcpStream::connect(address).ok());
-        // The server sends a PING every two minutes, which would renew a longer timeout.
-        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         write!(
             &stream,
-            "CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":true}}\r\nSUB inbox 1\r\n"
+            "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB inbox 1\r\n"
         )
         .unwrap();
         Self {
@@ -40,15 +45,13 @@ impl NatsQueue {
         }
     }
 
-    /// Returns the subject for an answer, if there is one, and the text.
-    fn request(&mut self, subject: &str, text: &str) -> (Option<String>, String) {
-        // A new server accepts clients before its consumers listen.
-        wait_for(subject, PATIENCE, || {
-            Some(self.request_once(subject, text)).filter(|(_, answer)| !answer.starts_with("NATS/1.0 503"))
-        })
+    /// Returns the subject for an answer, if there is one, and the text. Like a real client, it repeats an unanswered request.
+    fn request(&mut self, subject: &str, text: &str, timeout: Duration) -> (Option<String>, String) {
+        self.stream.get_ref().set_read_timeout(Some(timeout)).unwrap();
+        wait_for(subject, PATIENCE, || self.request_once(subject, text))
     }
 
-    fn request_once(&mut self, subject: &str, text: &str) -> (Option<String>, String) {
+    fn request_once(&mut self, subject: &str, text: &str) -> Option<(Option<String>, String)> {
         write!(
             self.stream.get_ref(),
             "PUB {subject} inbox {}\r\n{text}\r\n",
@@ -57,7 +60,7 @@ impl NatsQueue {
         .unwrap();
         loop {
             let mut line = String::new();
-            assert!(self.stream.read_line(&mut line).unwrap() > 0, "NATS has ended");
+            assert!(self.stream.read_line(&mut line).ok()? > 0, "NATS has ended");
             let words = Vec::from_iter(line.split_whitespace());
             match words[..] {
                 ["PING"] => write!(self.stream.get_ref(), "PONG\r\n").unwrap(),
@@ -65,10 +68,10 @@ impl NatsQueue {
                     let mut body = vec![0; len.parse::<usize>().unwrap() + 2];
                     self.stream.read_exact(&mut body).unwrap();
                     let answer = words.iter().find(|word| word.starts_with("$JS.ACK"));
-                    return (
+                    return Some((
                         answer.map(|word| (*word).to_owned()),
                         String::from_utf8(body).unwrap(),
-                    );
+                    ));
                 }
                 _ => {}
             }
@@ -76,7 +79,7 @@ impl NatsQueue {
     }
 
     fn command(&mut self, subject: &str, text: &str) {
-        let (_, answer) = self.request(subject, text);
+        let (_, answer) = self.request(subject, text, COMMAND_TIMEOUT);
         assert!(!answer.contains("\"error\""), "{subject}: {answer}");
     }
 
@@ -85,8 +88,9 @@ impl NatsQueue {
         let (answer, text) = self.request(
             "$JS.API.CONSUMER.MSG.NEXT.s.c",
             r#"{"batch":1,"expires":2000000000}"#,
+            PULL_TIMEOUT,
         );
-        self.request(&answer?, "+ACK");
+        self.request(&answer?, "+ACK", COMMAND_TIMEOUT);
         Some(text)
     }
 }
@@ -105,9 +109,12 @@ pub(super) fn new_messages_after_failover(site: &FailoverSite<'_>) -> usize {
     }
     site.after_cut(|| {
         let mut second = NatsQueue::start(site, &there);
-        (0..5).for_each(|_| second.command("events", "new"));
-        std::iter::from_fn(|| second.consume())
-            .filter(|text| text.starts_with("new"))
-            .count()
+        (0..5).for_each(|number| second.command("events", &format!("new {number}")));
+        // A request expires without a message while the server waits for its files.
+        let (begun, mut delivered) = (Instant::now(), BTreeSet::new());
+        while delivered.len() < 5 && begun.elapsed() < DELIVERY_TIME_MAX {
+            delivered.extend(second.consume().filter(|text| text.starts_with("new")));
+        }
+        delivered.len()
     })
 }
