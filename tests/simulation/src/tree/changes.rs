@@ -58,6 +58,9 @@ pub enum ByteEdit {
     },
 }
 
+/// No batch carries so much.
+pub const LARGE_EDIT_BYTES: usize = 600 << 10;
+
 /// The lengths that a writer chooses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum EditLengths {
@@ -70,8 +73,7 @@ impl EditLengths {
     fn random(self) -> usize {
         match pick(0..40) {
             _ if self == Self::Tiny => pick(1..100),
-            // No log entry carries so much.
-            0 => 600 << 10,
+            0 => LARGE_EDIT_BYTES,
             1..8 => pick(1..9) * 4096,
             _ => 1 + (pick(0..128 << 10) >> pick(0..10)),
         }

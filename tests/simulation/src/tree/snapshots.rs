@@ -85,19 +85,27 @@ impl BranchWriter<'_> {
                     });
                 }
             }
-            _ => {
-                self.branch.copies.lock().remove(at);
-                succeeds(
-                    node,
-                    Action::Remove(VolumeRemove {
-                        name: volume,
-                        snapshot,
-                        ..VolumeRemove::default()
-                    }),
-                );
-            }
+            _ => self.remove_copy(node, at),
         }
         Ok(())
+    }
+
+    fn remove_copy(&self, node: &Node, at: usize) {
+        let BranchCopy { volume, snapshot, .. } = self.branch.copies.lock().remove(at);
+        let remove = VolumeRemove {
+            name: volume,
+            snapshot,
+            ..VolumeRemove::default()
+        };
+        succeeds(node, Action::Remove(remove));
+    }
+
+    /// Takes a snapshot, and then removes the oldest copy if there are too many.
+    pub(super) fn take_further_snapshot(&self, node: &Node) {
+        self.take_snapshot(node);
+        if self.branch.copies.lock().len() > COPIES_MAX {
+            self.remove_copy(node, 0);
+        }
     }
 
     /// The snapshot of another node shows what a power cut of the writer would leave.

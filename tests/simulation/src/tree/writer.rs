@@ -7,7 +7,7 @@ use std::time::Duration;
 use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::{OFlags, RenameFlags};
 
-use super::changes::{ByteEdit, Change, EditLengths, NewBytes, random_letter, random_path};
+use super::changes::{ByteEdit, Change, EditLengths, LARGE_EDIT_BYTES, NewBytes, random_letter, random_path};
 use super::state::{FileId, read_listing};
 use super::{Branch, RETRY_PAUSE, TreeWork};
 use crate::injector::pick;
@@ -108,6 +108,7 @@ impl<'a> BranchWriter<'a> {
                     self.change(&path, Change::Edit(edit))?;
                 }
             }
+            11 if self.lengths == EditLengths::Any => self.move_data()?,
             _ => {
                 let path = self.random_path(random_letter());
                 for _ in 0..pick(1..4) {
@@ -182,6 +183,33 @@ impl<'a> BranchWriter<'a> {
         } else {
             Ok(())
         }
+    }
+
+    /// Writes a large copy, and then destroys its source or gives the copy a second name. A snapshot from another node shows
+    /// what has committed just afterwards.
+    fn move_data(&mut self) -> Result<(), StateUnknown> {
+        let (source, copy) = (self.random_path('f'), self.random_path('f'));
+        for (path, len) in [(&source, 100), (&copy, LARGE_EDIT_BYTES)] {
+            self.sync_all()?;
+            self.change(path, Change::creation())?;
+            let record = pick(0..u64::MAX);
+            self.change(path, Change::Edit(ByteEdit::Write(0, NewBytes { record, len })))?;
+        }
+        self.last_file = None;
+        match pick(0..3) {
+            0 => self.change(&source, Change::Remove)?,
+            1 => self.change(&source, Change::Edit(ByteEdit::Empty))?,
+            _ => self.change(&copy, Change::LinkTo(self.random_path('f')))?,
+        };
+        let node = self.work.random_node();
+        // This look only makes the writer commit. The readers judge such calls.
+        let _ = node
+            .open_root()
+            .and_then(|root| root.stat(&format!("{}{source}", self.branch.top)));
+        if self.branch.volume().is_some() {
+            self.take_further_snapshot(node);
+        }
+        Ok(())
     }
 
     fn commit(&mut self) -> Result<(), StateUnknown> {
