@@ -102,6 +102,11 @@ impl<'a> FailoverSite<'a> {
     /// Makes a directory. Returns its paths on the victim and on the survivor.
     fn directory(&self, name: &str) -> [PathBuf; 2] {
         sh(&self.survivor, &format!("mkdir {name}; sync ."));
+        // GlusterFS connects again only some seconds after an earlier cut.
+        let write = format!("cd {}/{name}; echo >back; sync back", self.victim.display());
+        wait_for("a write on the victim", PATIENCE, || {
+            try_sh(&self.local, &write).status.success().then_some(())
+        });
         [&self.victim, &self.survivor].map(|mount| mount.join(name))
     }
 
@@ -116,11 +121,6 @@ impl<'a> FailoverSite<'a> {
         let found = look();
         self.cluster.network().heal(VICTIM);
         self.cluster.wait_healthy();
-        // GlusterFS connects again some seconds later.
-        let write = format!("cd {}; echo >back; sync back", self.victim.display());
-        wait_for("a write on the victim", PATIENCE, || {
-            try_sh(&self.local, &write).status.success().then_some(())
-        });
         found
     }
 
@@ -186,10 +186,11 @@ impl<'a> FailoverSite<'a> {
 fn a_failover_keeps_moved_photos_uploads_and_positions() {
     let cluster = on_usb_sticks("failover");
     let site = FailoverSite::of_bramble(&cluster);
-    let photos = site.photos_lost_in_a_move("removed", "rm old$n");
-    let ahead = site.position_ahead_of_log();
+    // The upload comes first, because a move uses the early commits up.
     let (name, script) = UPLOADS[2];
     let loses_upload = site.loses_upload(name, script, 30_000);
+    let photos = site.photos_lost_in_a_move("removed", "rm old$n");
+    let ahead = site.position_ahead_of_log();
     assert_eq!((photos, ahead), (0, 0), "lost photos, and the lead of a position");
     assert_in_time!(!loses_upload, "an upload is lost a second after its row");
 }
@@ -201,12 +202,13 @@ fn count_losses(name: &str, site: &FailoverSite<'_>) -> usize {
         ("truncated", ": >old$n"),
         ("replaced", "echo moved >note; mv note old$n"),
     ];
-    let photos = moves.map(|(way, destroy)| site.photos_lost_in_a_move(way, destroy));
     let sized = UPLOADS
         .iter()
         .flat_map(|upload| [30_000, 3_000_000].map(|bytes| (upload, bytes)));
     let lost = sized.filter(|((way, script), bytes)| site.loses_upload(way, script, *bytes));
     let lost = Vec::from_iter(lost.map(|((way, _), bytes)| (way, bytes)));
+    // The moves come later, because they use the early commits up.
+    let photos = moves.map(|(way, destroy)| site.photos_lost_in_a_move(way, destroy));
     let delivered = queue::new_messages_after_failover(site);
     eprintln!("{name} has lost these photos: {photos:?}, and these uploads: {lost:?}");
     figure::value(

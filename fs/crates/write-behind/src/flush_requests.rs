@@ -74,6 +74,11 @@ impl FlushRequests {
         self.iter().any(|request| request.cause == cause)
     }
 
+    /// The requests for which the flusher has started nothing yet.
+    pub(super) fn unbatched(&self) -> usize {
+        self.iter().filter(|request| !request.is_batched).count()
+    }
+
     /// Notes that a batch or store operation has started for all present requests.
     pub(super) fn mark_batched(&mut self) {
         self.waiting
@@ -102,7 +107,7 @@ impl FlushRequests {
 
     /// A batch that took `duration` has completed `count` flushes. Sets the delay of the next batch.
     pub(super) fn note_completed(&mut self, count: usize, duration: Duration, now: Duration) {
-        let unbatched = self.waiting.iter().filter(|request| !request.is_batched).count();
+        let unbatched = self.unbatched();
         self.expected = count + unbatched;
         let delay = duration / DELAY_SHARE;
         self.delay_until = if delay < DELAY_MIN && self.expected < GROUP_THREADS_MIN {
@@ -116,7 +121,7 @@ impl FlushRequests {
     /// delay is needed. Without it, threads that sync in a loop split into two alternating batches, and each
     /// waits for both.
     pub(super) fn batch_delay(&self, now: Duration) -> Option<Duration> {
-        let unbatched = self.waiting.iter().filter(|request| !request.is_batched).count();
+        let unbatched = self.unbatched();
         let left = self.delay_until.saturating_sub(now);
         (unbatched > 0 && unbatched < self.expected && !left.is_zero()).then_some(left)
     }

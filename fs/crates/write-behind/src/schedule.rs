@@ -67,11 +67,13 @@ impl WriteBehindState {
             return Ok(FlushPlan::Idle);
         };
         let is_idle = self.due.is_empty() && !self.queue_is_due();
+        // A new flush takes the queue and the closed files along, so the budget need not pay for them.
+        let may_be_early = is_idle && self.flush_requests.unbatched() == 0;
         if is_idle && (self.is_due(now) || self.is_quota_flush_due(now)?) {
             self.due = self.pending.dirty_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
-        } else if is_idle && self.early.begin(now, &self.pending, &self.options) {
+        } else if may_be_early && self.early.begin(now, &self.pending, &self.options) {
             self.due = self.pending.closed_files();
             self.queue_due = self.pending.number();
         }

@@ -291,6 +291,21 @@ async fn each_close_and_each_new_name_commits_within_half_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_fsync_after_a_close_takes_no_early_commit() {
+    let (cluster, vfs) = ageless_node();
+    for number in 0..40 {
+        let ino = written(&vfs, &format!("part {number}"), b"photo").await;
+        vfs.sync(ino, None).await.unwrap();
+        sleep(Duration::from_millis(500)).await;
+    }
+    for name in ["first", "second", "third"] {
+        written(&vfs, name, b"photo").await;
+        sleep(Duration::from_millis(510)).await;
+        assert_eq!(sizes(&cluster.reader()).get(name.as_bytes()), Some(&5), "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_steady_load_uses_the_early_commits_up_and_a_quiet_time_returns_them() {
     let (cluster, vfs) = ageless_node();
     let commits_in_20_s = async |round: u32| {
