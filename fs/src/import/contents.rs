@@ -81,11 +81,13 @@ pub(super) fn update(
         beyond
             .chunks_mut(PIECE_BYTES)
             .for_each(|piece| piece.copy_from_slice(&ZEROS[..piece.len()]));
+        let turn = room.filter(|_| old_length < length).map(PassRoom::turn);
+        let turn = turn.transpose().map_err(ContentsError::NoRoom)?;
         let written_before = done.written_bytes;
         done.write_differences(copy, offset, wanted, present)
             .map_err(ContentsError::Copy)?;
-        if let Some(room) = room.filter(|_| old_length < length) {
-            room.note_growth(done.written_bytes - written_before)
+        if let Some(turn) = turn {
+            turn.note_growth(done.written_bytes - written_before)
                 .map_err(ContentsError::NoRoom)?;
         }
         done.read_bytes += length as u64;

@@ -1,7 +1,7 @@
 //! Keeps a pass from exceeding a quota, and from filling the cluster.
 
 use bramble_base::tree::{RoomGuard, RoomShortage};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use raftstore::compression::DecodedSize;
 
 use super::error::{ImportError, ImportResult};
@@ -37,7 +37,6 @@ pub(super) fn check_quota(target: &ImportTarget, DecodedSize(needed_bytes): Deco
 
 pub(super) struct PassRoom<'a> {
     guard: RoomGuard<'a>,
-    /// Its lock holds all copying threads up during a check.
     rest: Mutex<Result<DecodedSize, RoomShortage>>,
 }
 
@@ -57,15 +56,28 @@ impl<'a> PassRoom<'a> {
         }
     }
 
-    /// Call this after a copy has grown. Fails if the pass must stop.
-    pub(super) fn note_growth(&self, bytes: u64) -> Result<(), RoomShortage> {
-        let mut rest = self.rest.lock();
-        let before = (*rest)?;
+    /// Call this before a copy grows. Fails if the pass has stopped.
+    pub(super) fn turn(&self) -> Result<GrowthTurn<'_>, RoomShortage> {
+        let (guard, rest) = (self.guard, self.rest.lock());
+        (*rest).map(|_| GrowthTurn { guard, rest })
+    }
+}
+
+/// One thread at a time lets a copy grow. A check would miss the writes that other threads have begun.
+pub(super) struct GrowthTurn<'a> {
+    guard: RoomGuard<'a>,
+    rest: MutexGuard<'a, Result<DecodedSize, RoomShortage>>,
+}
+
+impl GrowthTurn<'_> {
+    /// Fails if the pass must stop.
+    pub(super) fn note_growth(mut self, bytes: u64) -> Result<(), RoomShortage> {
+        let before = (*self.rest)?;
         let after = DecodedSize(before.0.saturating_sub(bytes));
-        *rest = Ok(after);
+        *self.rest = Ok(after);
         if before.0 / CHECKED_BYTES != after.0 / CHECKED_BYTES {
-            *rest = self.guard.check(after, || ()).map(|()| after);
+            *self.rest = self.guard.check(after, || ()).map(|()| after);
         }
-        rest.map(drop)
+        self.rest.map(drop)
     }
 }

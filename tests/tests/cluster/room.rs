@@ -164,7 +164,8 @@ fn an_import_that_does_not_fit_leaves_the_schedules_their_room() {
     wait_for("a scheduled snapshot", PATIENCE, || {
         (snapshots() > 0).then_some(())
     });
-    sh(&source, "head -c 100M /dev/urandom | split -b 500k");
+    // One write of each copying thread would together pass the margin of so small a cluster.
+    sh(&source, "head -c 100M /dev/urandom | split -b 1M");
     let import = format!("import {} --volume photos --stopped", source.display());
     expect(node, &import, false, "cost scheduled snapshots");
     // Below a tenth, the schedules would delete snapshots after three minutes.
