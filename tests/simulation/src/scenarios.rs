@@ -92,10 +92,6 @@ impl Scenario {
             Self::Room => room::play(cluster, &run.order),
             Self::LateLeader => late_leader::play(cluster, report),
         }
-        if matches!(self, Self::FullStart | Self::RefusedStart) {
-            // These end daemons on purpose. The next round must not count that against its faults.
-            cluster.nodes.iter().for_each(|node| node.state().errors.clear());
-        }
         run.finish();
         *report.faults.entry(format!("{self:?}")).or_default() += 1;
     }
@@ -132,6 +128,9 @@ fn fail_while_catching_up(node: &Node, cluster: &Cluster) {
             os::set_link(other.host, node.host, link);
         }
     };
+    // After the same failure in an earlier round, the node would rightly discard its journal and its session.
+    let failures = Path::new(STORE_PATH).join("journal/failures");
+    let _ = node.device.contents().remove(&failures);
     let file = node.open("unsynced", OFlags::CREATE | OFlags::WRONLY).unwrap();
     file.sync().unwrap();
     progress::check_writes(cluster.other_than(node));
@@ -145,7 +144,7 @@ fn fail_while_catching_up(node: &Node, cluster: &Cluster) {
     set_links(os::Link::Good);
     must_work("fsync after a failed start", || file.sync());
     assert!(!node.device.has_trap(), "the journal has not failed");
-    cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+    await_return(node, cluster);
 }
 
 fn refuse_starts(node: &Node, cluster: &Cluster) {
@@ -174,7 +173,7 @@ fn refuse_starts(node: &Node, cluster: &Cluster) {
         .contents()
         .remove(&Path::new(STORE_PATH).join("repairs"))
         .unwrap();
-    cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+    await_return(node, cluster);
 }
 
 fn start_on_full_device(node: &Node, cluster: &Cluster) {
@@ -187,7 +186,13 @@ fn start_on_full_device(node: &Node, cluster: &Cluster) {
     fail_start(node);
     progress::check_writes(node);
     node.device.free();
+    await_return(node, cluster);
+}
+
+/// After daemons of `node` have failed on purpose. The next round must not count their errors against its faults.
+fn await_return(node: &Node, cluster: &Cluster) {
     cluster.wait_until_healthy(RECOVERY_TIME_MAX);
+    node.state().errors.clear();
 }
 
 fn wait_until_leads(node: &Node) {
