@@ -248,6 +248,10 @@ impl<'a> BranchWriter<'a> {
         {
             self.roots.push((node, root));
             self.change(&path, change)?;
+            // This takes the file ahead, also over a truncation that the writer's node has lost meanwhile.
+            if let Some(id) = self.file_at(&path) {
+                self.branch.history.lock().begin_sync(id);
+            }
             self.sync_root()?;
             self.roots.pop();
         }
