@@ -763,7 +763,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -796,7 +796,26 @@ pub mod volume_request {
         /// Whether the root's listing leaves .snapshots out.
         #[prost(bool, tag = "12")]
         HideSnapshots(bool),
+        /// The name of one volume.
+        #[prost(string, tag = "13")]
+        Get(::prost::alloc::string::String),
+        /// Can be repeated. Fails if another node owns the volume.
+        #[prost(message, tag = "14")]
+        Hold(super::VolumeUser),
+        #[prost(message, tag = "15")]
+        Release(super::VolumeUser),
     }
+}
+/// A user of a volume on this node, other than Docker.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeUser {
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// A reader does not make its node the owner of an exclusive volume.
+    #[prost(bool, tag = "3")]
+    pub only_reads: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeResponse {
@@ -897,6 +916,21 @@ pub struct QuotaSet {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PresenceResponse {
+    /// The name, the mount point and the session of this node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub mount: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub session: u64,
+    /// By the name of each node: for how long the leader has not heard from it. Empty without a recent word from the leader.
+    #[prost(map = "string, uint64", tag = "4")]
+    pub silent_ms: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {
@@ -5395,6 +5429,30 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Health"));
             self.inner.unary(req, path, codec).await
         }
+        /// Cheap enough for a call each second.
+        pub async fn presence(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PresenceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PresenceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ReservingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Admin/Presence",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Presence"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Makes the node read the addresses of other nodes that were set in the store.
         pub async fn reload_addresses(
             &mut self,
@@ -5614,6 +5672,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::HealthRequest>,
         ) -> std::result::Result<tonic::Response<super::HealthResponse>, tonic::Status>;
+        /// Cheap enough for a call each second.
+        async fn presence(
+            &self,
+            request: tonic::Request<super::PresenceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PresenceResponse>,
+            tonic::Status,
+        >;
         /// Makes the node read the addresses of other nodes that were set in the store.
         async fn reload_addresses(
             &self,
@@ -6105,6 +6171,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HealthSvc(inner);
+                        let codec = crate::codec::ReservingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Admin/Presence" => {
+                    #[allow(non_camel_case_types)]
+                    struct PresenceSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::PresenceRequest>
+                    for PresenceSvc<T> {
+                        type Response = super::PresenceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PresenceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::presence(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PresenceSvc(inner);
                         let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

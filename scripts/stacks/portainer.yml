@@ -69,7 +69,7 @@ networks:
 volumes:
   data:
     driver: bramble
-    driver_opts: { size: 1G, mode: "0700" }
+    driver_opts: { size: 1G, mode: "0700", exclusive: "true" }
 
 secrets:
   portainer_admin_password:

@@ -67,7 +67,7 @@ networks:
 volumes:
   db:
     driver: bramble
-    driver_opts: { size: 2G }
+    driver_opts: { size: 2G, exclusive: "true" }
 
 secrets:
   postgres_password:

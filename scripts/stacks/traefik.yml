@@ -94,4 +94,4 @@ networks:
 volumes:
   certificates:
     driver: bramble
-    driver_opts: { size: 100M, mode: "0700" }
+    driver_opts: { size: 100M, mode: "0700", exclusive: "true" }

@@ -119,7 +119,7 @@ networks:
 volumes:
   db:
     driver: bramble
-    driver_opts: { size: 4G }
+    driver_opts: { size: 4G, exclusive: "true" }
   html:
     driver: bramble
     driver_opts: { size: 4G }

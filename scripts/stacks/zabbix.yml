@@ -139,7 +139,7 @@ networks:
 volumes:
   db:
     driver: bramble
-    driver_opts: { size: 8G }
+    driver_opts: { size: 8G, exclusive: "true" }
 
 secrets:
   zabbix_db_password:

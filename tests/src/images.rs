@@ -81,7 +81,7 @@ fn other_databases(tree: &Path) {
     fs::write(tree.join("judged.sh"), include_str!("../stack/judged.sh")).unwrap();
     sh(tree, "version=$(ls -v /usr/lib/postgresql | tail -n 1); own=/usr/lib/postgresql/$version
          files=\"$own/bin/postgres $own/bin/initdb $own/lib/amcheck.so $own/lib/plpgsql.so $own/lib/dict_snowball.so
-             /usr/bin/sqlite3 /usr/bin/redis-server /usr/bin/redis-check-aof /usr/bin/flock\"
+             /usr/bin/sqlite3 /usr/bin/redis-server /usr/bin/redis-check-aof\"
          cp --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) /usr/share/zoneinfo/UTC .
          cp -r --parents /usr/share/postgresql/$version .
          chmod 1777 tmp

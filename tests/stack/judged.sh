@@ -24,8 +24,7 @@ case $1 in
         while echo 'select n from t where n = 0;'; do sleep 1; done | sqlite3 -bail -cmd '.timeout 10000' db
         ;;
     redis)
-        # The recipe of docs/PROGRAMS.md. Without the path, this shell would run Busybox's flock.
-        exec /usr/bin/flock --no-fork /data/lock redis-server --appendonly yes --appendfsync always --bind 127.0.0.1 --port "$2"
+        exec redis-server --appendonly yes --appendfsync always --bind 127.0.0.1 --port "$2"
         ;;
     site)
         mkdir /tmp/cgi-bin

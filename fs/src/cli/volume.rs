@@ -58,7 +58,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
         } => {
             let options = options.given()?;
             if options.is_empty() {
-                bail!("nothing to change: give --size, --inodes, --keep or --snapshots");
+                bail!("nothing to change: give --size, --inodes, --keep, --exclusive or --snapshots");
             }
             let Some(name) = name.filter(|_| !all) else {
                 return set_default(&store, options);
@@ -253,6 +253,7 @@ impl VolumeOptionArgs {
             ("path", self.path),
             ("replicas", self.replicas),
             ("keep", self.keep),
+            ("exclusive", self.exclusive),
             ("snapshots", self.snapshots),
         ];
         for (key, value) in named {
@@ -300,17 +301,21 @@ async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &st
 
 /// Carries out `action` and prints the volume that it returns.
 fn show(store: &Path, action: Action) -> CommandResult {
-    let [shows_size, shows_schedule] = ["size", "snapshots"].map(|option| match &action {
-        Action::Create(VolumeCreate { options, .. }) | Action::Set(VolumeSet { options, .. }) => {
-            options.contains_key(option)
-        }
-        _ => false,
-    });
+    let [shows_size, shows_exclusive, shows_schedule] =
+        ["size", "exclusive", "snapshots"].map(|option| match &action {
+            Action::Create(VolumeCreate { options, .. }) | Action::Set(VolumeSet { options, .. }) => {
+                options.contains_key(option)
+            }
+            _ => false,
+        });
     let volume: VolumeStatus = parse_answer(&run(store, action)?)?;
     let path = volume.path.as_deref().unwrap_or("moved");
     println!("{}: {path}", volume.name);
     if let Some(size) = volume.size_bytes.filter(|_| shows_size).map(human_bytes) {
         println!("{}: {} of {size}", volume.name, human_bytes(volume.used_bytes));
+    }
+    if shows_exclusive {
+        println!("exclusive: {}", volume.exclusive);
     }
     if shows_schedule {
         println!("snapshots: {}", volume.schedule_text());

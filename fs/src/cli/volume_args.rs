@@ -58,7 +58,7 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Change the --size, --inodes, --keep or --snapshots of a volume.
+    /// Change the --size, --inodes, --keep, --exclusive or --snapshots of a volume.
     #[command(mut_args(hide_if_fixed))]
     Set {
         #[command(flatten)]
@@ -163,6 +163,10 @@ pub(super) struct VolumeOptionArgs {
     /// default unless the directory exists already.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) keep: Option<String>,
+    /// Give the volume to the containers of only one node at a time, as a database needs. Another node takes it over
+    /// from a node that is silent. --exclusive=false lets all nodes use it again.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) exclusive: Option<String>,
     /// Take snapshots on a schedule: hourly, daily, weekly or monthly, each with the number to keep, as in
     /// hourly:24,daily:7,weekly:4. `none` takes no more. `default` follows `bramble volume set --all` again.
     #[arg(long, value_name = "SCHEDULE")]
@@ -184,7 +188,7 @@ fn hide_if_fixed(option: clap::Arg) -> clap::Arg {
 /// A quota takes only the limits.
 fn hide_unless_limit(option: clap::Arg) -> clap::Arg {
     match option.get_id().as_str() {
-        "keep" | "snapshots" => option.hide(true),
+        "keep" | "exclusive" | "snapshots" => option.hide(true),
         _ => hide_if_fixed(option),
     }
 }

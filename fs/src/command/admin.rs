@@ -54,6 +54,9 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::PathClaims(_)
         | Action::TopDirectories(_) => TREE_TIMEOUT,
         Action::List(_)
+        | Action::Get(_)
+        | Action::Hold(_)
+        | Action::Release(_)
         | Action::Set(_)
         | Action::HideSnapshots(_)
         | Action::Snapshot(_)

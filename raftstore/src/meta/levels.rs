@@ -22,6 +22,9 @@ pub const RELEASES: [(&str, u32); 7] = [
 /// a silent session resumes although other nodes have read its files.
 pub const LOOKS_LEVEL: u32 = 14;
 
+/// From this feature level on, each node takes the lock of an exclusive volume before a container gets it.
+pub const EXCLUSIVE_VOLUMES_LEVEL: u32 = 14;
+
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.
 pub const LISTED_ANSWERS_LEVEL: u32 = 13;
 

@@ -33,6 +33,7 @@ mod deletions;
 mod docker;
 mod engines;
 mod events;
+mod exclusive;
 mod failover;
 mod files;
 mod free_space;

@@ -98,7 +98,8 @@ impl ClusterView {
     }
 
     /// For how long the leader had not heard from the node when it sent the report.
-    pub(super) fn silence(&self, node: &NodeReport) -> Option<Duration> {
+    #[must_use]
+    pub fn silence(&self, node: &NodeReport) -> Option<Duration> {
         let unheard = || self.at?.checked_sub(*self.unheard_since.get(&node.node_id)?);
         node.silent_ms.map(Duration::from_millis).or_else(unheard)
     }

@@ -137,7 +137,7 @@ impl MountedFilesystem {
             Arc::clone(&volumes),
         );
         let docker = plugin.docker();
-        let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin));
+        let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin, Arc::clone(&volumes)));
         let is_new = earlier.is_none();
         if let Some(rescue) = rescue.as_ref().filter(|_| is_new) {
             rescue.before_mount().await;
@@ -311,7 +311,12 @@ impl MountedFilesystem {
     }
 }
 
-fn new_rescue(node: &RunningNode, mount: &Path, plugin: &PluginSocket) -> Arc<ProgramRescue> {
+fn new_rescue(
+    node: &RunningNode,
+    mount: &Path,
+    plugin: &PluginSocket,
+    volumes: Arc<Volumes>,
+) -> Arc<ProgramRescue> {
     let events = Arc::clone(&node.commands().events);
     Arc::new(ProgramRescue::new(RescueSettings {
         mount_point: mount.to_owned(),
@@ -320,6 +325,15 @@ fn new_rescue(node: &RunningNode, mount: &Path, plugin: &PluginSocket) -> Arc<Pr
         // A wrong value must not end the programs that its author wanted to keep.
         includes_machine: variables::ends_programs().unwrap_or(false),
         docker: plugin.docker(),
+        exclusive_volumes: Box::new(move || {
+            let volumes = Arc::clone(&volumes);
+            Box::pin(async move {
+                tokio::time::timeout(QUORUM_PATIENCE, volumes.exclusive_directories())
+                    .await
+                    .ok()?
+                    .ok()
+            })
+        }),
         clock: Arc::new(SystemClock),
         shown: Arc::clone(&node.mount().lost_programs),
         report: Box::new(move |text| events.record(EventKind::Repair, text)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_base::human::{human_bytes, parse};
 use bramble_base::task;
-use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket, StartObstacle, SwarmState};
+use bramble_swarm::{Container, Docker as _, DockerError, DockerSocket, RunPhase, StartObstacle, SwarmState};
 use bramble_volumes::{NewVolume, Volumes, VolumesError};
 use parking_lot::Mutex;
 use raftstore::meta::VolumeHold;
@@ -84,14 +84,14 @@ impl ContainerWatch {
     }
 
     async fn round(&mut self) -> Result<(), WatchError> {
-        let mut holds = self.volumes.own_holds()?;
+        let (holds, mut idle) = (self.volumes.own_holds()?, Vec::new());
         let mut containers = self.docker.containers().await?;
-        holds.retain(|(volume, _)| {
-            !containers
-                .iter()
-                .any(|user| user.is_active() && user.has_volume(volume))
-        });
-        self.release_idle(holds).await?;
+        for (volume, hold) in holds {
+            if !self.is_used(&containers, &volume).await? {
+                idle.push((volume, hold));
+            }
+        }
+        self.release_idle(idle).await?;
 
         self.left_alone.retain(|id| {
             containers
@@ -123,6 +123,20 @@ impl ContainerWatch {
             }
         }
         Ok(())
+    }
+
+    async fn is_used(&self, containers: &[Container], volume: &str) -> Result<bool, DockerError> {
+        let users = || containers.iter().filter(|user| user.has_volume(volume));
+        if users().any(Container::is_active) {
+            return Ok(true);
+        }
+        for user in users() {
+            // A slow start must not cost the lock of an exclusive volume. Unlike the list, this waits for its end.
+            if self.docker.inspect_container(&user.id).await?.last_run().phase == RunPhase::Running {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Ends the holds that Docker has forgotten, because it crashed or because a request failed.
@@ -174,10 +188,22 @@ impl ContainerWatch {
             .await?
             .volume_options()
         {
-            let Ok(NewVolume { options, .. }) = NewVolume::parse(&given) else {
+            let Ok(NewVolume {
+                options, exclusive, ..
+            }) = NewVolume::parse(&given)
+            else {
                 continue;
             };
             let volume = self.volumes.get(&name).await?;
+            if exclusive && !volume.exclusive {
+                // The author of the stack file relies on this option, and it cannot cost data.
+                match self.volumes.set_exclusive(&name, true).await {
+                    Ok(_) => tracing::info!(volume = name, "made a volume exclusive, as its container asks"),
+                    Err(error) => {
+                        tracing::warn!(container = container.name(), %error, "a container asks for exclusive=true")
+                    }
+                }
+            }
             for (option, wanted, limit, shown) in [
                 (
                     "size",

@@ -52,7 +52,10 @@ impl Refusal {
             Self::Directory(error) => *error != DirectoryError::Silent,
             Self::Stopping => false,
             Self::Volumes(
-                VolumesError::Refused(_) | VolumesError::Open { .. } | VolumesError::InUse { .. },
+                VolumesError::Refused(_)
+                | VolumesError::Open { .. }
+                | VolumesError::InUse { .. }
+                | VolumesError::Owned { .. },
             ) => true,
             Self::Volumes(VolumesError::Filesystem(error)) => matches!(
                 error,

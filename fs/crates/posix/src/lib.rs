@@ -46,6 +46,7 @@ mod tests;
 mod tests_leased;
 mod types;
 mod vfs;
+mod volume_lock;
 pub mod watches;
 mod write;
 mod xattr;
@@ -64,4 +65,5 @@ pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
 };
 pub use vfs::{BACKGROUND_REQUESTS_MAX, PosixLimits, Vfs};
+pub use volume_lock::volume_owner;
 pub use watches::{Announcer, RemoteChanges};

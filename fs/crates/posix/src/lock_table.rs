@@ -22,6 +22,8 @@ const DEADLOCK_DEPTH_MAX: usize = 64;
 pub(super) const NO_HANDLE: u64 = u64::MAX;
 /// The handle of the [locks of PostgreSQL](super::pid_file). They outlive the close of their file.
 pub(super) const PID_FILE_HANDLE: u64 = u64::MAX - 1;
+/// The handle of the [locks of volumes](super::volume_lock).
+pub(super) const VOLUME_HANDLE: u64 = u64::MAX - 2;
 
 /// An owner of locks on this node, for one inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -335,8 +337,10 @@ impl LockTable {
         }
         let LockTableState { held, lost, .. } = &mut *inner;
         for (holder, held) in held {
-            if held.session.take_if(|under| *under <= session).is_some() && held.is_of_program(holder) {
-                lost.insert(holder.ino);
+            let is_relied_on = held.is_of_program(holder) || held.handle == VOLUME_HANDLE;
+            if held.session.take_if(|under| *under <= session).is_some() && is_relied_on {
+                // A program that only has a volume's directory open is no holder of its lock.
+                lost.extend(held.is_of_program(holder).then_some(holder.ino));
                 self.log.fence(FenceCause::Lock, holder.ino);
             }
         }

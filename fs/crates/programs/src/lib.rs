@@ -12,6 +12,7 @@ mod copies;
 mod ending;
 pub mod helper;
 mod owner;
+mod pods;
 mod processes;
 mod record;
 mod report;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bramble_base::mount::mount_point;
 use bramble_base::task;
 use bramble_swarm::DockerSocket;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use tokio::task::JoinHandle;
@@ -31,6 +32,9 @@ const BEFORE_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the inodes on which programs hold locks, or `None` once the mount has ended.
 type LockedInodes = Box<dyn Fn() -> Option<BTreeSet<u64>> + Send + Sync>;
 
+/// Returns the directories of the exclusive volumes, each with whether this node owns it. `None` without a quorum.
+type ExclusiveVolumes = Box<dyn Fn() -> BoxFuture<'static, Option<Vec<(String, bool)>>> + Send + Sync>;
+
 pub struct RescueSettings {
     pub mount_point: PathBuf,
     /// Where the record of the mounts lies until the next boot.
@@ -40,6 +44,7 @@ pub struct RescueSettings {
     /// Whether the daemon may end and start programs outside of containers.
     pub includes_machine: bool,
     pub docker: Option<DockerSocket>,
+    pub exclusive_volumes: ExclusiveVolumes,
     pub clock: Arc<dyn Clock>,
     pub shown: Arc<LostPrograms>,
     /// Records an event.

@@ -8,6 +8,7 @@ use bramble_base::mount::mount_table;
 use bramble_swarm::{Container, DockerError, DockerSocket};
 use serde::Deserialize;
 
+use crate::pods;
 use crate::processes::read_text;
 
 /// A stalled Docker must not hold up the other programs.
@@ -53,6 +54,8 @@ pub(crate) enum RuntimeKind {
 #[derive(Debug)]
 pub(crate) struct Bundle {
     pub(crate) runtime: RuntimeKind,
+    /// Describes the pod of a container that a kubelet supervises.
+    pub(crate) pod: Option<String>,
     mounts: Vec<DeclaredMount>,
 }
 
@@ -64,6 +67,8 @@ struct BundleConfig {
 #[derive(Debug, Deserialize)]
 struct DeclaredMount {
     destination: PathBuf,
+    #[serde(default)]
+    source: PathBuf,
     #[serde(default)]
     options: Vec<String>,
 }
@@ -96,7 +101,9 @@ impl Bundle {
 
     fn parse(runtime: RuntimeKind, config: &str) -> Option<Self> {
         let BundleConfig { mounts } = serde_json::from_str(config).ok()?;
-        Some(Self { runtime, mounts })
+        // The kubelet gives each container at least the file /etc/hosts from the pod's directory.
+        let pod = mounts.iter().find_map(|mount| pods::owning(&mount.source));
+        Some(Self { runtime, pod, mounts })
     }
 
     pub(crate) fn mount_points(&self) -> Vec<PathBuf> {

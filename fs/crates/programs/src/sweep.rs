@@ -1,6 +1,7 @@
 //! One pass over all processes: ends the holders of dead mounts, and replaces the dead copies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use bramble_swarm::{ContainerDetails, TaskVerdict};
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use crate::copies::dead_copies;
+use crate::copies::{DeadCopy, dead_copies};
 use crate::ending::{EndingRules, is_protected};
 use crate::helper::{Helper, HelperError, HelperRequest, Replacement};
 use crate::owner::Supervised;
@@ -17,7 +18,7 @@ use crate::record::{Casualty, RecordedMount};
 use crate::report::listed;
 use crate::rescue::ProgramRescue;
 use crate::runtimes::{Bundle, RuntimeKind, briefly};
-use crate::services;
+use crate::{pods, services};
 
 /// A process can fork between the scan and the signal, and needs a moment to end.
 const ENDING_ROUNDS_MAX: u32 = 50;
@@ -67,13 +68,18 @@ impl LostContainer<'_> {
     /// Whether it runs again after its end.
     fn is_restartable(&self) -> bool {
         let returns = |details: &ContainerDetails| details.task_id().is_some() || !details.last_run().is_job;
-        self.details.as_ref().is_some_and(returns)
+        self.details.as_ref().is_some_and(returns) || self.pod().is_some()
+    }
+
+    fn pod(&self) -> Option<&String> {
+        self.bundle.as_ref()?.pod.as_ref()
     }
 
     fn name(&self) -> String {
-        self.details
-            .as_ref()
-            .map_or_else(|| short_id(self.id).to_owned(), ContainerDetails::name)
+        let of_docker = self.details.as_ref().map(ContainerDetails::name);
+        of_docker
+            .or(self.pod().cloned())
+            .unwrap_or_else(|| short_id(self.id).to_owned())
     }
 }
 
@@ -279,6 +285,12 @@ impl<'a> Sweep<'a> {
     ) -> Result<(), HelperError> {
         let members = container.iter().flat_map(|container| &container.members);
         let bundle = container.and_then(|container| container.bundle.as_ref());
+        let exclusive = (self.rescue.settings.exclusive_volumes)().await;
+        let exclusive = exclusive.ok_or_else(|| std::io::Error::other("the node has no quorum"))?;
+        // Another node may have used the volume meanwhile. A container would go on with what it has read before that.
+        let withheld = exclusive
+            .into_iter()
+            .filter(|(_, is_owned)| container.is_some() || !is_owned);
         self.ask(HelperRequest::Replace(Replacement {
             process: view.process,
             paused: members.map(|member| member.stat.key).collect(),
@@ -286,6 +298,7 @@ impl<'a> Sweep<'a> {
             mount_point: self.rescue.settings.mount_point.clone(),
             new_device,
             declared: bundle.map(Bundle::mount_points).unwrap_or_default(),
+            withheld: withheld.map(|(path, _)| Path::new("/").join(path)).collect(),
         }))
         .await
     }
@@ -419,9 +432,10 @@ impl<'a> Sweep<'a> {
             .find(|process| process.stat.key == view.process && !view.is_of_machine);
         let user = user.map_or_else(String::new, |process| format!(" of {}", process.describe()));
         let copies = dead_copies(&view.table, &self.devices());
-        copies
-            .iter()
-            .map(|copy| format!("the mount {}{user}", copy.entry.escaped_point))
-            .collect()
+        let describe = |copy: &DeadCopy<'_>| {
+            let pod = pods::owning(Path::new(copy.entry.escaped_point));
+            pod.unwrap_or_else(|| format!("the mount {}{user}", copy.entry.escaped_point))
+        };
+        copies.iter().map(describe).collect()
     }
 }

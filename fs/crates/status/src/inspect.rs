@@ -1,6 +1,6 @@
 //! Collects what `status` and `health` report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use bramble_backup::BackupService;
 use bramble_base::device::{DeviceSpeed, volatile};
 use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
 use bramble_base::mount::{mount_point, mount_table};
+use bramble_base::timing::SILENT_AFTER;
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::directory::Directory;
@@ -22,7 +23,7 @@ use bramble_cluster::session::{SessionKeeper, SessionState};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_fuse::request_times;
-use bramble_proto::{NodeReport, StatusDetails};
+use bramble_proto::{NodeReport, PresenceResponse, StatusDetails};
 use bramble_volumes::SnapshotShortage;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -640,6 +641,33 @@ impl Inspector {
         let quorum = tokio::time::timeout_at(end, self.quorum()).await;
         quorum.map_err(|_| WireError::unconfirmed_leader())??;
         mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
+    }
+
+    /// Asks no other node.
+    pub fn presence(&self) -> Result<PresenceResponse, WireError> {
+        let (parts, mut silent_ms) = (&self.parts, HashMap::new());
+        let view = parts.session.view().borrow().clone();
+        if view
+            .at
+            .is_some_and(|at| parts.clock.monotonic() < at + SILENT_AFTER)
+        {
+            for node in parts.meta.reader().nodes()? {
+                let report = view.nodes.iter().find(|report| report.node_id == node.id);
+                if let Some(silence) = report.and_then(|report| view.silence(report)) {
+                    // A machine whose device has failed goes on as a temporary node.
+                    let name = node.owner().unwrap_or(&node.name).to_owned();
+                    let shortest_ms = silent_ms.entry(name).or_insert(u64::MAX);
+                    *shortest_ms =
+                        u64::try_from(silence.as_millis()).map_or(*shortest_ms, |ms| ms.min(*shortest_ms));
+                }
+            }
+        }
+        Ok(PresenceResponse {
+            node: parts.config.name.clone(),
+            mount: parts.config.mount.to_string_lossy().into_owned(),
+            session: self.node(true).session,
+            silent_ms,
+        })
     }
 
     /// Why this node must not have the virtual address even if it is healthy.

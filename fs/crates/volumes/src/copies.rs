@@ -183,6 +183,9 @@ impl Volumes {
             if let Err(error) = self.dissolve_unused(&mut unused).await {
                 tracing::debug!(%error, "cannot end an unused project yet");
             }
+            if let Err(error) = self.unlock_unused().await {
+                tracing::debug!(%error, "cannot give up the lock of an unused volume yet");
+            }
         }
     }
 

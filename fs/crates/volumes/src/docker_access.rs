@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use raftstore::meta::{DISSOLUTIONS_LEVEL, VolumeError, VolumeOp};
-
 use super::{VolumeStatus, Volumes, VolumesError};
 
 /// The label of a volume that `bramble volume adopt` has made. Its value is a [`DockerAccess`].
@@ -50,16 +48,6 @@ impl Volumes {
         name: &str,
         access: DockerAccess,
     ) -> Result<VolumeStatus, VolumesError> {
-        if self.reader().await?.feature_level()? < DISSOLUTIONS_LEVEL {
-            let why =
-                "this change of an adopted volume needs the new version on all nodes: run `bramble upgrade`";
-            return Err(VolumeError::BadOption(why.into()).into());
-        }
-        self.submit_for_volume(VolumeOp::SetLabel {
-            name: name.into(),
-            key: ADOPTED_LABEL.into(),
-            value: access.word().into(),
-        })
-        .await
+        self.set_label(name, ADOPTED_LABEL, access.word()).await
     }
 }

@@ -14,7 +14,7 @@ pub const ALL_VOLUMES_OPTION: &str = "all";
 const BARE_SIZE_BYTES_MIN: u64 = 4096;
 
 /// All options with their descriptions.
-pub const OPTIONS: [(&str, &str); 9] = [
+pub const OPTIONS: [(&str, &str); 10] = [
     ("size", "largest size of the volume, such as 500M, 1.5G or none"),
     ("inodes", "largest number of files and directories"),
     ("uid", "owner of the directory, as a user id or name"),
@@ -34,6 +34,10 @@ pub const OPTIONS: [(&str, &str); 9] = [
     (
         "keep",
         "true: keep the directory and its files when the volume is removed",
+    ),
+    (
+        "exclusive",
+        "true: containers on only one node at a time get the volume",
     ),
     (
         "snapshots",
@@ -56,6 +60,12 @@ pub(super) fn with_plain_names(given: &BTreeMap<String, String>) -> Result<BTree
 pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
     let choice = given.remove("snapshots").map(|value| value.parse());
     choice.transpose().map_err(|error| format!("snapshots: {error}"))
+}
+
+/// The same for the option `exclusive`, which is stored as a label.
+pub fn take_exclusive(given: &mut BTreeMap<String, String>) -> Result<Option<bool>, String> {
+    let value = given.remove("exclusive");
+    value.map(|value| parse_bool("exclusive", &value)).transpose()
 }
 
 /// Parses the options for a new volume.
@@ -90,7 +100,7 @@ pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, St
             "keep" => change.keep = Some(parse_bool(name, value)?),
             _ => {
                 return Err(format!(
-                    "{name} cannot be changed: only size, inodes and keep can, and the schedule of snapshots"
+                    "{name} cannot be changed: only size, inodes and keep can, exclusive, and the schedule of snapshots"
                 ));
             }
         }

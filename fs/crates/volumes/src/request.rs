@@ -7,7 +7,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{NO_PROJECT, ROOT_INO, Reader, VolumeError, VolumeOptions};
 
 use super::options::with_plain_names;
-use super::{ScheduleChoice, VolumesError, parse_options, take_schedule};
+use super::{ScheduleChoice, VolumesError, parse_options, take_exclusive, take_schedule};
 
 /// The valid options for a new volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +17,7 @@ pub struct NewVolume {
     given_path: Option<String>,
     /// The user gave `keep=false`, which also holds for a directory that exists already.
     pub(super) is_purged: bool,
+    pub exclusive: bool,
     pub(super) schedule: Option<ScheduleChoice>,
 }
 
@@ -24,11 +25,13 @@ impl NewVolume {
     pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut given = with_plain_names(given)?;
         let schedule = take_schedule(&mut given)?;
+        let exclusive = take_exclusive(&mut given)?.unwrap_or(false);
         let options = parse_options(&given)?;
         Ok(Self {
             given_path: given.get("path").cloned(),
             is_purged: given.contains_key("keep") && !options.keep,
             options,
+            exclusive,
             schedule,
         })
     }

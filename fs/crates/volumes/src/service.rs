@@ -15,12 +15,13 @@ use bytes::Bytes;
 use raftstore::blocking;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
-    Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume, VolumeChange,
-    VolumeError, VolumeOp,
+    DISSOLUTIONS_LEVEL, FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits,
+    ROOT_INO, Reader, Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume,
+    VolumeChange, VolumeError, VolumeOp,
 };
 
 use super::copies::RunningCopies;
+use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, check_level, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
@@ -48,6 +49,8 @@ pub enum VolumesError {
         /// Names of nodes, each with its containers.
         users: String,
     },
+    #[error("volume {volume} is exclusive, and node {node} uses it: stop its containers there first")]
+    Owned { volume: String, node: String },
     /// Files in the volume are open.
     #[error("volume {volume} is in use: files in it are open on node {node}. Close them, or add --force")]
     Open {
@@ -133,6 +136,7 @@ pub struct VolumesParts {
 pub struct Volumes {
     pub(super) parts: VolumesParts,
     pub(super) copies: RunningCopies,
+    pub(super) owner_turns: OwnerTurns,
 }
 
 impl Volumes {
@@ -141,6 +145,7 @@ impl Volumes {
         Self {
             parts,
             copies: RunningCopies::default(),
+            owner_turns: OwnerTurns::default(),
         }
     }
 
@@ -188,11 +193,16 @@ impl Volumes {
         &self,
         name: &str,
         new: NewVolume,
-        labels: BTreeMap<String, String>,
+        mut labels: BTreeMap<String, String>,
         source: Option<TreeSource>,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
         let (is_purged, schedule) = (new.is_purged, new.schedule.clone());
+        let exclusive = new.exclusive;
+        if exclusive {
+            check_level(&reader, "the option exclusive")?;
+            labels.insert(EXCLUSIVE_LABEL.into(), "true".into());
+        }
         if let Some(choice) = &schedule {
             ScheduleTable::check_new(&reader, name, choice)?;
         }
@@ -235,6 +245,11 @@ impl Volumes {
             source,
         };
         let mut made = self.submit_for_volume(op).await?;
+        if exclusive && !made.exclusive {
+            // The volume existed. The operation does not compare labels.
+            let (name, option) = (made.name, "exclusive".into());
+            return Err(VolumeError::Differs { name, option }.into());
+        }
         if is_new {
             (self.parts.report)(&format!("created the volume {name}{origin}"));
         }
@@ -467,24 +482,14 @@ impl Volumes {
         Ok(self.parts.mounted.sync(SyncWhat::Everything).await?)
     }
 
-    /// Records one more use of a volume by `id` on this node. A volume in use is neither removed nor restored
-    /// without `force`.
-    pub async fn hold(&self, volume: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
-        self.reader().await?;
-        let (volume, id) = (volume.to_owned(), id.to_owned());
-        let node = self.parts.node;
-        self.submit_for_volume(VolumeOp::Hold { volume, node, id }).await
-    }
-
-    /// Ends one use that [`Volumes::hold`] recorded. Succeeds if there is none.
-    pub async fn release(&self, volume: &str, id: &str) -> Result<(), VolumesError> {
-        self.submit_without_result(VolumeOp::Release {
-            volume: volume.to_owned(),
-            node: self.parts.node,
-            id: id.to_owned(),
-            all: false,
-        })
-        .await
+    pub async fn set_label(&self, name: &str, key: &str, value: &str) -> Result<VolumeStatus, VolumesError> {
+        if self.reader().await?.feature_level()? < DISSOLUTIONS_LEVEL {
+            let why = "this change of a volume needs the new version on all nodes: run `bramble upgrade`";
+            return Err(VolumeError::BadOption(why.into()).into());
+        }
+        let [name, key, value] = [name, key, value].map(String::from);
+        self.submit_for_volume(VolumeOp::SetLabel { name, key, value })
+            .await
     }
 
     /// Limits the size of the directory at `path` with everything below it. 0 means no limit.
@@ -585,7 +590,7 @@ impl Volumes {
         Ok(inodes)
     }
 
-    fn status(&self, reader: &Reader, volume: &Volume) -> Result<VolumeStatus, VolumesError> {
+    pub(super) fn status(&self, reader: &Reader, volume: &Volume) -> Result<VolumeStatus, VolumesError> {
         self.status_with(reader, volume, &ScheduleTable::read_or_empty(reader))
     }
 
@@ -616,7 +621,7 @@ impl Volumes {
         nodes.retain(|node| !node.is_temporary() && !without_data.contains(&node.id));
         let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        let problems = self.parts.nodes.problems();
+        let (problems, owner) = (self.parts.nodes.problems(), self.owner_of(volume)?);
         Ok(VolumeStatus {
             name: volume.name.clone(),
             path: reader.volume_path(volume)?,
@@ -633,6 +638,8 @@ impl Volumes {
                 problems.join(", ")
             },
             keep: volume.options.keep,
+            exclusive: is_exclusive(&volume.labels),
+            owner: owner.map(|node| node_name(reader, node)).transpose()?,
             labels: volume.labels.clone(),
             created: rfc3339(volume.created),
             users,
@@ -652,10 +659,14 @@ pub(super) fn known(reader: &Reader, name: &str) -> Result<Volume, VolumesError>
     found.ok_or_else(|| VolumeError::Unknown(name.to_owned()).into())
 }
 
-fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> {
+/// A temporary node has the name of its machine here.
+pub(super) fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> {
     let nodes = reader.nodes()?;
     let node = nodes.into_iter().find(|node| node.id == id);
-    Ok(node.map_or_else(|| id.to_string(), |node| node.name))
+    Ok(node.map_or_else(
+        || id.to_string(),
+        |node| node.owner().unwrap_or(&node.name).to_owned(),
+    ))
 }
 
 fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus, VolumesError> {

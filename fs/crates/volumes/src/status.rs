@@ -6,6 +6,9 @@ use bramble_base::human::{human_bytes, human_table};
 use raftstore::meta::{Ino, ProjectId};
 use serde::{Deserialize, Serialize};
 
+/// The label with the namespace and the name of a volume's last claim in Kubernetes.
+pub const CLAIM_LABEL: &str = "bramble.claim";
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStatus {
     pub name: String,
@@ -30,6 +33,12 @@ pub struct VolumeStatus {
     pub health: String,
     /// Whether its directory and files are kept when the volume is removed.
     pub keep: bool,
+    /// Whether containers on only one node at a time get it.
+    #[serde(default)]
+    pub exclusive: bool,
+    /// The node that has an exclusive volume now.
+    #[serde(default)]
+    pub owner: Option<String>,
     /// Labels that the user gave it.
     pub labels: BTreeMap<String, String>,
     /// Time of creation: RFC 3339, UTC.
@@ -63,7 +72,7 @@ impl VolumeStatus {
 pub struct UserStatus {
     /// Name of the node on which it runs.
     pub node: String,
-    /// Docker's id for the mount, and the id of the machine's boot.
+    /// Docker's id for the mount, and the id of the machine's boot. For a pod: its uid, and whether it writes.
     pub id: String,
     /// How many mounts have this id.
     pub count: u32,
@@ -116,7 +125,7 @@ pub struct VolumeList {
     pub running_adoptions: BTreeMap<Ino, u64>,
 }
 
-const COLUMNS: [&str; 9] = [
+const COLUMNS: [&str; 11] = [
     "VOLUME",
     "USED",
     "SIZE",
@@ -126,9 +135,13 @@ const COLUMNS: [&str; 9] = [
     "IN USE ON",
     "PATH",
     "SNAPSHOTS",
+    "OWNER",
+    "CLAIM",
 ];
+/// The columns after these appear only if a volume has a value for them.
+const FIXED_COLUMNS: usize = 9;
 
-fn volume_row(volume: &VolumeStatus) -> [String; 9] {
+fn volume_row(volume: &VolumeStatus) -> [String; 11] {
     let nodes: BTreeSet<&str> = volume.users.iter().map(|user| user.node.as_str()).collect();
     let nodes: Vec<&str> = nodes.into_iter().collect();
     [
@@ -145,10 +158,15 @@ fn volume_row(volume: &VolumeStatus) -> [String; 9] {
         },
         volume.path.clone().unwrap_or_else(|| "moved".into()),
         volume.schedule_text(),
+        volume
+            .owner
+            .clone()
+            .unwrap_or_else(|| if volume.exclusive { "free" } else { "-" }.into()),
+        volume.labels.get(CLAIM_LABEL).map_or("-", String::as_str).into(),
     ]
 }
 
-fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 9] {
+fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 11] {
     let [size, files, path] = [
         human_bytes(snapshot.bytes),
         snapshot.inodes.to_string(),
@@ -168,6 +186,8 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 9] {
         snapshot
             .saved_bytes
             .map_or_else(String::new, |bytes| format!("holds {}", human_bytes(bytes))),
+        none(),
+        none(),
     ]
 }
 
@@ -181,6 +201,11 @@ impl VolumeList {
             rows.extend(volume.snapshots.iter().map(snapshot_row));
         }
         rows.extend(self.left_over.iter().map(snapshot_row));
+        for column in FIXED_COLUMNS..COLUMNS.len() {
+            if rows.iter().skip(1).all(|row| row[column] == "-") {
+                rows.iter_mut().for_each(|row| row[column].clear());
+            }
+        }
         human_table(&rows, "  ")
     }
 }

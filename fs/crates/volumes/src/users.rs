@@ -5,6 +5,7 @@
 
 use raftstore::meta::{Reader, Volume, VolumeHold, VolumeOp};
 
+use super::ownership::is_of_docker;
 use super::service::known;
 use super::{Volumes, VolumesError};
 
@@ -51,7 +52,16 @@ impl Volumes {
         let answers = futures::future::join_all(asked).await;
         let mut users = Vec::new();
         for (node, answer) in nodes.iter().zip(answers) {
-            let held: Vec<_> = holds.iter().filter(|hold| hold.node == node.id).collect();
+            let own_holds = holds.iter().filter(|hold| hold.node == node.id);
+            let (held, of_pods): (Vec<_>, Vec<_>) = own_holds.partition(|hold| is_of_docker(&hold.id));
+            for hold in of_pods {
+                // A node without a session has no mount. Its client repeats the hold if the pod still exists then.
+                if reader.sessions()?.iter().any(|session| session.node == node.id) {
+                    users.push(format!("{} by {}", node.name, hold.id));
+                } else {
+                    self.release_abandoned(volume, hold).await?;
+                }
+            }
             if answer == Some(VolumeContainers::default()) {
                 for hold in held {
                     self.release_abandoned(volume, hold).await?;
@@ -78,7 +88,7 @@ impl Volumes {
         })
     }
 
-    /// The holds of this node with the names of their volumes. Needs no quorum.
+    /// The holds of this node's Docker with the names of their volumes. Needs no quorum.
     pub fn own_holds(&self) -> Result<Vec<(String, VolumeHold)>, VolumesError> {
         let reader = self.parts.cluster.reader();
         let mut found = Vec::new();
@@ -86,7 +96,7 @@ impl Volumes {
             let own = reader
                 .holds(&volume.name)?
                 .into_iter()
-                .filter(|hold| hold.node == self.parts.node);
+                .filter(|hold| hold.node == self.parts.node && is_of_docker(&hold.id));
             found.extend(own.map(|hold| (volume.name.clone(), hold)));
         }
         Ok(found)
@@ -97,7 +107,7 @@ impl Volumes {
         tracing::info!(
             volume,
             node = hold.node,
-            "releasing a volume that Docker has not unmounted"
+            "releasing a volume that its user has not unmounted"
         );
         for _ in 0..hold.count {
             let op = VolumeOp::Release {

@@ -1,12 +1,12 @@
 //! Real databases in a real Swarm judge each fault, beside ordinary programs. The test neither stops nor helps an old
 //! server, and compares `status` with what the programs do.
 
-mod faults;
+pub(super) mod faults;
 mod figures;
-mod hosts;
-mod judge;
+pub(super) mod hosts;
+pub(super) mod judge;
 mod neighbours;
-mod services;
+pub(super) mod services;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,19 +18,19 @@ use bramble_tests::{Seed, wait_for_ok};
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 
-use self::faults::{SwarmFault, TAKEOVER_S};
+use self::faults::{MachineFault, SwarmFault, TAKEOVER_S};
 use self::hosts::Host;
 use self::judge::{ProgramKey, StatusJudge, findings_on, is_ok};
 use self::services::Service;
 use crate::owner::home::{Home, Pi, stack_dir};
 use crate::upgrades::previous_program;
 
-const PATIENCE: Duration = Duration::from_secs(240);
-const PAUSE: Duration = Duration::from_secs(1);
-const ROW_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const PATIENCE: Duration = Duration::from_secs(240);
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const ROW_INTERVAL: Duration = Duration::from_millis(500);
 /// Between two uploads, two visits, and two rounds of probes.
 const SLOW_INTERVAL: Duration = Duration::from_secs(3);
-const ALL: [usize; 3] = [0, 1, 2];
+pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
 fn home() -> Home {
     let home = Home::with_image(DATABASES, Duration::from_secs(3 * 3600));
@@ -55,7 +55,7 @@ fn machines<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> Vec<Host<'a>> {
     booted.map(|(pi, booted)| Host::new(home, pi, booted)).collect()
 }
 
-fn others(node: usize) -> [usize; 2] {
+pub(super) fn others(node: usize) -> [usize; 2] {
     [(node + 1) % 3, (node + 2) % 3]
 }
 
@@ -104,12 +104,8 @@ impl<'a> Trial<'a> {
 
     /// Returns the one of `nodes` whose server has confirmed a new row.
     fn await_row(&self, service: &Service, nodes: &[usize]) -> usize {
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
-            if let Some(node) = nodes.iter().find(|node| service.insert_on(&self.hosts[**node])) {
-                return *node;
-            }
-            sleep(ROW_INTERVAL);
+        if let Some(node) = service.await_row(&self.hosts, nodes) {
+            return node;
         }
         let script = format!(
             "exec 2>&1; docker service ps --no-trunc {0}; for id in $(docker ps -aq -n 2 -f name={0}); do docker logs -n 8 $id; done",
@@ -276,7 +272,7 @@ fn databases_and_their_neighbours_survive_a_pulled_cable_and_a_stalled_docker() 
     let (home, services) = (home(), Service::all());
     let pis = home.three_pis();
     let trial = Trial::begin(machines(&home, &pis), &services, 1, &[1, 2]);
-    trial.play(SwarmFault::Cable(TAKEOVER_S), &services[0]);
+    trial.play(SwarmFault::Machine(MachineFault::Cable(TAKEOVER_S)), &services[0]);
     assert!(trial.fences() > 0);
     trial.play(SwarmFault::StalledDocker(15), &services[1]);
 }
@@ -287,31 +283,37 @@ fn databases_and_their_neighbours_survive_forty_faults() {
     let (home, services, mut seed) = (home(), Service::all(), Seed::new());
     let mut faults = Vec::new();
     let extras = [
-        &[SwarmFault::Removal(35), SwarmFault::Cable(TAKEOVER_S)][..],
+        &[
+            SwarmFault::Removal(35),
+            SwarmFault::Machine(MachineFault::Cable(TAKEOVER_S)),
+        ][..],
         &[
             SwarmFault::Removal(0),
-            SwarmFault::Cable(8),
-            SwarmFault::Cable(12),
+            SwarmFault::Machine(MachineFault::Cable(8)),
+            SwarmFault::Machine(MachineFault::Cable(12)),
         ],
-        &[SwarmFault::Cable(5), SwarmFault::Cable(200)],
+        &[
+            SwarmFault::Machine(MachineFault::Cable(5)),
+            SwarmFault::Machine(MachineFault::Cable(200)),
+        ],
     ];
     // The first round has each kind, so that a broken one shows early.
     for (round, extra) in extras.into_iter().enumerate() {
         let begin = faults.len();
         faults.extend(extra);
         faults.extend([
-            SwarmFault::Cable(seed.random_range(5..40)),
+            SwarmFault::Machine(MachineFault::Cable(seed.random_range(5..40))),
             SwarmFault::StalledDocker(seed.random_range(5..20)),
-            SwarmFault::StalledDevice(seed.random_range(5..40)),
-            SwarmFault::FrozenDaemon(seed.random_range(5..40)),
-            SwarmFault::StoppedDaemon(seed.random_range(0..40)),
-            SwarmFault::DaemonRestart {
+            SwarmFault::Machine(MachineFault::StalledDevice(seed.random_range(5..40))),
+            SwarmFault::Machine(MachineFault::FrozenDaemon(seed.random_range(5..40))),
+            SwarmFault::Machine(MachineFault::StoppedDaemon(seed.random_range(0..40))),
+            SwarmFault::Machine(MachineFault::DaemonRestart {
                 crashes: round % 2 == 0,
-            },
+            }),
             SwarmFault::DockerRestart,
-            SwarmFault::PowerCut(seed.random_range(0..20)),
-            SwarmFault::Reboot,
-            SwarmFault::RebootOfAll,
+            SwarmFault::Machine(MachineFault::PowerCut(seed.random_range(0..20))),
+            SwarmFault::Machine(MachineFault::Reboot),
+            SwarmFault::Machine(MachineFault::RebootOfAll),
             SwarmFault::ServiceUpdate,
         ]);
         faults[begin..].shuffle(&mut *seed);
@@ -341,6 +343,6 @@ fn databases_survive_a_pulled_cable_between_older_nodes() {
     let version = |index: usize| hosts[index].insist("bramble status --json | grep -m 1 '\"version\"'");
     assert!(others(1).into_iter().all(|old| version(old) != version(1)));
     let trial = Trial::begin(hosts, &services, 1, &[1]);
-    trial.play(SwarmFault::Cable(TAKEOVER_S), &services[0]);
+    trial.play(SwarmFault::Machine(MachineFault::Cable(TAKEOVER_S)), &services[0]);
     assert!(trial.fences() > 0);
 }

@@ -10,9 +10,10 @@ use bramble_proto::{
     AlertRequest, AlertResponse, BackupRequest, BackupResponse, CommitChangesRequest, CommitChangesResponse,
     CreateTokenRequest, CreateTokenResponse, DrainRequest, DrainResponse, ForecastRequest, ForecastResponse,
     HealthRequest, HealthResponse, KeepNodeRequest, KeepNodeResponse, ListTokensRequest, ListTokensResponse,
-    ListedToken, ReloadAddressesRequest, ReloadAddressesResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RemoveTokenRequest, RemoveTokenResponse, ScrubRequest, ScrubResponse, SetNodeDataRequest,
-    SetNodeDataResponse, StatusRequest, StatusResponse, VolumeRequest, VolumeResponse,
+    ListedToken, PresenceRequest, PresenceResponse, ReloadAddressesRequest, ReloadAddressesResponse,
+    RemoveNodeRequest, RemoveNodeResponse, RemoveTokenRequest, RemoveTokenResponse, ScrubRequest,
+    ScrubResponse, SetNodeDataRequest, SetNodeDataResponse, StatusRequest, StatusResponse, VolumeRequest,
+    VolumeResponse,
 };
 use bramble_status::Inspector;
 use bramble_status::alerts::{AlertCommands, AlertError};
@@ -159,6 +160,13 @@ impl Admin for AdminService {
                 .or(refusal)
                 .unwrap_or_default(),
         }))
+    }
+
+    async fn presence(
+        &self,
+        _request: Request<PresenceRequest>,
+    ) -> Result<Response<PresenceResponse>, Status> {
+        Ok(Response::new(self.inspector.presence()?))
     }
 
     async fn alert(&self, request: Request<AlertRequest>) -> Result<Response<AlertResponse>, Status> {

@@ -9,8 +9,8 @@ use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{
-    ADOPTED_LABEL, ALL_VOLUMES_OPTION, DockerAccess, NewVolume, Volumes, VolumesError, parse_change,
-    take_schedule,
+    ADOPTED_LABEL, ALL_VOLUMES_OPTION, CLAIM_LABEL, DockerAccess, NewVolume, Volumes, VolumesError,
+    parse_change, take_exclusive, take_schedule,
 };
 use raftstore::meta::{ProjectLimits, TreeSource};
 use serde::Serialize;
@@ -44,7 +44,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) => {
+            Action::List(_) | Action::Get(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -81,6 +81,17 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::Create(request) => create(volumes, request).await,
         Action::Remove(request) => remove(volumes, request).await,
         Action::List(_) => json(&volumes.list().await.map_err(refused)?),
+        Action::Get(name) => json(&volumes.get(&name).await.map_err(refused)?),
+        Action::Hold(request) => {
+            let held = volumes.hold_for(&request.volume, &request.user, request.only_reads);
+            json(&held.await.map_err(refused)?)
+        }
+        Action::Release(request) => json(
+            &volumes
+                .release_for(&request.volume, &request.user)
+                .await
+                .map_err(refused)?,
+        ),
         Action::Set(request) => set(volumes, request).await,
         Action::Snapshot(request) => {
             let taken = volumes.snapshot(&request.volume, &request.name).await;
@@ -133,7 +144,22 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         let hidden = volumes.set_docker_access(&request.name, DockerAccess::Hidden);
         return json(&hidden.await.map_err(refused)?);
     }
+    if let Some(claim) = given.remove(CLAIM_LABEL) {
+        return json(
+            &volumes
+                .set_label(&request.name, CLAIM_LABEL, &claim)
+                .await
+                .map_err(refused)?,
+        );
+    }
+    let exclusive = take_exclusive(&mut given).map_err(WireError::Refused)?;
     let change = parse_change(&given).map_err(WireError::Refused)?;
+    if let Some(is_wanted) = exclusive {
+        volumes
+            .set_exclusive(&request.name, is_wanted)
+            .await
+            .map_err(refused)?;
+    }
     let mut volume = volumes.set(&request.name, change).await.map_err(refused)?;
     if let Some(schedule) = schedule {
         volumes
@@ -172,12 +198,15 @@ async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError
             "--snapshots is for volumes: `bramble volume create NAME --path DIRECTORY` turns a directory into one".into(),
         ));
     }
-    let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
-    if change.keep.is_some() {
-        return Err(WireError::Refused(
-            "--keep is for volumes: a directory that is not a volume has only --size and --inodes".into(),
-        ));
+    if let Some(option) = ["keep", "exclusive"]
+        .into_iter()
+        .find(|option| request.options.contains_key(*option))
+    {
+        return Err(WireError::Refused(format!(
+            "--{option} is for volumes: a directory that is not a volume has only --size and --inodes"
+        )));
     }
+    let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
     let limits = ProjectLimits {
         bytes: change.bytes.unwrap_or(0),
         inodes: change.inodes.unwrap_or(0),

@@ -35,6 +35,9 @@ pub(crate) struct Replacement {
     pub(crate) new_device: u64,
     /// The mount points that a container had at its start.
     pub(crate) declared: Vec<PathBuf>,
+    /// The directories of exclusive volumes, from the tree's root. A writable copy within one of them stays dead.
+    #[serde(default)]
+    pub(crate) withheld: Vec<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +50,8 @@ pub(super) enum ReplaceError {
     OtherDirectory(String),
     #[error("a new mount on {0:?} could not keep its options")]
     Options(String),
+    #[error("{0:?} showed an exclusive volume, which this node has lost with the mount")]
+    Withheld(String),
     #[error("the mounts have changed meanwhile")]
     Changed,
     #[error(transparent)]
@@ -92,6 +97,10 @@ impl Replacement {
     fn replace(&self, copy: &DeadCopy<'_>, open: &OpenTable) -> Result<(), ReplaceError> {
         let (entry, point) = (&copy.entry, copy.entry.point());
         let limits = restrictions(entry);
+        let root = shown_directory(entry);
+        if !entry.has_option("ro") && self.withheld.iter().any(|volume| root.starts_with(volume)) {
+            return Err(ReplaceError::Withheld(point));
+        }
         if copy.has_inner_mounts {
             return Err(ReplaceError::InnerMount(point));
         }
@@ -140,11 +149,8 @@ impl Replacement {
         if device != self.new_device {
             return Err(ReplaceError::Changed);
         }
-        let root = entry.root();
-        // The kernel marks each name that has left its cache.
-        let path = root.strip_suffix("//deleted").unwrap_or(&root);
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        let directory = match open_resolved(&tree, Path::new(path), resolve) {
+        let directory = match open_resolved(&tree, &shown_directory(entry), resolve) {
             Ok(directory) if describe(&directory)?.stx_ino == inode => directory,
             Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {
                 return Err(ReplaceError::OtherDirectory(entry.point()));
@@ -155,6 +161,11 @@ impl Replacement {
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         Ok(rustix::mount::open_tree(directory, "", flags)?)
     }
+}
+
+fn shown_directory(entry: &MountEntry<'_>) -> PathBuf {
+    // The kernel marks each name that has left its cache.
+    entry.root().trim_end_matches("//deleted").into()
 }
 
 fn open_namespace(link: &Path) -> Result<OwnedFd, Errno> {

@@ -3,33 +3,38 @@
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
+use super::hosts::Host;
 use super::{Trial, others};
 
 /// A cable that is out for this long stays out until all successors have confirmed a row.
-pub(super) const TAKEOVER_S: u64 = 19;
+pub(crate) const TAKEOVER_S: u64 = 19;
+
+/// The numbers are seconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MachineFault {
+    Cable(u64),
+    StalledDevice(u64),
+    FrozenDaemon(u64),
+    StoppedDaemon(u64),
+    DaemonRestart { crashes: bool },
+    PowerCut(u64),
+    Reboot,
+    RebootOfAll,
+}
 
 /// The numbers are seconds.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SwarmFault {
-    Cable(u64),
+    Machine(MachineFault),
     /// The time counts from the start of the successors.
     StalledDocker(u64),
-    StalledDevice(u64),
-    FrozenDaemon(u64),
-    StoppedDaemon(u64),
-    DaemonRestart {
-        crashes: bool,
-    },
     DockerRestart,
-    PowerCut(u64),
-    Reboot,
-    RebootOfAll,
     /// `node rm`. The machine then joins as a new node.
     Removal(u64),
     ServiceUpdate,
 }
 
-pub(super) fn signal(unit: &str, signal: &str) -> String {
+pub(crate) fn signal(unit: &str, signal: &str) -> String {
     format!("kill -{signal} $(systemctl show --value --property MainPID {unit})")
 }
 
@@ -41,21 +46,76 @@ fn replace(unit: &str, script: &str) -> String {
     )
 }
 
-impl Trial<'_> {
-    pub(super) fn inject(&self, fault: SwarmFault, victim: usize) {
-        let (host, other) = (&self.hosts[victim], &self.hosts[others(victim)[0]]);
-        let last = |seconds| sleep(Duration::from_secs(seconds));
+fn last(seconds: u64) {
+    sleep(Duration::from_secs(seconds));
+}
+
+impl MachineFault {
+    pub(crate) fn strike(self, hosts: &[Host<'_>], victim: usize, await_successors: impl Fn()) {
+        let (host, other) = (&hosts[victim], &hosts[others(victim)[0]]);
         let set_cable = |is_plugged| host.with(|machine| machine.set_cable(&host.home.switch, is_plugged));
-        match fault {
-            SwarmFault::Cable(seconds) => {
+        match self {
+            Self::Cable(seconds) => {
                 set_cable(false);
                 other.run(&format!("! ping -c 1 -W 1 {}", host.address()));
                 last(seconds - 1);
-                for service in self.services.iter().filter(|_| seconds >= TAKEOVER_S) {
-                    self.await_row(service, &others(victim));
+                if seconds >= TAKEOVER_S {
+                    await_successors();
                 }
                 set_cable(true);
             }
+            Self::StalledDevice(seconds) => {
+                host.run(&format!(
+                    "cd /var/lib/bramble; trap 'fsfreeze -u .' EXIT; fsfreeze -f .
+                     touch probe >/dev/null 2>&1 & sleep {seconds}; kill -0 $!"
+                ));
+            }
+            Self::FrozenDaemon(seconds) => {
+                let (stop, go_on) = (signal("bramble", "STOP"), signal("bramble", "CONT"));
+                host.run(&format!("{stop}; ! timeout {seconds} bramble health; {go_on}"));
+            }
+            Self::StoppedDaemon(seconds) => {
+                host.run(&format!(
+                    "systemctl stop bramble; test -z \"$(ls /mnt/cluster)\"; sleep {seconds}; systemctl start bramble"
+                ));
+            }
+            Self::DaemonRestart { crashes: true } => {
+                _ = host.run(&replace("bramble", &signal("bramble", "KILL")))
+            }
+            Self::DaemonRestart { crashes: false } => {
+                _ = host.run(&replace("bramble", "systemctl restart bramble"))
+            }
+            Self::PowerCut(seconds) => {
+                host.cut_power();
+                last(seconds);
+                host.boot();
+            }
+            Self::Reboot => {
+                host.switch_off().shut_down();
+                host.boot();
+            }
+            Self::RebootOfAll => {
+                scope(|scope| {
+                    for host in hosts {
+                        scope.spawn(|| host.switch_off().shut_down());
+                    }
+                });
+                hosts.iter().for_each(|host| host.boot());
+            }
+        }
+    }
+}
+
+impl Trial<'_> {
+    pub(super) fn inject(&self, fault: SwarmFault, victim: usize) {
+        let (host, other) = (&self.hosts[victim], &self.hosts[others(victim)[0]]);
+        let await_successors = || {
+            self.services
+                .iter()
+                .for_each(|service| _ = self.await_row(service, &others(victim)))
+        };
+        match fault {
+            SwarmFault::Machine(fault) => fault.strike(&self.hosts, victim, await_successors),
             SwarmFault::StalledDocker(seconds) => {
                 host.run(&signal("docker", "STOP"));
                 other.insist(&format!(
@@ -65,53 +125,12 @@ impl Trial<'_> {
                 last(seconds);
                 host.run(&signal("docker", "CONT"));
             }
-            SwarmFault::StalledDevice(seconds) => {
-                host.run(&format!(
-                    "cd /var/lib/bramble; trap 'fsfreeze -u .' EXIT; fsfreeze -f .
-                     touch probe >/dev/null 2>&1 & sleep {seconds}; kill -0 $!"
-                ));
-            }
-            SwarmFault::FrozenDaemon(seconds) => {
-                let (stop, go_on) = (signal("bramble", "STOP"), signal("bramble", "CONT"));
-                host.run(&format!("{stop}; ! timeout {seconds} bramble health; {go_on}"));
-            }
-            SwarmFault::StoppedDaemon(seconds) => {
-                host.run(&format!(
-                    "systemctl stop bramble; test -z \"$(ls /mnt/cluster)\"; sleep {seconds}; systemctl start bramble"
-                ));
-            }
-            SwarmFault::DaemonRestart { crashes: true } => {
-                _ = host.run(&replace("bramble", &signal("bramble", "KILL")))
-            }
-            SwarmFault::DaemonRestart { crashes: false } => {
-                _ = host.run(&replace("bramble", "systemctl restart bramble"))
-            }
             SwarmFault::DockerRestart => _ = host.run(&replace("docker", "systemctl restart docker")),
-            SwarmFault::PowerCut(seconds) => {
-                set_cable(false);
-                host.switch_off().cut_power();
-                last(seconds);
-                host.boot();
-            }
-            SwarmFault::Reboot => {
-                host.switch_off().shut_down();
-                host.boot();
-            }
-            SwarmFault::RebootOfAll => {
-                scope(|scope| {
-                    for host in &self.hosts {
-                        scope.spawn(|| host.switch_off().shut_down());
-                    }
-                });
-                self.hosts.iter().for_each(|host| host.boot());
-            }
             SwarmFault::Removal(seconds) => {
                 other.run(&format!("bramble node rm {}", host.name));
                 // The daemon must end, and stay away.
                 host.insist("test $(systemctl show --value --property ExecMainStatus bramble) = 78");
-                self.services
-                    .iter()
-                    .for_each(|service| _ = self.await_row(service, &others(victim)));
+                await_successors();
                 last(seconds);
                 let name = &host.name;
                 other.insist(&format!("docker node demote {name}"));

@@ -13,16 +13,16 @@ use crate::owner::home::{Home, Pi};
 /// Each listing of the ports walks the sockets of all machines. One for each client would take half a core.
 const PORTS_AGE_MAX: Duration = Duration::from_millis(400);
 
-pub(super) struct Host<'a> {
-    pub(super) name: String,
-    pub(super) home: &'a Home,
+pub(crate) struct Host<'a> {
+    pub(crate) name: String,
+    pub(crate) home: &'a Home,
     pi: &'a Pi<'a>,
     booted: RwLock<Option<BootedMachine<'a>>>,
     ports: Mutex<Option<(Instant, Vec<u16>)>>,
 }
 
 impl<'a> Host<'a> {
-    pub(super) fn new(home: &'a Home, pi: &'a Pi<'a>, booted: BootedMachine<'a>) -> Self {
+    pub(crate) fn new(home: &'a Home, pi: &'a Pi<'a>, booted: BootedMachine<'a>) -> Self {
         Self {
             name: format!("pi-{}", pi.host),
             home,
@@ -33,11 +33,11 @@ impl<'a> Host<'a> {
     }
 
     /// `None` while the machine is off.
-    pub(super) fn with<T>(&self, action: impl FnOnce(&BootedMachine<'a>) -> T) -> Option<T> {
+    pub(crate) fn with<T>(&self, action: impl FnOnce(&BootedMachine<'a>) -> T) -> Option<T> {
         self.booted.read().unwrap().as_ref().map(action)
     }
 
-    pub(super) fn has_server_on(&self, port: u16) -> bool {
+    pub(crate) fn has_server_on(&self, port: u16) -> bool {
         let mut known = self.ports.lock().unwrap();
         known.take_if(|(listed_at, _)| listed_at.elapsed() > PORTS_AGE_MAX);
         let list = || {
@@ -49,34 +49,40 @@ impl<'a> Host<'a> {
         known.get_or_insert_with(list).1.contains(&port)
     }
 
-    pub(super) fn run(&self, script: &str) -> String {
+    pub(crate) fn run(&self, script: &str) -> String {
         self.with(|machine| machine.run(script))
             .expect("the machine is on")
     }
 
     /// Does not keep the machine from being switched off.
-    pub(super) fn try_run(&self, script: &str) -> Result<String, String> {
+    pub(crate) fn try_run(&self, script: &str) -> Result<String, String> {
         let mut command: Command = self.with(|machine| machine.command(script)).ok_or("it is off")?;
         outcome(&command.output().unwrap())
     }
 
     /// Repeats the script until it succeeds. Swarm refuses commands during its elections.
-    pub(super) fn insist(&self, script: &str) -> String {
+    pub(crate) fn insist(&self, script: &str) -> String {
         wait_for_ok(script, PATIENCE, || {
             self.try_run(script).inspect_err(|_| std::thread::sleep(PAUSE))
         })
     }
 
-    pub(super) fn switch_off(&self) -> BootedMachine<'a> {
+    pub(crate) fn switch_off(&self) -> BootedMachine<'a> {
         self.booted.write().unwrap().take().expect("the machine is on")
     }
 
-    pub(super) fn boot(&self) {
+    /// The other machines get no last packet.
+    pub(crate) fn cut_power(&self) {
+        self.with(|machine| machine.set_cable(&self.home.switch, false));
+        self.switch_off().cut_power();
+    }
+
+    pub(crate) fn boot(&self) {
         let booted = self.home.boot(self.pi);
         *self.booted.write().unwrap() = Some(booted);
     }
 
-    pub(super) fn address(&self) -> String {
+    pub(crate) fn address(&self) -> String {
         format!("10.77.0.{}", self.pi.host)
     }
 }

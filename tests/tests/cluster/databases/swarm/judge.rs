@@ -14,7 +14,7 @@ const GRACE: Duration = Duration::from_secs(30);
 const LASTING: [&str; 3] = ["blackouts", "node_unstable", "version_differs"];
 
 /// The texts of a node's findings, which are empty for OK. `None` if the node has no status.
-pub(super) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
+pub(crate) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
     let status: Value = serde_json::from_str(&host.try_run("timeout 10 bramble status --json").ok()?).ok()?;
     let findings = status["findings"].as_array()?.iter();
     let current = findings.filter(|finding| !LASTING.iter().any(|name| finding["name"] == *name));
@@ -22,24 +22,24 @@ pub(super) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
 }
 
 /// The trial kills each task after each fault. `status` rightly names such a series until a task has run twice as long.
-pub(super) fn is_ok(findings: &[String]) -> bool {
+pub(crate) fn is_ok(findings: &[String]) -> bool {
     findings.iter().all(|text| text.contains("fails again and again"))
 }
 
 /// A program's name, and the index of its machine unless Swarm chooses that.
-pub(super) type ProgramKey = (String, Option<usize>);
+pub(crate) type ProgramKey = (String, Option<usize>);
 
 #[derive(Default)]
-pub(super) struct StatusJudge {
+pub(crate) struct StatusJudge {
     failing_since: BTreeMap<ProgramKey, Instant>,
     /// The longest failure of each program.
-    pub(super) longest: BTreeMap<String, Duration>,
+    pub(crate) longest: BTreeMap<String, Duration>,
 }
 
 impl StatusJudge {
     /// `probe` returns the programs that fail. A node that is away cannot name its programs, so `status` must name them
     /// only after `fault_end`.
-    pub(super) fn round(
+    pub(crate) fn round(
         &mut self,
         hosts: &[Host<'_>],
         probe: impl Fn() -> Vec<ProgramKey>,

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
 
 use bramble_tests::images::DATABASES;
 
 use super::hosts::Host;
+use super::{PATIENCE, ROW_INTERVAL};
 
 /// The shell commands of a program's clients. They get `$port`, and `$dir` with the program's files.
-pub(super) struct Program {
+pub(crate) struct Program {
     /// For `tests/stack/judged.sh`.
     name: &'static str,
     /// As in the program's official image.
@@ -67,26 +69,26 @@ const SITE: Program = Program {
     check: "cd $dir; cat *.txt | tr -d ' '",
 };
 
-pub(super) struct Service {
-    pub(super) name: String,
+pub(crate) struct Service {
+    pub(crate) name: String,
     program: &'static Program,
-    port: u16,
+    pub(crate) port: u16,
     has_volume: bool,
-    pub(super) is_busy: bool,
+    pub(crate) is_busy: bool,
     next_row: AtomicU32,
     confirmed: Mutex<BTreeSet<u32>>,
 }
 
 impl Service {
     /// The first one is a busy PostgreSQL.
-    pub(super) fn all() -> Vec<Self> {
+    pub(crate) fn all() -> Vec<Self> {
         let kinds = [
             (&POSTGRES, true, true),
             (&POSTGRES, false, false),
             (&MARIADB, false, true),
             (&SQLITE, true, true),
             (&SQLITE, false, false),
-            (&REDIS, false, true),
+            (&REDIS, true, true),
             (&REDIS, true, false),
             (&SITE, true, true),
         ];
@@ -105,28 +107,37 @@ impl Service {
     }
 
     /// Whether each node runs the service.
-    pub(super) fn is_global(&self) -> bool {
+    pub(crate) fn is_global(&self) -> bool {
         self.program.name == SITE.name
     }
 
-    fn directory(&self) -> String {
-        format!(
-            "/mnt/cluster/{}/{}",
-            if self.has_volume { "volumes" } else { "plain" },
-            self.name
-        )
+    pub(crate) fn program_name(&self) -> &'static str {
+        self.program.name
     }
 
-    pub(super) fn deploy(&self, host: &Host<'_>) {
+    /// A pattern for the shell, because the volume of a claim has a longer name.
+    fn directory(&self) -> String {
+        if self.has_volume {
+            format!("/mnt/cluster/volumes/*{}*", self.name)
+        } else {
+            format!("/mnt/cluster/plain/{}", self.name)
+        }
+    }
+
+    pub(crate) fn deploy(&self, host: &Host<'_>) {
         let (name, directory) = (&self.name, self.directory());
         let mount = if self.has_volume {
-            host.run(&format!("docker volume create --driver bramble {name}"));
+            // The other programs must keep a second instance out by themselves.
+            let exclusive = self.program.name == REDIS.name;
+            host.run(&format!(
+                "docker volume create --driver bramble -o exclusive={exclusive} {name}"
+            ));
             format!("volume-driver=bramble,source={name}")
         } else {
             format!("type=bind,source={directory}")
         };
         host.run(&format!(
-            "mkdir -p {directory}; chown 65534 {directory}; touch {directory}/.keep; sync {directory}
+            "mkdir -p {directory}; chown 65534 {directory}; (cd {directory}; touch .keep); sync {directory}
              docker service create --detach --no-resolve-image --name {name} --mode {} --network host --user 65534 \
              --mount {mount},target=/data --restart-delay 2s --stop-grace-period 60s --stop-signal {} \
              {DATABASES} sh /judged.sh {} {}",
@@ -137,7 +148,7 @@ impl Service {
         ));
     }
 
-    pub(super) fn listens_on(&self, host: &Host<'_>) -> bool {
+    pub(crate) fn listens_on(&self, host: &Host<'_>) -> bool {
         host.has_server_on(self.port)
     }
 
@@ -149,7 +160,7 @@ impl Service {
     }
 
     /// Returns whether a server on `host` has confirmed a new row.
-    pub(super) fn insert_on(&self, host: &Host<'_>) -> bool {
+    pub(crate) fn insert_on(&self, host: &Host<'_>) -> bool {
         if !self.listens_on(host) {
             return false;
         }
@@ -159,8 +170,20 @@ impl Service {
             && self.confirmed.lock().unwrap().insert(row)
     }
 
+    /// Returns the one of `nodes` whose server has confirmed a new row, or `None` after a long time.
+    pub(crate) fn await_row(&self, hosts: &[Host<'_>], nodes: &[usize]) -> Option<usize> {
+        let begun = Instant::now();
+        while begun.elapsed() < PATIENCE {
+            if let Some(node) = nodes.iter().find(|node| self.insert_on(&hosts[**node])) {
+                return Some(*node);
+            }
+            std::thread::sleep(ROW_INTERVAL);
+        }
+        None
+    }
+
     /// Checks the integrity and the rows through the server on `host`. Returns the number of confirmed rows.
-    pub(super) fn check_on(&self, host: &Host<'_>) -> usize {
+    pub(crate) fn check_on(&self, host: &Host<'_>) -> usize {
         let (name, confirmed) = (&self.name, self.confirmed.lock().unwrap().clone());
         let rows = self.run_client(host, 200, self.program.check);
         let rows = rows.unwrap_or_else(|error| panic!("{name} fails its check: {error}"));

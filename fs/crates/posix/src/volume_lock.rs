@@ -1,0 +1,48 @@
+//! The lock with which a node owns an exclusive volume.
+//!
+//! It lies on the volume's directory, and has the kind of running programs, so no lock of a program sees it. Like a
+//! program's lock, it outlives a restart of the daemon, and its loss ends the mount.
+
+use raftstore::meta::{Ino, LockKind, NodeId, Reader};
+
+use super::lock_table::VOLUME_HANDLE;
+use super::{FsError, LockRange, LockRequest, Vfs};
+
+fn lock_for(root: Ino) -> LockRequest {
+    LockRequest {
+        ino: root,
+        handle: VOLUME_HANDLE,
+        token: 0,
+        kind: LockKind::Execution,
+        pid: 0,
+        exclusive: true,
+        range: LockRange::WHOLE,
+    }
+}
+
+/// The node that has the lock of the volume whose directory is `root`.
+pub fn volume_owner(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsError> {
+    let locks = reader.locks(root)?;
+    match locks.iter().find(|lock| lock.owner.kind == LockKind::Execution) {
+        Some(lock) => Ok(reader.session(lock.owner.session)?.map(|session| session.node)),
+        None => Ok(None),
+    }
+}
+
+impl Vfs {
+    /// Fails with [`FsError::WouldBlock`] if another node has the lock. Ends the session of one that is silent.
+    pub async fn lock_volume(&self, root: Ino) -> Result<(), FsError> {
+        self.lock(lock_for(root), false).await
+    }
+
+    pub async fn unlock_volume(&self, root: Ino) -> Result<(), FsError> {
+        self.unlock(&lock_for(root)).await
+    }
+
+    /// The directories of the volumes that this node may have locked.
+    #[must_use]
+    pub fn locked_volumes(&self) -> Vec<Ino> {
+        let holders = self.locks.holders_with(VOLUME_HANDLE);
+        holders.into_iter().map(|holder| holder.ino).collect()
+    }
+}

@@ -1,0 +1,270 @@
+//! Records who uses a volume, and keeps an exclusive volume to one node.
+//!
+//! A node takes the volume's lock with its first hold, and gives it up after its last one. Holds alone would not do:
+//! they outlive a dead node, and fence nobody.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bramble_posix::{FsError, volume_owner};
+use parking_lot::Mutex;
+use raftstore::meta::{EXCLUSIVE_VOLUMES_LEVEL, Ino, NodeId, Reader, Volume, VolumeError, VolumeOp};
+use tokio::sync::Notify;
+
+use super::service::{known, node_name};
+use super::{VolumeStatus, Volumes, VolumesError};
+
+/// The label that stores the option `exclusive`. So a backup has it, and the format of a volume stays.
+pub(super) const EXCLUSIVE_LABEL: &str = "bramble.exclusive";
+/// The ids of Docker's holds have no space. Those of other clients end with one of these.
+const WRITER_MARK: &str = " (writes)";
+const READER_MARK: &str = " (reads)";
+
+pub(super) fn is_exclusive(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(EXCLUSIVE_LABEL).is_some_and(|value| value == "true")
+}
+
+/// Whether Docker's list of containers tells if this hold is still needed.
+pub(super) fn is_of_docker(id: &str) -> bool {
+    !id.contains(' ')
+}
+
+fn may_write(id: &str) -> bool {
+    !id.ends_with(READER_MARK)
+}
+
+/// Keeps the release of a volume's lock from passing a new hold. A hold can wait for a silent owner, so each volume has
+/// its own turn.
+#[derive(Default)]
+pub(super) struct OwnerTurns {
+    taken: Mutex<BTreeSet<Ino>>,
+    freed: Notify,
+}
+
+struct OwnerTurn<'a>(&'a OwnerTurns, Ino);
+
+impl OwnerTurns {
+    async fn take(&self, root: Ino) -> OwnerTurn<'_> {
+        loop {
+            let freed = self.freed.notified();
+            if self.taken.lock().insert(root) {
+                return OwnerTurn(self, root);
+            }
+            freed.await;
+        }
+    }
+}
+
+impl Drop for OwnerTurn<'_> {
+    fn drop(&mut self) {
+        self.0.taken.lock().remove(&self.1);
+        self.0.freed.notify_waiters();
+    }
+}
+
+impl Volumes {
+    /// Records one more use of a volume by `id` on this node. A volume in use is neither removed nor restored
+    /// without `force`. Fails if another node owns the volume.
+    pub async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
+        let before = known(&self.reader().await?, name)?;
+        let turn = self.owner_turns.take(before.root).await;
+        // The lock comes first, so that a refusal costs no hold.
+        self.lock_for_user(&before, id).await?;
+        let hold = VolumeOp::Hold {
+            volume: name.to_owned(),
+            node: self.parts.node,
+            id: id.to_owned(),
+        };
+        self.submit_for_volume(hold).await?;
+        // Another node may have made the volume exclusive meanwhile, or restored it. From now on, it sees the hold.
+        let locked = async {
+            let volume = known(&self.parts.cluster.reader(), name)?;
+            self.lock_for_user(&volume, id).await?;
+            self.status(&self.parts.cluster.reader(), &volume)
+        };
+        let locked = locked.await;
+        drop(turn);
+        if locked.is_err() {
+            self.release(name, id).await?;
+        }
+        locked
+    }
+
+    /// Ends one use that [`Volumes::hold`] recorded. Succeeds if there is none.
+    pub async fn release(&self, name: &str, id: &str) -> Result<(), VolumesError> {
+        self.submit_without_result(VolumeOp::Release {
+            volume: name.to_owned(),
+            node: self.parts.node,
+            id: id.to_owned(),
+            all: !is_of_docker(id),
+        })
+        .await?;
+        match self.parts.cluster.reader().volume(name)? {
+            Some(volume) => self.unlock_if_unused(volume.root).await,
+            None => Ok(()),
+        }
+    }
+
+    /// As [`Volumes::hold`], for a client other than Docker. It can repeat the call. A reader needs no lock.
+    pub async fn hold_for(
+        &self,
+        name: &str,
+        user: &str,
+        only_reads: bool,
+    ) -> Result<VolumeStatus, VolumesError> {
+        let reader = self.reader().await?;
+        check_level(&reader, "a client other than Docker")?;
+        let id = format!("{user}{}", if only_reads { READER_MARK } else { WRITER_MARK });
+        let volume = known(&reader, name)?;
+        let turn = self.owner_turns.take(volume.root).await;
+        let holds = self.parts.cluster.reader().holds(name)?;
+        if holds
+            .iter()
+            .any(|hold| hold.node == self.parts.node && hold.id == id)
+        {
+            self.lock_for_user(&volume, &id).await?;
+            return self.status(&self.parts.cluster.reader(), &volume);
+        }
+        drop(turn);
+        self.hold(name, &id).await
+    }
+
+    /// Undoes [`Volumes::hold_for`].
+    pub async fn release_for(&self, name: &str, user: &str) -> Result<(), VolumesError> {
+        for hold in self.reader().await?.holds(name)? {
+            let mark = hold.id.strip_prefix(user);
+            if hold.node == self.parts.node && matches!(mark, Some(WRITER_MARK | READER_MARK)) {
+                self.release(name, &hold.id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes no lease, so it can miss what another node has done in the last seconds.
+    pub(super) fn owner_of(&self, volume: &Volume) -> Result<Option<NodeId>, VolumesError> {
+        Ok(volume_owner(&self.parts.mounted.reader(), volume.root)?)
+    }
+
+    async fn lock_for_user(&self, volume: &Volume, id: &str) -> Result<(), VolumesError> {
+        if !is_exclusive(&volume.labels) || !may_write(id) {
+            return Ok(());
+        }
+        loop {
+            match self.parts.vfs.lock_volume(volume.root).await {
+                Err(FsError::WouldBlock) => {}
+                locked => return Ok(locked?),
+            }
+            // Otherwise the owner has just left.
+            if let Some(owner) = self.owner_of(volume)? {
+                let (volume, node) = (
+                    volume.name.clone(),
+                    node_name(&self.parts.cluster.reader(), owner)?,
+                );
+                return Err(VolumesError::Owned { volume, node });
+            }
+        }
+    }
+
+    /// Gives up the locks whose holds have ended in another way: by force, from another node, or with a crash.
+    pub(super) async fn unlock_unused(&self) -> Result<(), VolumesError> {
+        for root in self.parts.vfs.locked_volumes() {
+            self.unlock_if_unused(root).await?;
+        }
+        Ok(())
+    }
+
+    async fn unlock_if_unused(&self, root: Ino) -> Result<(), VolumesError> {
+        if !self.parts.vfs.locked_volumes().contains(&root) {
+            return Ok(());
+        }
+        let _turn = self.owner_turns.take(root).await;
+        let reader = self.parts.cluster.reader();
+        if let Some(volume) = reader.volumes()?.iter().find(|volume| volume.root == root)
+            && is_exclusive(&volume.labels)
+            && self.own_writer(&reader, volume)?.is_some()
+        {
+            return Ok(());
+        }
+        Ok(self.parts.vfs.unlock_volume(root).await?)
+    }
+
+    /// The id of a hold of this node that may write.
+    fn own_writer(&self, reader: &Reader, volume: &Volume) -> Result<Option<String>, VolumesError> {
+        let mut holds = reader.holds(&volume.name)?.into_iter();
+        let writer = holds.find(|hold| hold.node == self.parts.node && may_write(&hold.id));
+        Ok(writer.map(|hold| hold.id))
+    }
+
+    /// Changes the option `exclusive`. Only this node may use a volume that gets it, because no other would take the lock.
+    pub async fn set_exclusive(&self, name: &str, is_wanted: bool) -> Result<VolumeStatus, VolumesError> {
+        let reader = self.reader().await?;
+        let volume = known(&reader, name)?;
+        if is_exclusive(&volume.labels) == is_wanted {
+            return self.status(&reader, &volume);
+        }
+        if !is_wanted {
+            return self.set_label(name, EXCLUSIVE_LABEL, "false").await;
+        }
+        check_level(&reader, "the option exclusive")?;
+        self.check_no_other_writer(name)?;
+        self.set_label(name, EXCLUSIVE_LABEL, "true").await?;
+        let locked = async {
+            // A hold from just before the label has no lock.
+            self.check_no_other_writer(name)?;
+            let (_turn, reader) = (
+                self.owner_turns.take(volume.root).await,
+                self.parts.cluster.reader(),
+            );
+            match self.own_writer(&reader, &volume)? {
+                Some(id) => self.lock_for_user(&known(&reader, name)?, &id).await,
+                None => Ok(()),
+            }
+        };
+        if let Err(error) = locked.await {
+            self.set_label(name, EXCLUSIVE_LABEL, "false").await?;
+            return Err(error);
+        }
+        self.get(name).await
+    }
+
+    fn check_no_other_writer(&self, name: &str) -> Result<(), VolumesError> {
+        let reader = self.parts.cluster.reader();
+        let sessions = reader.sessions()?;
+        for hold in reader.holds(name)? {
+            // A node without a session has no mount. It needs the lock to repair those of its containers.
+            if hold.node != self.parts.node
+                && may_write(&hold.id)
+                && sessions.iter().any(|session| session.node == hold.node)
+            {
+                let node = node_name(&reader, hold.node)?;
+                let why = format!(
+                    "volume {name} is in use on node {node}: make it exclusive there, while no other node uses it"
+                );
+                return Err(VolumeError::BadOption(why).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The directories of the exclusive volumes, each with whether this node owns it. Waits for a quorum, because an old state could lack a volume.
+    pub async fn exclusive_directories(&self) -> Result<Vec<(String, bool)>, VolumesError> {
+        let (reader, mut directories) = (self.reader().await?, Vec::new());
+        for volume in reader
+            .volumes()?
+            .iter()
+            .filter(|volume| is_exclusive(&volume.labels))
+        {
+            let is_owned = self.owner_of(volume)? == Some(self.parts.node);
+            directories.push((volume.options.path_for(&volume.name), is_owned));
+        }
+        Ok(directories)
+    }
+}
+
+/// An older node would neither take the lock, nor leave the holds of other clients alone.
+pub(super) fn check_level(reader: &Reader, what: &str) -> Result<(), VolumesError> {
+    if reader.feature_level()? < EXCLUSIVE_VOLUMES_LEVEL {
+        let why = format!("{what} needs the new version on all nodes: run `bramble upgrade`");
+        return Err(VolumeError::BadOption(why).into());
+    }
+    Ok(())
+}
