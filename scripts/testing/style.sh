@@ -41,7 +41,7 @@ want_rust_style() {
     fi
 }
 
-check_rustfmt() { cargo fmt --check; }
+check_rustfmt() { cargo fmt --check && cargo fmt --check --manifest-path fs/kubernetes/Cargo.toml; }
 
 check_clippy() {
     set -- -D warnings
@@ -65,8 +65,8 @@ check_scripts() {
 # Docker, which are not installed here.
 check_units() {
     units=$(mktemp -d)
-    cp -r scripts/systemd/* "$units"
-    sed -i 's#/usr/bin/bramble#/bin/true#' "$units"/*.service "$units"/docker.service.d/*.conf
+    cp -r scripts/systemd/* scripts/kubernetes/*.service "$units"
+    sed -i 's#/usr/bin/bramble[-a-z]*#/bin/true#' "$units"/*.service "$units"/docker.service.d/*.conf
     printf '[Service]\nExecStart=/bin/true\n' >"$units/docker.service"
     found=$(systemd-analyze verify --man=no "$units"/*.service "$units"/*.path "$units"/*.socket 2>&1) || found="$found (failed)"
     exposure=$(systemd-analyze security --offline=yes --no-pager "$units/bramble.service" | tail -n 1)

@@ -1,0 +1,214 @@
+//! Creates, grows and deletes the volumes of claims.
+//!
+//! Each round reads all objects again, so no step rests on a cache. A watch only tells when the next round is due.
+
+mod plan;
+mod quantity;
+
+use std::fmt::Debug;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, anyhow};
+use bramble_proto::VolumeRemove;
+use bramble_proto::volume_request::Action;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Event, ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions, WatchParams};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use self::plan::{CLAIM_LABEL, ClaimStep, StorageState};
+use crate::FailureLog;
+use crate::api::{DRIVER, ask, list_all, unless_present};
+use crate::daemon::{Daemon, ListedVolume};
+use crate::tree::{self, off_thread};
+
+/// A watch does not notice a dead server.
+const CALM_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The holder of the lock may have read the objects before their last change.
+const LOCK_INTERVAL: Duration = Duration::from_millis(500);
+/// Kubernetes changes a claim several times in a row.
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+
+struct ClaimServer {
+    client: Client,
+    daemon: Daemon,
+    mount: PathBuf,
+}
+
+/// The resource versions of the lists of claims and of PersistentVolumes.
+type ListVersions = [String; 2];
+
+pub async fn serve(client: Client, daemon: Daemon, mount: PathBuf) {
+    let (server, mut log) = (
+        ClaimServer {
+            client,
+            daemon,
+            mount,
+        },
+        FailureLog::default(),
+    );
+    loop {
+        let Some(([claims, persistent], interval)) = log.note("serve claims", server.round().await) else {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        tokio::select! {
+            () = server.change_of::<PersistentVolumeClaim>(&claims) => {}
+            () = server.change_of::<PersistentVolume>(&persistent) => {}
+            () = tokio::time::sleep(interval) => {}
+        }
+        tokio::time::sleep(ROUND_PAUSE).await;
+    }
+}
+
+impl ClaimServer {
+    async fn change_of<K>(&self, version: &str)
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+    {
+        let (api, params) = (
+            Api::<K>::all(self.client.clone()),
+            WatchParams::default().disable_bookmarks(),
+        );
+        let change = async {
+            std::pin::pin!(api.watch_metadata(&params, version).await.ok()?)
+                .next()
+                .await?
+                .ok()
+        };
+        if change.await.is_none() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn read(&self) -> Result<(StorageState, ListVersions)> {
+        let (claims, persistent) = (list_all(&self.client).await?, list_all(&self.client).await?);
+        let versions =
+            [claims.metadata, persistent.metadata].map(|list| list.resource_version.unwrap_or_default());
+        let state = StorageState {
+            claims: claims.items,
+            persistent: persistent.items,
+            classes: list_all(&self.client).await?.items,
+            volumes: self.daemon.volumes().await?,
+        };
+        Ok((state, versions))
+    }
+
+    /// Also returns the longest wait until the next round.
+    async fn round(&self) -> Result<(ListVersions, Duration)> {
+        let (mut state, mut versions) = self.read().await?;
+        // Only for the work itself: a waiter for a lock would fence its holder after six seconds of silence.
+        let mut lock = None;
+        if state.tasks().iter().any(|(_, step)| step.is_ok()) {
+            let mount = self.mount.clone();
+            lock = off_thread(move || tree::lock_claims(&mount)).await?;
+            if lock.is_none() {
+                return Ok((versions, LOCK_INTERVAL));
+            }
+            (state, versions) = self.read().await?;
+        }
+        let tasks = state.tasks();
+        let interval = if tasks.is_empty() {
+            CALM_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
+        for (object, step) in tasks {
+            let reason = match step {
+                Ok(ClaimStep::Grow { .. }) => "VolumeResizeFailed",
+                _ if object.namespace.is_some() => "ProvisioningFailed",
+                _ => "VolumeFailedDelete",
+            };
+            let done = match step {
+                Ok(step) => self.carry_out(&object, step).await,
+                Err(why) => Err(anyhow!(why)),
+            };
+            if let Err(error) = done {
+                self.report(&object, reason, &format!("{error:#}")).await?;
+            }
+        }
+        drop(lock);
+        Ok((versions, interval))
+    }
+
+    /// Each step changes Bramble first. So the next round repeats one that was interrupted.
+    async fn carry_out(&self, object: &ObjectReference, step: ClaimStep) -> Result<()> {
+        let (name, all_persistent) = (
+            object.name.as_deref().unwrap_or_default(),
+            Api::<PersistentVolume>::all(self.client.clone()),
+        );
+        match step {
+            ClaimStep::Provide { volume, persistent } => {
+                if let Some(volume) = volume {
+                    self.daemon.act::<ListedVolume>(Action::Create(volume)).await?;
+                }
+                let persistent = serde_json::from_value(persistent)?;
+                ask(async {
+                    unless_present(all_persistent.create(&PostParams::default(), &persistent).await)
+                })
+                .await?;
+            }
+            ClaimStep::Grow {
+                volume,
+                persistent,
+                size_bytes,
+            } => {
+                self.daemon
+                    .set(&volume, "size", &format!("{size_bytes}B"))
+                    .await?;
+                let (capacity, params) = (
+                    json!({ "capacity": { "storage": quantity::size_text(size_bytes) } }),
+                    PatchParams::default(),
+                );
+                ask(all_persistent.patch(&persistent, &params, &Patch::Merge(json!({ "spec": capacity }))))
+                    .await?;
+                let namespace = object.namespace.as_deref().unwrap_or_default();
+                let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
+                ask(claims.patch_status(name, &params, &Patch::Merge(json!({ "status": capacity })))).await?;
+            }
+            ClaimStep::Label { volume, claim } => drop(self.daemon.set(&volume, CLAIM_LABEL, &claim).await?),
+            ClaimStep::Delete { volume } => {
+                if let Some(name) = volume {
+                    let removal = VolumeRemove {
+                        name,
+                        ..VolumeRemove::default()
+                    };
+                    self.daemon.act::<ListedVolume>(Action::Remove(removal)).await?;
+                }
+                let same = Preconditions {
+                    uid: object.uid.clone(),
+                    resource_version: None,
+                };
+                ask(all_persistent.delete_opt(name, &DeleteParams::default().preconditions(same))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The name of the event follows from its text, so that all nodes and rounds create only one.
+    async fn report(&self, object: &ObjectReference, reason: &str, message: &str) -> Result<()> {
+        let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((&object.uid, message));
+        let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let event = serde_json::from_value(json!({
+            "metadata": { "name": format!("{DRIVER}.{key:016x}") },
+            "involvedObject": object,
+            "type": "Warning",
+            "reason": reason,
+            "message": message,
+            "source": { "component": DRIVER },
+            "firstTimestamp": now,
+            "lastTimestamp": now,
+            "count": 1,
+        }))?;
+        let events = Api::<Event>::namespaced(
+            self.client.clone(),
+            object.namespace.as_deref().unwrap_or("default"),
+        );
+        ask(async { unless_present(events.create(&PostParams::default(), &event).await) }).await
+    }
+}

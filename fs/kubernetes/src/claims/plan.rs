@@ -1,0 +1,328 @@
+//! Decides what the claims need. All functions are pure.
+
+use std::collections::HashMap;
+
+use bramble_proto::VolumeCreate;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::{Resource as _, ResourceExt as _};
+use serde_json::{Value, json};
+
+use super::quantity::{size_text, storage_bytes};
+use crate::api::{DRIVER, MEMBER_LABEL, volume_of};
+use crate::daemon::ListedVolume;
+
+/// Kubernetes sets this on a claim once it has found no PersistentVolume that fits.
+const PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
+const CREATOR_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+/// A label of a volume: the PersistentVolume that it was made for. Only that one can delete it.
+const MADE_FOR_LABEL: &str = "bramble.persistent-volume";
+/// A label of a volume: its last claim, for `bramble volume ls`.
+pub const CLAIM_LABEL: &str = "bramble.claim";
+/// With the longest namespace, this keeps a volume's name within 128 bytes.
+const CLAIM_NAME_CHARS_MAX: usize = 48;
+const UID_CHARS: usize = 8;
+/// The kubelet tells a driver only the first access mode, so the widest one must come first.
+const ACCESS_MODES: [&str; 4] = [
+    "ReadWriteMany",
+    "ReadWriteOnce",
+    "ReadWriteOncePod",
+    "ReadOnlyMany",
+];
+
+#[derive(Default)]
+pub struct StorageState {
+    pub claims: Vec<PersistentVolumeClaim>,
+    pub persistent: Vec<PersistentVolume>,
+    pub classes: Vec<StorageClass>,
+    pub volumes: Vec<ListedVolume>,
+}
+
+#[derive(Debug, PartialEq)]
+pub enum ClaimStep {
+    /// `volume` is `None` if an earlier attempt has created it.
+    Provide {
+        volume: Option<VolumeCreate>,
+        persistent: Value,
+    },
+    Grow {
+        volume: String,
+        persistent: String,
+        size_bytes: u64,
+    },
+    Label {
+        volume: String,
+        claim: String,
+    },
+    /// `volume` is `None` if it is gone.
+    Delete {
+        volume: Option<String>,
+    },
+}
+
+/// The claim or the PersistentVolume that needs a step, and the step or the reason why there is none.
+pub type Task = (ObjectReference, Result<ClaimStep, String>);
+
+fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+    storage_bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref())
+}
+
+fn claim_text(claim: &PersistentVolumeClaim) -> String {
+    format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any())
+}
+
+fn persistent_name(claim: &PersistentVolumeClaim) -> String {
+    format!("pvc-{}", claim.uid().unwrap_or_default())
+}
+
+impl StorageState {
+    pub fn tasks(&self) -> Vec<Task> {
+        let living = self
+            .claims
+            .iter()
+            .filter(|claim| claim.metadata.deletion_timestamp.is_none());
+        let of_claims = living.filter_map(|claim| Some((claim.object_ref(&()), self.step_for(claim)?)));
+        let released = self
+            .persistent
+            .iter()
+            .filter_map(|own| Some((own.object_ref(&()), self.deletion(own)?)));
+        of_claims.chain(released).collect()
+    }
+
+    fn volume(&self, name: &str) -> Option<&ListedVolume> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+
+    fn persistent_named(&self, name: &str) -> Option<&PersistentVolume> {
+        self.persistent
+            .iter()
+            .find(|persistent| persistent.metadata.name.as_deref() == Some(name))
+    }
+
+    /// Anybody can write the name of a PersistentVolume into a claim, so that one must name the claim, too.
+    fn bound_to(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
+        let persistent = self.persistent_named(claim.spec.as_ref()?.volume_name.as_ref()?)?;
+        (persistent.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid).then_some(persistent)
+    }
+
+    fn step_for(&self, claim: &PersistentVolumeClaim) -> Option<Result<ClaimStep, String>> {
+        if claim
+            .spec
+            .as_ref()?
+            .volume_name
+            .as_ref()
+            .is_none_or(String::is_empty)
+        {
+            let is_ours = claim.annotations().get(PROVISIONER_ANNOTATION)? == DRIVER;
+            let is_served = self.persistent_named(&persistent_name(claim)).is_some();
+            return (is_ours && !is_served).then(|| self.provision(claim));
+        }
+        let persistent = self.bound_to(claim)?;
+        let volume = self.volume(volume_of(persistent)?)?;
+        let (size_bytes, text) = (requested_bytes(claim)?, claim_text(claim));
+        if size_bytes > storage_bytes(claim.status.as_ref()?.capacity.as_ref())? {
+            let (volume, persistent) = (volume.name.clone(), persistent.name_any());
+            return Some(Ok(ClaimStep::Grow {
+                volume,
+                persistent,
+                size_bytes,
+            }));
+        }
+        let is_labelled = volume.labels.get(CLAIM_LABEL) == Some(&text);
+        // Several PersistentVolumes can name one volume. Their claims must not take the label from each other.
+        let is_first = self.naming(&volume.name).next() == Some(persistent);
+        (is_first && !is_labelled).then(|| {
+            Ok(ClaimStep::Label {
+                volume: volume.name.clone(),
+                claim: text,
+            })
+        })
+    }
+
+    fn naming(&self, volume: &str) -> impl Iterator<Item = &PersistentVolume> {
+        self.persistent
+            .iter()
+            .filter(move |persistent| volume_of(persistent) == Some(volume))
+    }
+
+    fn provision(&self, claim: &PersistentVolumeClaim) -> Result<ClaimStep, String> {
+        let spec = claim.spec.clone().unwrap_or_default();
+        for (is_asked, what) in [
+            (
+                spec.volume_mode.as_deref() == Some("Block"),
+                "block volumes: use `volumeMode: Filesystem`",
+            ),
+            (
+                spec.selector.is_some(),
+                "volume for a selector: remove it, or create a PersistentVolume that matches",
+            ),
+            (
+                spec.volume_attributes_class_name.is_some(),
+                "VolumeAttributesClass: use the parameters of a StorageClass",
+            ),
+        ] {
+            if is_asked {
+                return Err(format!("Bramble makes no {what}"));
+            }
+        }
+        let class_name = spec.storage_class_name.unwrap_or_default();
+        let class = self.classes.iter().find(|class| class.name_any() == class_name);
+        let class = class.ok_or_else(|| format!("the StorageClass {class_name} is missing"))?;
+        let size_bytes = requested_bytes(claim).ok_or("the requested storage is too large")?;
+        let asked = spec.access_modes.unwrap_or_default();
+        let modes = Vec::from_iter(
+            ACCESS_MODES
+                .into_iter()
+                .filter(|mode| asked.iter().any(|own| own == mode)),
+        );
+
+        let mut options = options_of(class)?;
+        options.insert("size".into(), format!("{size_bytes}B"));
+        if modes
+            .first()
+            .is_some_and(|mode| mode.starts_with("ReadWriteOnce"))
+        {
+            options.insert("exclusive".into(), "true".into());
+        }
+        let (namespace, uid) = (
+            claim.namespace().unwrap_or_default(),
+            claim.uid().unwrap_or_default(),
+        );
+        let name = format!(
+            "{namespace}_{:.CLAIM_NAME_CHARS_MAX$}_{uid:.UID_CHARS$}",
+            claim.name_any()
+        );
+        let persistent = json!({
+            "metadata": { "name": persistent_name(claim), "annotations": { CREATOR_ANNOTATION: DRIVER } },
+            "spec": {
+                "accessModes": modes,
+                "capacity": { "storage": size_text(size_bytes) },
+                "claimRef": claim.object_ref(&()),
+                "csi": { "driver": DRIVER, "volumeHandle": name },
+                "mountOptions": class.mount_options,
+                "nodeAffinity": { "required": { "nodeSelectorTerms": [
+                    { "matchExpressions": [{ "key": MEMBER_LABEL, "operator": "Exists" }] },
+                ]}},
+                "persistentVolumeReclaimPolicy": class.reclaim_policy,
+                "storageClassName": class_name,
+            },
+        });
+        match self.volume(&name).map(|volume| volume.labels.get(MADE_FOR_LABEL)) {
+            Some(made_for) if made_for == Some(&persistent_name(claim)) => {
+                return Ok(ClaimStep::Provide {
+                    volume: None,
+                    persistent,
+                });
+            }
+            Some(_) => {
+                return Err(format!(
+                    "Bramble has another volume named {name}: create the claim again"
+                ));
+            }
+            None => {}
+        }
+        let source = self.source_of(claim, size_bytes)?;
+        if source.is_none() {
+            // Many images run as a user that no manifest names. Only root can reach the directory from outside.
+            options.entry("mode".into()).or_insert("0777".into());
+        }
+        let labels = [
+            (MADE_FOR_LABEL.into(), persistent_name(claim)),
+            (CLAIM_LABEL.into(), claim_text(claim)),
+        ];
+        let volume = Some(VolumeCreate {
+            name,
+            options,
+            labels: labels.into(),
+            source_volume: source.unwrap_or_default().into(),
+            source_snapshot: String::new(),
+        });
+        Ok(ClaimStep::Provide { volume, persistent })
+    }
+
+    /// The volume to clone. The API server copies `dataSource` to `dataSourceRef`.
+    fn source_of(&self, claim: &PersistentVolumeClaim, size_bytes: u64) -> Result<Option<&str>, String> {
+        let Some(source) = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref()) else {
+            return Ok(None);
+        };
+        let is_claim =
+            source.kind == "PersistentVolumeClaim" && source.api_group.as_ref().is_none_or(String::is_empty);
+        if !is_claim
+            || source
+                .namespace
+                .as_ref()
+                .is_some_and(|other| Some(other) != claim.metadata.namespace.as_ref())
+        {
+            return Err("Bramble clones only a claim of the same namespace. For a snapshot, use `bramble volume clone`".into());
+        }
+        let mut neighbours = self
+            .claims
+            .iter()
+            .filter(|other| other.namespace() == claim.namespace());
+        let original = neighbours.find(|other| other.name_any() == source.name);
+        let found = original.and_then(|original| Some((original, volume_of(self.bound_to(original)?)?)));
+        let (original, volume) =
+            found.ok_or_else(|| format!("the claim {} has no volume of Bramble", source.name))?;
+        if requested_bytes(original) > Some(size_bytes) {
+            return Err(format!(
+                "a clone must request at least as much storage as the claim {}",
+                source.name
+            ));
+        }
+        Ok(Some(volume))
+    }
+
+    fn deletion(&self, persistent: &PersistentVolume) -> Option<Result<ClaimStep, String>> {
+        let (name, own_name) = (volume_of(persistent)?, persistent.name_any());
+        if persistent.status.as_ref()?.phase.as_deref()? != "Released"
+            || persistent
+                .spec
+                .as_ref()?
+                .persistent_volume_reclaim_policy
+                .as_deref()?
+                != "Delete"
+        {
+            return None;
+        }
+        let Some(volume) = self.volume(name) else {
+            return Some(Ok(ClaimStep::Delete { volume: None }));
+        };
+        Some(if volume.labels.get(MADE_FOR_LABEL) != Some(&own_name) {
+            Err(format!(
+                "the volume stays, because it was not made for {own_name}. `bramble volume rm {name}` deletes it"
+            ))
+        } else if let Some(other) = self.naming(name).find(|other| other.name_any() != own_name) {
+            Err(format!(
+                "the volume stays, because the PersistentVolume {} names it, too",
+                other.name_any()
+            ))
+        } else {
+            Ok(ClaimStep::Delete {
+                volume: Some(name.into()),
+            })
+        })
+    }
+}
+
+fn options_of(class: &StorageClass) -> Result<HashMap<String, String>, String> {
+    let mut options = HashMap::new();
+    // Charts copy these from other drivers, such as the type of the filesystem.
+    for (name, value) in class
+        .parameters
+        .iter()
+        .flatten()
+        .filter(|(name, _)| !name.starts_with("csi.storage.k8s.io/"))
+    {
+        let name = name.trim().to_lowercase();
+        if matches!(name.as_str(), "size" | "path" | "exclusive") {
+            return Err(format!(
+                "each claim decides its own {name}: remove that parameter from the StorageClass"
+            ));
+        }
+        options.insert(name, value.clone());
+    }
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests;

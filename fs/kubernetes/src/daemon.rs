@@ -1,0 +1,135 @@
+//! Asks this node's daemon, as the command line does.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use bramble_proto::admin_client::AdminClient;
+use bramble_proto::volume_request::Action;
+use bramble_proto::{PresenceRequest, PresenceResponse, VolumeList, VolumeRequest, VolumeSet};
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::FailureLog;
+
+/// `bramble.service` has a fixed store. The first socket exists only while the store's device has failed.
+const SOCKETS: [&str; 2] = [
+    "/run/bramble/var-lib-bramble-store/memory/store/control.sock",
+    "/var/lib/bramble/store/control.sock",
+];
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(1);
+const PRESENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Enough for the list of 4,096 volumes with their snapshots.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum DaemonError {
+    #[error("{0}")]
+    Refused(String),
+    #[error("Bramble does not answer ({0}): `bramble status` says why")]
+    Silent(String),
+    #[error("Bramble's daemon is older than this program: update its package, and run `bramble upgrade`")]
+    Outdated,
+}
+
+impl From<tonic::Status> for DaemonError {
+    fn from(status: tonic::Status) -> Self {
+        match status.code() {
+            Code::PermissionDenied => Self::Refused(status.message().to_owned()),
+            Code::Unimplemented | Code::InvalidArgument => Self::Outdated,
+            _ => Self::Silent(status.message().to_owned()),
+        }
+    }
+}
+
+/// The fields of `bramble volume ls --json` that this program needs.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct ListedVolume {
+    pub name: String,
+    pub path: Option<String>,
+    pub used_bytes: u64,
+    pub inodes: u64,
+    pub labels: BTreeMap<String, String>,
+    pub users: Vec<ListedUser>,
+    pub exclusive: bool,
+    pub owner: Option<String>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub struct ListedUser {
+    pub node: String,
+    pub id: String,
+}
+
+#[derive(Deserialize)]
+struct VolumeListing {
+    volumes: Vec<ListedVolume>,
+}
+
+#[derive(Clone)]
+pub struct Daemon(AdminClient<Channel>);
+
+impl Daemon {
+    /// Connects with the first request, and again after each restart of the daemon.
+    pub fn new() -> Self {
+        let connector = tower::service_fn(async |_| {
+            let stream = match UnixStream::connect(SOCKETS[0]).await {
+                Err(_) => UnixStream::connect(SOCKETS[1]).await,
+                connected => connected,
+            };
+            stream.map(TokioIo::new)
+        });
+        // The connector ignores this address.
+        let channel = Endpoint::from_static("http://daemon").connect_with_connector_lazy(connector);
+        Self(AdminClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+    }
+
+    pub async fn presence(&self) -> Result<PresenceResponse, DaemonError> {
+        let mut client = self.0.clone();
+        let answer = tokio::time::timeout(PRESENCE_TIMEOUT, client.presence(PresenceRequest {})).await;
+        Ok(answer
+            .map_err(|late| DaemonError::Silent(late.to_string()))??
+            .into_inner())
+    }
+
+    /// Waits for the first answer. Then the channel gets a value each second, which has no nodes while the daemon is away.
+    pub async fn watch_presence(&self) -> watch::Receiver<PresenceResponse> {
+        let (daemon, (sender, mut receiver)) = (self.clone(), watch::channel(PresenceResponse::default()));
+        tokio::spawn(async move {
+            let mut log = FailureLog::default();
+            loop {
+                let answer = log.note("ask the daemon", daemon.presence().await.map_err(Into::into));
+                sender.send_modify(|known| match answer {
+                    Some(answer) => *known = answer,
+                    None => known.silent_ms.clear(),
+                });
+                tokio::time::sleep(PRESENCE_INTERVAL).await;
+            }
+        });
+        drop(receiver.wait_for(|presence| !presence.node.is_empty()).await);
+        receiver
+    }
+
+    /// Has no time limit, because a large clone takes long. The daemon itself ends a request that makes no progress.
+    pub async fn act<T: DeserializeOwned>(&self, action: Action) -> Result<T, DaemonError> {
+        let request = VolumeRequest { action: Some(action) };
+        let json = self.0.clone().volume(request).await?.into_inner().json;
+        serde_json::from_str(&json).map_err(|_| DaemonError::Outdated)
+    }
+
+    pub async fn volumes(&self) -> Result<Vec<ListedVolume>, DaemonError> {
+        Ok(self
+            .act::<VolumeListing>(Action::List(VolumeList {}))
+            .await?
+            .volumes)
+    }
+
+    pub async fn set(&self, volume: &str, option: &str, value: &str) -> Result<ListedVolume, DaemonError> {
+        let (name, options) = (volume.to_owned(), HashMap::from([(option.into(), value.into())]));
+        self.act(Action::Set(VolumeSet { name, options })).await
+    }
+}

@@ -1,0 +1,66 @@
+//! What `setup` tells the service, and what the service tells `setup`.
+
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use kube::config::Kubeconfig;
+use serde::{Deserialize, Serialize};
+
+pub const SETTINGS_PATH: &str = "/etc/bramble/kubernetes.json";
+/// Empty if the kubelet has accepted the service, and otherwise its reason. systemd removes it with the service.
+pub const REGISTRATION_PATH: &str = "/run/bramble-kubernetes/registration";
+
+#[derive(Serialize, Deserialize)]
+pub struct ServiceSettings {
+    pub kubelet_dir: PathBuf,
+    /// `None` on a node whose setup had no administrator's rights. Its service only mounts volumes.
+    pub account: Option<Kubeconfig>,
+}
+
+impl ServiceSettings {
+    pub fn load() -> Result<Self> {
+        let parsed = || anyhow::Ok(serde_json::from_slice(&std::fs::read(SETTINGS_PATH)?)?);
+        parsed().with_context(|| format!("run `bramble-kubernetes setup`: cannot read {SETTINGS_PATH}"))
+    }
+
+    /// Only root can read the file, because it has the account's token.
+    pub fn save(&self) -> Result<()> {
+        let (path, mut options) = (Path::new(SETTINGS_PATH), std::fs::File::options());
+        let mut saved = || {
+            let draft = path.with_extension("new");
+            let mut file = options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&draft)?;
+            file.write_all(&serde_json::to_vec_pretty(self)?)?;
+            file.sync_all()?;
+            std::fs::rename(draft, path)?;
+            std::fs::File::open(path.with_file_name("."))?.sync_all()
+        };
+        saved().with_context(|| format!("cannot write {SETTINGS_PATH}"))
+    }
+
+    pub fn registry(&self) -> PathBuf {
+        self.kubelet_dir.join("plugins_registry")
+    }
+
+    pub fn socket(&self) -> PathBuf {
+        self.registry().join("bramble.sock")
+    }
+
+    pub fn remove_socket(&self) -> Result<()> {
+        unless_missing(std::fs::remove_file(self.socket()))
+            .context("cannot remove the socket for the kubelet")
+    }
+}
+
+pub fn unless_missing(removal: io::Result<()>) -> io::Result<()> {
+    match removal {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

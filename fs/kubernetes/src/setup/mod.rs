@@ -1,0 +1,217 @@
+//! The commands `setup` and `remove`.
+
+mod objects;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Patch, PatchParams};
+use kube::config::Kubeconfig;
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+
+use crate::api::{self, DRIVER, MEMBER_LABEL, ask, list_all, registered_name};
+use crate::daemon::Daemon;
+use crate::failover::{self, FailoverDelay};
+use crate::settings::{REGISTRATION_PATH, SETTINGS_PATH, ServiceSettings, unless_missing};
+use crate::{mount_table, node};
+
+const UNIT: &str = "bramble-kubernetes.service";
+/// Where k3s and kubeadm leave the administrator's rights on a node of the control plane.
+const ADMIN_KUBECONFIGS: [&str; 2] = ["/etc/rancher/k3s/k3s.yaml", "/etc/kubernetes/admin.conf"];
+/// That of both k3s and kubeadm.
+const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
+const REGISTRATION_CHECKS_MAX: u32 = 100;
+const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Args)]
+pub struct AdminArgs {
+    /// A kubeconfig with an administrator's rights [default: that of k3s or kubeadm].
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct SetupArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// The kubelet's --root-dir [default: that of the last setup, or /var/lib/kubelet].
+    #[arg(long, value_name = "DIR")]
+    kubelet_dir: Option<PathBuf>,
+    /// Move the pods of a node that has been silent for this time, such as 30s, or `never`. This holds for all nodes, and
+    /// begins as 10s.
+    #[arg(long, value_name = "TIME")]
+    failover_after: Option<FailoverDelay>,
+}
+
+impl AdminArgs {
+    /// `None` on a node without an administrator's rights.
+    async fn connect(self) -> Result<Option<(Client, Kubeconfig)>> {
+        let usual = || {
+            ADMIN_KUBECONFIGS
+                .iter()
+                .map(PathBuf::from)
+                .find(|path| path.exists())
+        };
+        let Some(path) = self.kubeconfig.or_else(usual) else {
+            return Ok(None);
+        };
+        let connection = async {
+            let config = Kubeconfig::read_from(&path)?;
+            anyhow::Ok(Some((api::connect(config.clone()).await?, config)))
+        };
+        connection
+            .await
+            .with_context(|| format!("cannot use {} as a kubeconfig", path.display()))
+    }
+}
+
+/// The same server as in `admin`, with the rights of `token`.
+fn account_of(admin: &Kubeconfig, token: &str) -> Result<Kubeconfig> {
+    let context = admin
+        .contexts
+        .iter()
+        .find(|context| Some(&context.name) == admin.current_context.as_ref());
+    let name = context
+        .and_then(|named| named.context.as_ref())
+        .map(|context| &context.cluster);
+    Ok(serde_json::from_value(json!({
+        "clusters": Vec::from_iter(admin.clusters.iter().filter(|cluster| Some(&cluster.name) == name)),
+        "users": [{ "name": DRIVER, "user": { "token": token } }],
+        "contexts": [{ "name": DRIVER, "context": { "cluster": name, "user": DRIVER } }],
+        "current-context": DRIVER,
+    }))?)
+}
+
+fn systemctl(words: &[&str]) -> Result<()> {
+    let mut command = std::process::Command::new("systemctl");
+    let output = command
+        .args(words)
+        .arg(UNIT)
+        .output()
+        .context("cannot run systemctl")?;
+    if !output.status.success() {
+        bail!(
+            "`systemctl {} {UNIT}` has failed: {}",
+            words.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+    }
+    Ok(())
+}
+
+pub async fn install(args: SetupArgs) -> Result<()> {
+    let mut settings = ServiceSettings::load().unwrap_or_else(|_| ServiceSettings {
+        kubelet_dir: DEFAULT_KUBELET_DIR.into(),
+        account: None,
+    });
+    if let Some(directory) = args.kubelet_dir {
+        settings.kubelet_dir = std::path::absolute(directory)?;
+    }
+    if !settings.registry().is_dir() {
+        bail!(
+            "this machine has no kubelet, because {} is missing. Install k3s or a kubelet first. If it has another directory, \
+             give that with --kubelet-dir",
+            settings.registry().display()
+        );
+    }
+    let node = Daemon::new().presence().await?.node;
+    match args.admin.connect().await? {
+        Some((client, admin)) => {
+            let token = objects::create(&client, args.failover_after).await?;
+            settings.account = Some(account_of(&admin, &token)?);
+            println!("Kubernetes has the StorageClass {DRIVER}.");
+            println!("Failover after: {}", FailoverDelay::read(&client).await?);
+        }
+        None if args.failover_after.is_some() => {
+            bail!(
+                "--failover-after needs an administrator's rights: run this on the control plane, or give --kubeconfig"
+            )
+        }
+        None => {}
+    }
+    settings.save()?;
+    systemctl(&["enable"])?;
+    systemctl(&["restart"])?;
+    await_registration().await?;
+    println!("Pods on {node} can use Bramble's volumes.");
+    if settings.account.is_none() {
+        println!(
+            "This node has no administrator's kubeconfig. So claims need the same command on a node of the control plane."
+        );
+    }
+    Ok(())
+}
+
+async fn await_registration() -> Result<()> {
+    for _ in 0..REGISTRATION_CHECKS_MAX {
+        match std::fs::read_to_string(REGISTRATION_PATH) {
+            Ok(refusal) if refusal.is_empty() => return Ok(()),
+            Ok(refusal) => bail!("the kubelet refuses the service for now: {refusal}"),
+            Err(_) => tokio::time::sleep(REGISTRATION_CHECK_INTERVAL).await,
+        }
+    }
+    bail!(
+        "the kubelet does not answer: start it, and repeat the command. `journalctl -u {UNIT}` has the service's log"
+    )
+}
+
+pub async fn remove(args: AdminArgs) -> Result<()> {
+    let pods = BTreeSet::from_iter(
+        node::pod_mounts(&mount_table::read_own()?)
+            .into_iter()
+            .map(|mount| mount.pod_uid),
+    );
+    if !pods.is_empty() {
+        bail!(
+            "pods on this node have Bramble's volumes ({}), and could not end without the service. Delete them, or move them \
+             with `kubectl drain`. Nothing was changed",
+            pods.len()
+        );
+    }
+    let (admin, name) = (args.connect().await?, Daemon::new().presence().await?.node);
+    // Before the kubelet forgets this node's name in Bramble.
+    let members = match &admin {
+        Some((client, _)) => list_all::<Node>(client).await?.items,
+        None => Vec::new(),
+    };
+    systemctl(&["disable", "--now"])?;
+    if let Ok(settings) = ServiceSettings::load() {
+        settings.remove_socket()?;
+    }
+    unless_missing(std::fs::remove_file(Path::new(SETTINGS_PATH)))?;
+    println!("{name} serves Kubernetes no more. All volumes stay: see `bramble volume ls`.");
+    let Some((client, _)) = admin else {
+        println!("Keep new pods with claims away from it: kubectl label node {name} {MEMBER_LABEL}-");
+        return Ok(());
+    };
+    let mut others = Vec::new();
+    for node in members
+        .iter()
+        .filter(|node| node.labels().contains_key(MEMBER_LABEL))
+    {
+        match registered_name(node) {
+            Some(other) if other != name => others.push(other),
+            _ => forget(&client, node).await?,
+        }
+    }
+    if others.is_empty() {
+        objects::delete(&client).await?;
+        println!("Removed the StorageClass {DRIVER} and the account.");
+    } else {
+        println!("The StorageClass and the account stay for {}.", others.join(", "));
+    }
+    Ok(())
+}
+
+/// The kubelet never removes the label of a driver.
+async fn forget(client: &Client, node: &Node) -> Result<()> {
+    let patch = Patch::Merge(json!({ "metadata": { "labels": { MEMBER_LABEL: null } } }));
+    let nodes = Api::<Node>::all(client.clone());
+    let node = ask(nodes.patch(&node.name_any(), &PatchParams::default(), &patch)).await?;
+    failover::set_taint(client, &node, false).await
+}
