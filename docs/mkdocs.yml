@@ -17,6 +17,7 @@ nav:
       - Hardware: docs/HARDWARE.md
       - Install: docs/INSTALL.md
       - Example stacks: scripts/stacks/README.md
+      - Kubernetes: docs/KUBERNETES.md
       - Move from GlusterFS: docs/GLUSTERFS.md
   - Tasks:
       - Run a cluster: docs/OPERATIONS.md

@@ -163,10 +163,11 @@ need_cross() {
     export "${variable}_LINKER=$gnu-gcc" "${variable}_RUNNER=$emulator"
 }
 
-# install_from_conda PACKAGE DIRECTORY
+# install_from_conda PACKAGES DIRECTORY
 install_from_conda() {
     command -v micromamba >/dev/null || die "$1 comes from conda-forge: install micromamba"
-    micromamba create --yes --quiet --prefix "$2" --channel conda-forge "$1"
+    # shellcheck disable=SC2086 # a list of words
+    micromamba create --yes --quiet --prefix "$2" --channel conda-forge $1
 }
 
 # remove_tree DIR: removes a directory with mount points, which daemons make immutable. Leaves the files of filesystems

@@ -31,6 +31,7 @@ jobs:
           - full monitoring
           - full sites
           - full outages
+          - full kubernetes
           - full traefik
           - full backups
           - full spare-card
@@ -51,8 +52,8 @@ jobs:
       - name: Choose the small WordPress, because the large one needs 35 GB
         if: matrix.command == 'full sites'
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
-      - name: Install micromamba, which fetches the S3 server and Traefik
-        if: matrix.command == 'full backups' || matrix.command == 'full traefik'
+      - name: Install micromamba, which fetches the S3 server, Kubernetes and Traefik
+        if: contains(fromJSON('["release", "full backups", "full kubernetes", "full traefik"]'), matrix.command)
         uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # .github/workflows/nightly.yml has a job for each part.
-FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages traefik backups spare-card upgrade arm64 guests install"
+FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages kubernetes traefik backups spare-card upgrade arm64 guests install"
 # The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
 MEMORY_TESTS=' (growth::|limits::a_node_with_many_files)'
 
@@ -119,6 +119,7 @@ full_cluster() {
             install_systems bookworm trixie
             [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || ! grep -q owner::outages "$logs/selected" || install_traefik
             ;;
+        kubernetes) prepare_kubernetes ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;
         backups)
             [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
@@ -163,6 +164,20 @@ install_systems() {
         mmdebstrap --quiet --mode=root --variant=apt --format=directory --include="$packages" "$suite" "$root.new" ${mirror:+"$mirror"}
         mv "$root.new" "$root"
     done
+}
+
+# Checks and builds the crate for Kubernetes, which has a workspace of its own, and installs a Kubernetes.
+prepare_kubernetes() {
+    want_packages containernetworking-plugins nftables openssl
+    set -- --locked --quiet --manifest-path fs/kubernetes/Cargo.toml --target-dir "$CARGO_TARGET_DIR/kubernetes-build" --release
+    cargo clippy "$@" --all-targets -- -D warnings
+    cargo test "$@"
+    cargo build "$@"
+    export BRAMBLE_KUBERNETES="${BRAMBLE_KUBERNETES:-$CARGO_TARGET_DIR/kubernetes-build/release/bramble-kubernetes}"
+    [ -z "${BRAMBLE_TEST_KUBERNETES:-}" ] || return 0
+    export BRAMBLE_TEST_KUBERNETES="$CARGO_TARGET_DIR/kubernetes/bin"
+    [ -e "$BRAMBLE_TEST_KUBERNETES/kubelet" ] ||
+        install_from_conda "etcd kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34" "$CARGO_TARGET_DIR/kubernetes"
 }
 
 install_traefik() {
@@ -226,6 +241,7 @@ check_install() (
     trap 'exit 1' INT TERM
     gpg --batch --quiet --passphrase '' --quick-generate-key "Bramble test" ed25519 sign never
     scripts/package --out "$work/packages" "$(dpkg --print-architecture)"
+    scripts/package --kubernetes --out "$work/packages" "$(dpkg --print-architecture)"
     scripts/release --url "file:$work/repository" --key "Bramble test" --out "$work/repository" "$work"/packages/*.deb
     scripts/check-install "$work/repository"
 )

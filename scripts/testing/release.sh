@@ -34,6 +34,11 @@ release() {
     install_systems trixie
     select_cluster 'full outages' blackouts::on_debian_13
     run_groups outages
+
+    prepare_kubernetes
+    select_cluster 'full kubernetes'
+    sed -i /::figures::/d "$logs/selected"
+    run_groups kubernetes
     judge_cluster
 
     check_install

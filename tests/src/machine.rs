@@ -156,7 +156,8 @@ impl<'a> Machine<'a> {
     }
 
     /// The name of the machine's control groups. The janitor removes them, too.
-    fn group(&self) -> String {
+    #[must_use]
+    pub fn group(&self) -> String {
         self.janitor
             .process
             .unique_name(self.dir.file_name().unwrap().to_str().unwrap())

@@ -11,10 +11,21 @@ use crate::run::{bramble, describe};
 /// If that does not work.
 #[must_use]
 pub fn build(out: &Path) -> PathBuf {
+    build_with(out, &[])
+}
+
+/// The same for `bramble-kubernetes`, whose program the variable `BRAMBLE_KUBERNETES` can name.
+#[must_use]
+pub fn build_kubernetes(out: &Path) -> PathBuf {
+    build_with(out, &["--kubernetes"])
+}
+
+fn build_with(out: &Path, options: &[&str]) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/package");
     let output = Command::new(script)
         .env("BRAMBLE", bramble())
         .args(["--debug", "--out", out.to_str().unwrap()])
+        .args(options)
         .stdin(Stdio::null())
         .output()
         .unwrap();

@@ -1,5 +1,6 @@
 //! PostgreSQL and MariaDB with their default settings. Under short faults, their clients notice only a pause.
 
+mod kubernetes;
 mod pid_file;
 mod sizes;
 mod slow_nodes;
