@@ -17,6 +17,10 @@ jobs:
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check advisories
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
+          manifest-path: fs/kubernetes/Cargo.toml
 
   build:
     runs-on: ubuntu-latest
@@ -36,6 +40,7 @@ jobs:
           [ "$GITHUB_REF_NAME" = "v$(program_version)" ] || die "the tag of this commit must be v$(program_version)"
           check_changelog
       - run: scripts/package amd64 arm64
+      - run: scripts/package --kubernetes amd64 arm64
       - uses: actions/upload-artifact@v7
         with:
           name: packages
@@ -55,7 +60,7 @@ jobs:
         with:
           name: packages
           path: target/packages
-      - run: BRAMBLE_TEST_ARM64_PACKAGE=$(ls target/packages/*_arm64.deb) scripts/test full guests arm64
+      - run: BRAMBLE_TEST_ARM64_PACKAGE=$(ls target/packages/bramble_*_arm64.deb) scripts/test full guests arm64
       - if: always()
         uses: actions/upload-artifact@v7
         with:
