@@ -279,6 +279,9 @@ fn pods_survive_twenty_faults() {
             trial.play(fault, target);
         }
     }
+    // Whatever the seed has chosen, the strictest judge must meet both cuts.
+    trial.play(CutFromKubernetes(10), "writer");
+    trial.play(CutFromBramble(0), "writer");
     // A server can run on damaged files. Only its next start reads them.
     trial.play(RollingUpdate, "busy-postgres");
 }
