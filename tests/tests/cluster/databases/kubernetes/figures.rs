@@ -48,7 +48,7 @@ fn a_database_soon_returns_and_the_service_is_small() {
     let trial = PodTrial::begin(&plane, plane.cluster(&pis), &["busy-postgres"]);
     for round in 1..=3 {
         figure::time(
-            format_args!("power cut {round}, until the next row"),
+            "power cut, until the next confirmed row",
             trial.time_power_cut(UNAIDED_TIME).unwrap(),
         );
         let begun = Instant::now();
@@ -56,7 +56,7 @@ fn a_database_soon_returns_and_the_service_is_small() {
         plane.run(&format!(
             "kubectl wait --for=jsonpath={{.status.phase}}=Bound pvc/new-{round}"
         ));
-        figure::time(format_args!("claim {round}, until it is bound"), begun.elapsed());
+        figure::time("new claim, until it is bound", begun.elapsed());
     }
     plane.apply(&Vec::from_iter(
         (5..=100).map(|number| claim(&format!("claim-{number}"), "ReadWriteOnce", "1Mi")),
@@ -76,10 +76,7 @@ fn a_database_soon_returns_and_the_service_is_small() {
             .run(&format!("awk '/VmHWM/ {{ print $2 }}' {process}/status"))
             .parse()
             .unwrap();
-        figure::memory(
-            format_args!("peak memory of the service on {}, with 100 claims", host.name),
-            peak_kib << 10,
-        );
+        figure::memory("peak memory of each service, with 100 claims", peak_kib << 10);
     }
 }
 
