@@ -6,6 +6,7 @@ mod command;
 mod database;
 mod device;
 mod figures;
+mod fio;
 mod fuse_requests;
 mod host;
 
@@ -74,6 +75,9 @@ pub struct Options {
     /// Job file (.fio) to run.
     #[arg(long, conflicts_with = "suite")]
     jobs: Option<PathBuf>,
+    /// Lets fio run the jobs that it can express.
+    #[arg(long)]
+    fio: bool,
     /// Runs only the jobs whose names contain one of these texts.
     #[arg(long, value_delimiter = ',')]
     job: Vec<String>,
@@ -195,6 +199,9 @@ fn check_machine(options: &Options, steps: &[Step]) -> Result<()> {
             Step::Jobs(..) | Step::Fill(_) | Step::Remove(_) => {}
         }
     }
+    if options.fio {
+        programs.push("fio");
+    }
     if options.systems.contains(&System::BrambleSystemd) {
         programs.push("systemctl");
     }
@@ -239,7 +246,7 @@ fn check_tools(more: &[&str]) -> Result<()> {
         let found = std::env::var_os("PATH")
             .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).exists()));
         if !found {
-            let packages = "iproute2 util-linux e2fsprogs findutils procps glusterfs-server sqlite3 \
+            let packages = "iproute2 util-linux e2fsprogs findutils fio procps glusterfs-server sqlite3 \
                             mariadb-client-core mariadb-server-core sysbench apache2 libapache2-mod-php php-mysql \
                             wordpress wordpress-theme-twentytwentythree systemd";
             return Err(Error::Usage(format!(

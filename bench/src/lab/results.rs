@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use super::meter::Costs;
 use crate::clock::{Clock as _, SystemClock};
 use crate::report::{Document, HostUse, JobReport, table};
-use crate::run::Outcome;
 use crate::{Error, Result, files};
 
 /// The reports of all filesystems so far.
@@ -36,16 +35,16 @@ impl Results {
     }
 
     /// Adds a run of a row. `used` is what the hosts have used since their start.
-    pub fn add(&mut self, system: &str, outcome: &Outcome, costs: Costs, used: Vec<HostUse>) -> Result<()> {
+    pub fn add(&mut self, system: &str, mut job: JobReport, costs: Costs, used: Vec<HostUse>) -> Result<()> {
         let Some((_, document)) = self.documents.iter_mut().find(|(name, _)| *name == system) else {
             return Ok(());
         };
-        let mut job = JobReport::new(document.jobs.len(), outcome);
+        job.groupid = document.jobs.len() as u64;
         if let Some(extra) = &mut job.bramble_bench {
             extra.hosts = costs.hosts;
             extra.processor = costs.processor;
         }
-        match &outcome.failure {
+        match job.failure() {
             None => println!(
                 "{system:<15} {:<36} {:>12} /s",
                 job.jobname,
@@ -115,6 +114,7 @@ impl Results {
 mod tests {
     use super::*;
     use crate::job::Job;
+    use crate::run::Outcome;
     use crate::stats::Stats;
 
     #[test]
@@ -131,17 +131,19 @@ mod tests {
             all[system].jobs.iter().map(|job| job.jobname.clone()).collect()
         };
         results.begin("one");
-        let good = Outcome::new(job("good"), Stats::new().unwrap(), 0);
+        let good = JobReport::new(0, &Outcome::new(job("good"), Stats::new().unwrap(), 0));
         let host = HostUse {
             sent_bytes: 5,
             ..HostUse::default()
         };
-        results.add("one", &good, Costs::default(), vec![host]).unwrap();
+        results.add("one", good, Costs::default(), vec![host]).unwrap();
         assert_eq!(names("one"), ["good"]);
         let bad = Outcome::failed(job("bad"), Error::Usage("why".to_owned())).unwrap();
         results.begin("two");
         results.stop("two", &Error::Usage("does not start".to_owned()));
-        results.add("one", &bad, Costs::default(), vec![host]).unwrap();
+        results
+            .add("one", JobReport::new(0, &bad), Costs::default(), vec![host])
+            .unwrap();
         assert!(results.has_stopped("two") && !results.has_stopped("one"));
         assert_eq!(names("one"), ["good", "bad"]);
         assert_eq!(results.documents().len(), 2);

@@ -12,11 +12,12 @@ use super::nodes::Nodes;
 use super::results::Results;
 use super::rows::{Placement, REMOVE_ROW, Step, Turn};
 use super::system::System;
-use super::{Options, mariadb, web};
+use super::{Options, fio, mariadb, web};
 use crate::clock::SystemClock;
 use crate::job::Job;
 use crate::layer::Files;
 use crate::progress::Progress;
+use crate::report::JobReport;
 use crate::run::{Observer as _, Outcome, Runner};
 use crate::stats::{LiveCounters, Recorder};
 use crate::{Error, Result};
@@ -95,9 +96,9 @@ impl<'a> Testbed<'a> {
         };
         let mut term = self.make_first_lead()?;
         let mut rows_left = turn.step.row_names().len();
-        let mut each = |mut outcome: Outcome| {
+        let mut each = |job: &Job, mut row: JobReport| {
             progress.say("");
-            let incomplete = outcome.failure.is_some();
+            let incomplete = row.error != 0;
             if !incomplete
                 && self
                     .nodes
@@ -105,12 +106,12 @@ impl<'a> Testbed<'a> {
                     .and_then(|nodes| nodes.term_of_first(&self.hosts))
                     != term
             {
-                outcome = Outcome::failed(outcome.job, Error::LeaderChanged)?;
+                row = failed_row(job, Error::LeaderChanged)?;
             }
-            if outcome.failure.is_some() && !self.logs_shown.replace(true) {
+            if row.error != 0 && !self.logs_shown.replace(true) {
                 eprintln!("{}", self.hosts.logs());
             }
-            results.add(self.name(), &outcome, meter.take()?, self.hosts.used()?)?;
+            results.add(self.name(), row, meter.take()?, self.hosts.used()?)?;
             if incomplete && matches!(turn.step, Step::Fill(_)) {
                 return Err(Error::Usage(
                     "the remaining rows need all files of --files".to_owned(),
@@ -162,7 +163,8 @@ impl<'a> Testbed<'a> {
                 (web::job(bench.time), ready.and_then(|()| web::pages(&bench)))
             }
         };
-        each(done.or_else(|failure| Outcome::failed(job, failure))?)
+        let row = done.map(|outcome| JobReport::new(0, &outcome));
+        each(&job, row.or_else(|failure| failed_row(&job, failure))?)
     }
 
     /// Returns the term in which host 1 leads, or `None` for a filesystem without a leader.
@@ -180,14 +182,22 @@ impl<'a> Testbed<'a> {
         jobs: &[Job],
         placement: Placement,
         dir: &str,
-        each: &mut dyn FnMut(Outcome) -> Result<()>,
+        each: &mut dyn FnMut(&Job, JobReport) -> Result<()>,
     ) -> Result<()> {
         let root = self.hosts.first()?.directory(bench.mount)?;
         root.mkdir(dir).map_err(Error::io("make", dir))?;
-        let directories = placement
-            .among(self.hosts.all())
-            .iter()
-            .map(|host| host.directory(&self.system.mount(host).join(dir)))
+        let hosts = placement.among(self.hosts.all()).iter();
+        let path_on = |host| self.system.mount(host).join(dir);
+        if let [job] = jobs
+            && self.options.fio
+            && fio::can_run(job)
+        {
+            let directories = Vec::from_iter(hosts.map(|host| host.reach(&path_on(host))));
+            let row = fio::measure(bench, job, &directories);
+            return each(job, row.or_else(|failure| failed_row(job, failure))?);
+        }
+        let directories = hosts
+            .map(|host| host.directory(&path_on(host)))
             .collect::<Result<Vec<_>>>()?;
         let mounts: Vec<_> = directories.iter().map(|dir| dir as &dyn Files).collect();
         let runner = Runner {
@@ -198,8 +208,14 @@ impl<'a> Testbed<'a> {
             limit: Some(bench.limit),
             keep: true,
         };
-        runner.run(jobs, each)
+        runner.run(jobs, &mut |outcome| {
+            each(&outcome.job, JobReport::new(0, &outcome))
+        })
     }
+}
+
+fn failed_row(job: &Job, failure: Error) -> Result<JobReport> {
+    Ok(JobReport::new(0, &Outcome::failed(job.clone(), failure)?))
 }
 
 fn progress(system: System) -> Progress {

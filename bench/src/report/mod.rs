@@ -287,11 +287,12 @@ impl Document {
     pub fn failures(&self) -> impl Iterator<Item = String> + '_ {
         let runs = self.jobs.iter().flat_map(|job| self.runs_of(&job.jobname));
         runs.filter(|job| job.error != 0).map(|job| {
-            let why = job
-                .bramble_bench
-                .as_ref()
-                .and_then(|extra| extra.failure.as_deref());
-            let line = why.unwrap_or("failed").lines().next().unwrap_or_default();
+            let line = job
+                .failure()
+                .unwrap_or("failed")
+                .lines()
+                .next()
+                .unwrap_or_default();
             format!("{}: {line}", job.jobname)
         })
     }
@@ -335,6 +336,12 @@ impl JobReport {
             job_runtime: (seconds * 1000.0).round() as u64,
             bramble_bench: Some(extra),
         }
+    }
+
+    /// Why the job has failed, if the report says so.
+    #[must_use]
+    pub fn failure(&self) -> Option<&str> {
+        self.bramble_bench.as_ref()?.failure.as_deref()
     }
 
     /// Reads and writes per second, or `None` if the job failed.
