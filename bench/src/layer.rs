@@ -63,7 +63,7 @@ pub trait Files: Send + Sync {
     fn drop_names(&self) -> io::Result<()>;
     /// Removes a directory and its contents.
     fn remove_tree(&self, path: &str) -> io::Result<()>;
-    /// Calls syncfs, then fsync on the directory `path`. Linux does not pass syncfs on to FUSE filesystems,
+    /// Calls syncfs, then fsync on the directory `path`. Most kernels do not pass syncfs on to FUSE filesystems,
     /// but it does pass on the fsync.
     fn sync_tree(&self, path: &str) -> io::Result<()>;
 }

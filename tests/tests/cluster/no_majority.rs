@@ -90,7 +90,9 @@ fn tools_answer_and_a_killed_program_with_a_mapping_ends() {
     mapper.kill().unwrap();
     let run = |tool: &str| {
         let script = format!("timeout -s KILL 8 {tool} {}", node.mount.display());
-        try_sh(Path::new("/"), &script).status.success()
+        let status = try_sh(Path::new("/"), &script).status;
+        // If the kernel passes syncfs on, the answer is an error.
+        status.success() || (tool == "sync -f" && status.code() == Some(1))
     };
     let tools = ["df", "mountpoint", "ls -ld", "sync -f", "ls"];
     let answers = std::thread::scope(|scope| {

@@ -51,15 +51,15 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// The file kind in `st_mode`, as mknod receives it. `None` if mknod cannot create this kind.
-pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Some(FileKind::Regular),
-        libc::S_IFIFO => Some(FileKind::Fifo),
-        libc::S_IFSOCK => Some(FileKind::Socket),
-        libc::S_IFCHR => Some(FileKind::CharDevice),
-        libc::S_IFBLK => Some(FileKind::BlockDevice),
-        _ => None,
+/// `None` if mknod cannot create this kind.
+pub(super) fn kind_for_mknod(kind: FileType) -> Option<FileKind> {
+    match kind {
+        FileType::RegularFile => Some(FileKind::Regular),
+        FileType::NamedPipe => Some(FileKind::Fifo),
+        FileType::Socket => Some(FileKind::Socket),
+        FileType::CharDevice => Some(FileKind::CharDevice),
+        FileType::BlockDevice => Some(FileKind::BlockDevice),
+        FileType::Directory | FileType::Symlink => None,
     }
 }
 
@@ -168,14 +168,6 @@ pub(super) fn file_flags(flags: i32, direct: bool, file: &OpenedFile) -> FopenFl
     match file.cache {
         OpenCache::Keep => flags,
         OpenCache::Renew | OpenCache::Bypass => flags - FopenFlags::FOPEN_KEEP_CACHE,
-    }
-}
-
-/// For an entry of a listing whose attributes the kernel does not get.
-pub(super) fn only_kind(kind: FileKind) -> FileAttr {
-    FileAttr {
-        kind: file_type(kind),
-        ..no_entry()
     }
 }
 
@@ -289,6 +281,6 @@ mod tests {
         assert_eq!(fallocate_mode(libc::FALLOC_FL_COLLAPSE_RANGE), None);
         assert_eq!(fallocate_mode(libc::FALLOC_FL_INSERT_RANGE), None);
         assert_eq!(rename_mode(RenameFlags::RENAME_WHITEOUT), None);
-        assert_eq!(kind_of_mode(libc::S_IFDIR | 0o755), None);
+        assert_eq!(kind_for_mknod(FileType::Directory), None);
     }
 }

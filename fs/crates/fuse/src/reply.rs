@@ -19,6 +19,7 @@ macro_rules! refuse {
 
 refuse!(
     ReplyAttr,
+    ReplyCopyFileRange,
     ReplyCreate,
     ReplyData,
     ReplyDirectory,

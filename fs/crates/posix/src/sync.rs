@@ -1,9 +1,15 @@
 //! fsync, and how fsync and close report lost changes.
 
-use bramble_backend::{LossMark, ReadSet, SyncWhat};
+use std::time::Duration;
+
+use bramble_backend::{LossMark, QuorumTimeout, ReadSet, SyncWhat};
 use raftstore::meta::{Ino, ROOT_INO};
 
 use super::{FsError, Vfs};
+
+/// syncfs fails once no majority has confirmed the session for this long. An election takes less time.
+const SYNCFS_TIMEOUT: QuorumTimeout = QuorumTimeout(Some(Duration::from_secs(5)));
+const SYNCFS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Vfs {
     /// Returns once the file's bytes, and all names and attributes changed on this node so far, are on the
@@ -21,6 +27,29 @@ impl Vfs {
         reported?;
         // Without pending changes, no commit has shown that the session still has its locks.
         Ok(self.refresh(ReadSet::SESSION).await?)
+    }
+
+    /// For syncfs(2) and sync(2): commits all changes of this node. Earlier losses stay for the next fsync to report,
+    /// because sync(2) drops each error.
+    ///
+    /// # Errors
+    /// Fails without a majority, and the changes still commit later. A package manager or a shutdown calls sync(2) for
+    /// other filesystems, and must not hang on this one.
+    pub async fn sync_filesystem(&self) -> Result<(), FsError> {
+        let loss_of_majority = async {
+            loop {
+                SYNCFS_TIMEOUT
+                    .wait_for(self.backend.refresh(ReadSet::SESSION))
+                    .await?;
+                tokio::time::sleep(SYNCFS_CHECK_INTERVAL).await;
+            }
+        };
+        let synced = tokio::select! {
+            biased;
+            synced = self.backend.sync(SyncWhat::Everything) => synced,
+            failure = loss_of_majority => failure,
+        };
+        Ok(synced?)
     }
 
     fn report_losses(&self, ino: Ino, handle: Option<u64>, since: LossMark) -> Result<(), FsError> {

@@ -168,7 +168,7 @@ impl OpenTree {
     /// the kernel reports only the write errors that follow an open.
     pub fn sync(&self) -> Result<()> {
         fs::syncfs(&self.root)?;
-        // syncfs does not reach a FUSE daemon. Bramble takes an fsync of its root for it.
+        // Most kernels do not pass syncfs to a FUSE daemon. Bramble takes an fsync of its root for it.
         let (mut top, flags) = (
             rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?,
             OFlags::DIRECTORY | OFlags::CLOEXEC,

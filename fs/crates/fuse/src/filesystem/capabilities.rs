@@ -6,7 +6,7 @@ use fuser::{InitFlags, KernelConfig};
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 
 /// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 18] = [
+const CAPABILITIES: [InitFlags; 19] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
@@ -25,6 +25,7 @@ const CAPABILITIES: [InitFlags; 18] = [
     InitFlags::FUSE_SETXATTR_EXT,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
     InitFlags::FUSE_ALLOW_IDMAP,
+    InitFlags::FUSE_HAS_SYNCFS,
 ];
 
 /// Whether files that bypass the kernel's page cache can still be mapped.

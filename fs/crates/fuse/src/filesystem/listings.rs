@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use fuser::{FileHandle, INodeNo, ReplyDirectory, ReplyDirectoryPlus, Request};
 
-use super::{BrambleFilesystem, GENERATION, TTL};
+use super::{BrambleFilesystem, GENERATION};
 use crate::convert;
 use crate::request_times::CallKind;
 
@@ -58,11 +58,19 @@ impl BrambleFilesystem {
             |mut reply, entries| {
                 for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);
-                    let (attr, time) = match cached {
-                        Some((inode, permit)) => (convert::attributes(inode), permit.time),
-                        None => (convert::only_kind(entry.kind), TTL),
+                    let is_full = match cached {
+                        Some((inode, permit)) => {
+                            let attributes = convert::attributes(inode);
+                            reply.add(entry.cookie, name, &permit.time, &attributes, GENERATION)
+                        }
+                        None => reply.add_without_attr(
+                            INodeNo(entry.ino),
+                            entry.cookie,
+                            convert::file_type(entry.kind),
+                            name,
+                        ),
                     };
-                    if reply.add(INodeNo(entry.ino), entry.cookie, name, &time, &attr, GENERATION) {
+                    if is_full {
                         break;
                     }
                 }

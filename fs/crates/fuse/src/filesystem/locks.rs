@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bramble_posix::{LockRange, LockRequest};
-use fuser::{INodeNo, ReplyEmpty, ReplyLock, Request};
+use fuser::{INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 use futures::FutureExt as _;
 use tokio::sync::Notify;
 
@@ -20,6 +20,16 @@ pub(super) enum LockAction {
     Unlock,
 }
 
+impl LockAction {
+    pub(super) fn of(lock_type: LockType, may_sleep: bool) -> Self {
+        match lock_type {
+            LockType::Unlock => Self::Unlock,
+            _ if may_sleep => Self::Wait,
+            _ => Self::Try,
+        }
+    }
+}
+
 impl BrambleFilesystem {
     pub(super) fn test_lock(&self, req: &Request, request: LockRequest, reply: ReplyLock) {
         let (start, end) = convert::kernel_range(request.range);
@@ -29,7 +39,6 @@ impl BrambleFilesystem {
             req,
             reply,
             |vfs| async move {
-                // F_GETLK comes without a process id.
                 let asking = LockRequest {
                     pid: thread,
                     ..request
@@ -40,12 +49,12 @@ impl BrambleFilesystem {
                 vfs.get_lock(&request).await
             },
             move |reply, found| match found {
-                None => reply.locked(start, end, libc::F_UNLCK, 0),
+                None => reply.locked(start, end, LockType::Unlock, 0),
                 Some(lock) => {
                     let typ = if lock.exclusive {
-                        libc::F_WRLCK
+                        LockType::Write
                     } else {
-                        libc::F_RDLCK
+                        LockType::Read
                     };
                     let range = LockRange {
                         start: lock.start,
@@ -86,9 +95,13 @@ impl BrambleFilesystem {
         let logged = self.call_log.call(CallKind::Lock, request.ino, thread.0);
         let count = CallKind::Lock.start();
         let work = work.inspect(|_| _ = count());
-        self.tasks
-            .serve(req.unique().0, Some(logged), policy, reply, work, |reply, ()| {
-                reply.ok()
-            });
+        self.tasks.serve(
+            req.request_id().0,
+            Some(logged),
+            policy,
+            reply,
+            work,
+            |reply, ()| reply.ok(),
+        );
     }
 }

@@ -79,7 +79,7 @@ impl BrambleFilesystem {
         self.replayers.is_own(req.pid()).then(|| ReplayRequest {
             vfs: self.vfs.clone(),
             tasks: &self.tasks,
-            unique: req.unique().0,
+            unique: req.request_id().0,
             policy: InterruptPolicy::IfKilled(CallingThread(req.pid())),
         })
     }
@@ -113,7 +113,7 @@ impl BrambleFilesystem {
         });
         let policy = InterruptPolicy::IfKilled(CallingThread(thread));
         self.tasks
-            .serve(req.unique().0, Some(logged), policy, reply, work, answer);
+            .serve(req.request_id().0, Some(logged), policy, reply, work, answer);
     }
 
     /// Serves a request that returns the inode of a new name.

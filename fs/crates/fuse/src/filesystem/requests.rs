@@ -5,17 +5,17 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bramble_backend::mount_log;
 use bramble_posix::{Caller, FsError, LockRequest, PID_FILE_NAME, Seek, Vfs, WriteRequest, claims_pid_file};
 use bytes::Bytes;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
-    ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
-    RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo,
+    IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier,
+    RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
+    ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr, StatxMask, Whence, WriteFlags,
+    XattrFlags,
 };
 use raftstore::meta::{AttrChange, FileKind, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
 
@@ -40,11 +40,11 @@ fn caller(req: &Request) -> Caller {
     Caller { uid, gid }
 }
 
-fn new_inode(owner: Owner, kind: FileKind, mode: u32, umask: u32) -> NewInode {
+fn new_inode(owner: Owner, kind: FileKind, mode: Mode, umask: Mode) -> NewInode {
     NewInode {
         kind,
-        mode: mode & 0o7777,
-        umask,
+        mode: mode.bits().into(),
+        umask: umask.bits().into(),
         uid: owner.uid,
         gid: owner.gid,
         rdev: 0,
@@ -72,7 +72,7 @@ impl Filesystem for BrambleFilesystem {
         Ok(())
     }
 
-    fn destroy(&mut self) {
+    fn destroy(&self) {
         self.vfs.invalidations().detach();
     }
 
@@ -81,8 +81,9 @@ impl Filesystem for BrambleFilesystem {
             .receive(&|| has_request(device), !self.tasks.take_deferral(), read)
     }
 
-    fn interrupt(&self, unique: RequestId) -> bool {
-        self.tasks.interrupt(unique.0)
+    fn interrupt(&self, _req: &Request, unique: RequestId) -> Result<(), Errno> {
+        // Another thread may just be making a task of the request. After EAGAIN, fuser asks again.
+        self.tasks.interrupt(unique.0).then_some(()).ok_or(Errno::EAGAIN)
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -127,7 +128,6 @@ impl Filesystem for BrambleFilesystem {
         req: &Request,
         ino: INodeNo,
         _fh: Option<FileHandle>,
-        _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -145,18 +145,8 @@ impl Filesystem for BrambleFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         kill_suid_sgid: bool,
         reply: ReplyAttr,
     ) {
@@ -164,12 +154,12 @@ impl Filesystem for BrambleFilesystem {
             return replay.setattr(ino.0, reply);
         }
         let change = AttrChange {
-            mode: mode.map(|mode| mode & 0o7777),
-            uid,
-            gid,
-            size,
-            atime: atime.map(convert::set_time),
-            mtime: mtime.map(convert::set_time),
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
+            atime: changes.atime.map(convert::set_time),
+            mtime: changes.mtime.map(convert::set_time),
             kill_suid_sgid,
         };
         self.serve(
@@ -196,13 +186,15 @@ impl Filesystem for BrambleFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let Some(kind) = convert::kind_of_mode(mode) else {
+        let Some(kind) = convert::kind_for_mknod(kind) else {
             return reply.error(Errno::EINVAL);
         };
         let new = NewInode {
@@ -217,9 +209,10 @@ impl Filesystem for BrambleFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let new = new_inode(owner, FileKind::Directory, mode, umask);
@@ -233,11 +226,17 @@ impl Filesystem for BrambleFilesystem {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let new = NewInode {
             target: owned(target.as_os_str()),
-            ..new_inode(owner, FileKind::Symlink, 0o777, 0)
+            ..new_inode(
+                owner,
+                FileKind::Symlink,
+                Mode::from_bits_truncate(0o777),
+                Mode::empty(),
+            )
         };
         self.make(req, parent, name, new, reply);
     }
@@ -310,7 +309,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         let (direct, thread) = (self.direct, req.pid());
-        let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.unique().0));
+        let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.request_id().0));
         self.serve(
             CallKind::Open.on(ino),
             req,
@@ -334,16 +333,17 @@ impl Filesystem for BrambleFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         kill_suid_sgid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = owned(name);
         let new = new_inode(owner, FileKind::Regular, mode, umask);
-        let mut open_flags = convert::open_flags(flags, kill_suid_sgid);
+        let mut open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
         let (direct, processes, thread) =
             (self.direct, self.lock_processes.clone(), CallingThread(req.pid()));
@@ -365,7 +365,7 @@ impl Filesystem for BrambleFilesystem {
                     &convert::attributes(&file.inode),
                     GENERATION,
                     FileHandle(file.handle),
-                    convert::file_flags(flags, direct, &file),
+                    convert::file_flags(flags.0, direct, &file),
                 );
             },
         );
@@ -375,11 +375,12 @@ impl Filesystem for BrambleFilesystem {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         kill_suid_sgid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = OsStr::new("");
@@ -392,6 +393,7 @@ impl Filesystem for BrambleFilesystem {
             flags,
             kill_suid_sgid,
             owner,
+            &[],
             reply,
         );
     }
@@ -505,7 +507,7 @@ impl Filesystem for BrambleFilesystem {
         let vfs = self.vfs.clone();
         let work = async move { vfs.release(ino.0, fh.0).await };
         self.tasks.serve(
-            req.unique().0,
+            req.request_id().0,
             Some(self.call_log.call(CallKind::Close, ino.0, req.pid())),
             InterruptPolicy::Never,
             reply,
@@ -555,6 +557,11 @@ impl Filesystem for BrambleFilesystem {
         self.fsync(req, ino, fh, datasync, reply);
     }
 
+    fn syncfs(&self, req: &Request, root: INodeNo, reply: ReplyEmpty) {
+        let work = |vfs: Arc<Vfs>| async move { vfs.sync_filesystem().await };
+        self.serve(CallKind::Fsync.on(root), req, reply, work, |reply, ()| reply.ok());
+    }
+
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.serve(
             CallKind::Lookup.on(ino),
@@ -582,12 +589,12 @@ impl Filesystem for BrambleFilesystem {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
         acl_kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let Some(mode) = convert::xattr_mode(flags) else {
+        let Some(mode) = convert::xattr_mode(flags.bits()) else {
             return reply.error(Errno::EINVAL);
         };
         let (name, value) = (owned(name), Bytes::copy_from_slice(value));
@@ -649,9 +656,8 @@ impl Filesystem for BrambleFilesystem {
         _req: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
-        _notifier: PollNotifier,
         _events: PollEvents,
-        _flags: PollFlags,
+        _notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         // After ENOSYS, the kernel reports all files as ready, as on ext4. fuser would also log a warning.
@@ -680,8 +686,7 @@ impl Filesystem for BrambleFilesystem {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        lock_type: LockType,
         reply: ReplyLock,
     ) {
         let request = LockRequest {
@@ -689,8 +694,9 @@ impl Filesystem for BrambleFilesystem {
             handle: fh.0,
             token: owner.0,
             kind: LockKind::Posix,
-            pid,
-            exclusive: typ == libc::F_WRLCK,
+            // F_GETLK comes without a process id.
+            pid: 0,
+            exclusive: lock_type == LockType::Write,
             range: convert::lock_range(start, end),
         };
         self.test_lock(req, request, reply);
@@ -704,31 +710,44 @@ impl Filesystem for BrambleFilesystem {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
-        is_flock: bool,
         reply: ReplyEmpty,
     ) {
         let request = LockRequest {
             ino: ino.0,
             handle: fh.0,
             token: owner.0,
-            kind: if is_flock {
-                LockKind::Flock
-            } else {
-                LockKind::Posix
-            },
+            kind: LockKind::Posix,
             pid,
-            exclusive: typ == libc::F_WRLCK,
+            exclusive: lock_type == LockType::Write,
             range: convert::lock_range(start, end),
         };
-        let action = match typ {
-            libc::F_UNLCK => LockAction::Unlock,
-            _ if sleep => LockAction::Wait,
-            _ => LockAction::Try,
+        self.change_lock(req, request, LockAction::of(lock_type, sleep), reply);
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        lock_type: LockType,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let request = LockRequest {
+            ino: ino.0,
+            handle: fh.0,
+            token: owner.0,
+            kind: LockKind::Flock,
+            pid,
+            exclusive: lock_type == LockType::Write,
+            range: convert::lock_range(0, u64::MAX),
         };
-        self.change_lock(req, request, action, reply);
+        self.change_lock(req, request, LockAction::of(lock_type, sleep), reply);
     }
 
     fn fallocate(
@@ -738,10 +757,10 @@ impl Filesystem for BrambleFilesystem {
         _fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let Some(what) = convert::fallocate_mode(mode) else {
+        let Some(what) = convert::fallocate_mode(mode.bits()) else {
             return reply.error(Errno::EOPNOTSUPP);
         };
         let caller = caller(req);
@@ -754,24 +773,20 @@ impl Filesystem for BrambleFilesystem {
         req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let what = match whence {
-            libc::SEEK_DATA => Seek::Data,
-            libc::SEEK_HOLE => Seek::Hole,
-            _ => return reply.error(Errno::EINVAL),
-        };
-        let Ok(offset) = u64::try_from(offset) else {
-            return reply.error(Errno::ENXIO);
+            Whence::Data => Seek::Data,
+            Whence::Hole => Seek::Hole,
         };
         self.serve(
             CallKind::Lookup.on(ino),
             req,
             reply,
             |vfs| async move { vfs.seek(ino.0, offset, what).await },
-            |reply, offset| reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
+            |reply, offset| reply.offset(offset),
         );
     }
 
@@ -786,13 +801,13 @@ impl Filesystem for BrambleFilesystem {
         target_offset: u64,
         len: u64,
         flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
         let caller = caller(req);
-        // The length in the reply has 32 bits.
+        // The kernel locks both files during a request. Programs continue after a short copy.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(
             CallKind::Write.moving(target, |len| *len),
@@ -802,7 +817,7 @@ impl Filesystem for BrambleFilesystem {
                 vfs.copy_range((source.0, source_offset), (target.0, target_offset), len, caller)
                     .await
             },
-            |reply, len| reply.written(u32::try_from(len).unwrap_or(u32::MAX)),
+            |reply, len| reply.copied(len),
         );
     }
 }

@@ -132,3 +132,24 @@ async fn a_node_that_stops_pushes_what_it_has_and_takes_no_more() {
     backend.close();
     refused(one.getattr(ino).await, libc::EIO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn syncfs_commits_all_files_and_fails_without_a_majority() {
+    let (cluster, _, one, _other) = leased_pair();
+    let files = [file(&one, "f").await, file(&one, "g").await];
+    let is_committed = || one.backend.uncommitted_inodes().is_empty();
+    for ino in files {
+        write(&one, ino, 0, b"first").await;
+    }
+    assert!(!is_committed());
+    one.sync_filesystem().await.unwrap();
+    assert!(is_committed());
+
+    write(&one, files[0], 0, b"later").await;
+    cluster.set_quorum(false);
+    assert!(one.sync_filesystem().await.is_err());
+    assert!(!is_committed());
+    cluster.set_quorum(true);
+    one.sync_filesystem().await.unwrap();
+    assert!(is_committed());
+}
