@@ -1,7 +1,7 @@
 //! The order in which a job visits its blocks.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// An endless sequence of block numbers below a bound. The same seed gives the same sequence.
 #[derive(Debug)]

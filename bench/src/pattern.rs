@@ -5,7 +5,7 @@
 //! of the sector with this field set to zero (4; 0 if verification is off), and 4 zero bytes.
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 /// The smallest block with room for a header and some data.
 pub const BLOCK_BYTES_MIN: u64 = 64;

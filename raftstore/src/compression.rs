@@ -104,7 +104,7 @@ pub fn expand(stored: &[u8], data: &mut [u8]) -> Result<(), Undecodable> {
 mod tests {
 
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

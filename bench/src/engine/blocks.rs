@@ -1,7 +1,7 @@
 //! Reads and writes blocks of files.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Context, Engine};
 use crate::layer::{self, Open, OpenFile};

@@ -1,7 +1,7 @@
 //! Writes directories and files of very different sizes, as tar does when it unpacks an archive.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Context, Engine};
 use crate::layer::{self, Open};

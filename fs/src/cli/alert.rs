@@ -8,7 +8,7 @@ use bramble_base::human::parse;
 use bramble_proto::AlertRequest;
 use bramble_status::alerts::{AlertCommand, AlertTarget, MailAccount, NEVER_S, WebAddress, unquoted};
 use clap::{Args, Subcommand};
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 
 use crate::command::CommandResult;
 use crate::command::admin::ask;
@@ -132,7 +132,7 @@ impl AccountArgs {
 
 fn new_target(typed: &str) -> Result<AlertTarget> {
     if parse::keyword(typed) == "ntfy" {
-        let secret = rand::rngs::OsRng.try_next_u64()?;
+        let secret = rand::rngs::SysRng.try_next_u64()?;
         return Ok(format!("ntfy:bramble-{secret:016x}").parse()?);
     }
     let target: AlertTarget = typed.parse()?;

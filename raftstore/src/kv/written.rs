@@ -50,7 +50,7 @@ mod tests {
     use crate::kv::{self, EngineKind, EngineOptions};
     use bytes::Bytes;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     #[test]
     fn what_goes_to_a_log_and_what_goes_to_tables_is_counted() {

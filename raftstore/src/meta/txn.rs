@@ -269,7 +269,7 @@ impl<C: Iterator<Item = KeyChange>> Iterator for Merged<'_, C> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::kv::{Engine, MemoryEngine};

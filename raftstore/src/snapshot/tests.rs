@@ -5,7 +5,7 @@ use std::path::Path;
 use openraft::Membership;
 use openraft::vote::RaftLeaderId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::frame::{SnapshotFrame, Totals};
 use super::*;

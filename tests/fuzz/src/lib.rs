@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -61,8 +61,7 @@ pub fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sy
             .map(|text| text.parse::<u64>().expect(variable))
     };
     let time = number("BRAMBLE_FUZZ_S").map(Duration::from_secs);
-    let seed =
-        number("BRAMBLE_TEST_SEED").unwrap_or_else(|| time.map_or(1, |_| SmallRng::from_os_rng().random()));
+    let seed = number("BRAMBLE_TEST_SEED").unwrap_or_else(|| time.map_or(1, |_| rand::random()));
     // Panics and stack overflows both print the name of their thread.
     let name = format!("{name}, BRAMBLE_TEST_SEED={seed}");
     let thread = std::thread::Builder::new()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot};
 use bramble_tests::consistency::mount::ProgramHost;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 
 use crate::cluster::Cluster;
@@ -97,7 +97,7 @@ fn commands_for(top: &str, site: &str) -> (Vec<Action>, bool) {
 /// Works until `stop` is set, and then checks the programs' files. Returns how many commands have succeeded.
 pub fn work(cluster: &Cluster, hosts: &[Arc<dyn ProgramHost>], round: &str, stop: &AtomicBool) -> u64 {
     let top = format!("sites-{round}");
-    let nodes = os::random(|rng| (0..hosts.len()).choose_multiple(rng, TENANTS));
+    let nodes = os::random(|rng| (0..hosts.len()).sample(rng, TENANTS));
     let start = |node: usize| Some((node, Tenant::new(&*hosts[node], node, &top).ok()?));
     let mut tenants: Vec<_> = nodes.into_iter().filter_map(start).collect();
     let mut succeeded = 0;

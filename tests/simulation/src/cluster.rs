@@ -8,7 +8,7 @@ use bramble_daemon::embedded::{NoTuning, Tuning};
 use bramble_tests::consistency::mount::OpenFile as _;
 use bramble_tests::status::Status;
 use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use serde_json::json;
@@ -151,7 +151,7 @@ impl Cluster {
             None if cluster.knows_data_roles() && rng.random_bool(0.4) => rng.random_range(1..=most),
             None => 0,
         };
-        for node in cluster.nodes.choose_multiple(rng, without_data) {
+        for node in cluster.nodes.sample(rng, without_data) {
             cluster.set_keeps_data(node, false);
         }
         cluster.wait_until_healthy(JOIN_TIME_MAX);

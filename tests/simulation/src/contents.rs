@@ -1,7 +1,7 @@
 //! Data that shrinks in a store, data that does not, and both in one chunk.
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contents {

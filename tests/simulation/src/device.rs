@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftstore::disk::{Disk, DiskFile, Open, SimDisk, Space};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::os::{self, HostId};
 use crate::records;

@@ -11,7 +11,7 @@ use bramble_tests::consistency::mount::ProgramHost;
 use parking_lot::Mutex;
 use raftstore::disk::SimDisk;
 use raftstore::meta::FEATURE_LEVEL;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 
 use crate::cluster::{Cluster, DATA_NODES_MIN, JOIN_TIME_MAX, wait_until};

@@ -6,7 +6,7 @@ use bramble_chunk::MaintenanceOptions;
 use bramble_chunk::store::StoreOptions;
 use bramble_daemon::embedded::Tuning;
 use bramble_write_behind::WriteBehindOptions;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 

@@ -15,7 +15,7 @@ use bramble_tests::consistency::history::now_us;
 use bramble_tests::status::Status;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::{Disk as _, SimDisk};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use rustix::fs::OFlags;
 use tokio::sync::mpsc;

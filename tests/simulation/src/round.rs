@@ -13,7 +13,7 @@ use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
 use bramble_tests::consistency::programs::{Job, PROGRAMS, Part};
 use parking_lot::Mutex;
 use raftstore::meta::FEATURE_LEVEL;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rustix::fs::OFlags;

@@ -8,7 +8,7 @@ use bramble_tests::consistency::mount::OpenFile as _;
 use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work, wait_until};
 use crate::faults::{Fault, FaultKind};

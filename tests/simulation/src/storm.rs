@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
@@ -36,7 +36,7 @@ impl Storm {
             !only.is_empty() || !matches!(kind, FaultKind::FailedUpgrade | FaultKind::CrashInBatch)
         });
         Self {
-            kinds: kinds.choose_multiple(rng, KINDS_PER_SEED).copied().collect(),
+            kinds: kinds.sample(rng, KINDS_PER_SEED).copied().collect(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::consistency::mount::{OpenFile, ProgramHost};
 use raftstore::meta::ADOPTION_ROWS_MAX;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::fs::{AtFlags, OFlags, RenameFlags};
 
 use crate::{os, records};

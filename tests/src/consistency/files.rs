@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::fs::{OFlags, RenameFlags};
 
 use super::history::{Act, Object, Outcome, now_us};

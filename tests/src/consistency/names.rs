@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::fs::{AtFlags, OFlags, RenameFlags};
 use rustix::io::Errno;
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::Seed;
 use crate::sys::MappedFile;

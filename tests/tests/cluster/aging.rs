@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bramble_tests::{Cluster, Options, Seed, sh, wait_for};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const PAGE_BYTES: usize = 32 << 10;
 const PAGES: usize = 1536;

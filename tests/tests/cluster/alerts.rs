@@ -7,7 +7,7 @@ use bramble_tests::corrupt::damage_bytes;
 use bramble_tests::inbox::Inbox;
 use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Node, Options, OwnCluster, Seed, bramble, brief_or_full, full, sh, wait_for};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::{Value, json};
 
 use super::damage::holds;

@@ -7,7 +7,7 @@ use bramble_tests::notify::{Listener, WATCHDOG};
 use bramble_tests::run::try_run;
 use bramble_tests::sys::StoppedThreads;
 use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full, wait_for};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 /// Longest wait for something that should happen sooner.

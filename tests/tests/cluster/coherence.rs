@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, wait_for_value};
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 #[test]

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use bramble_tests::{Cluster, Node, Options, Seed, sh, wait_for, wait_for_ok};
-use rand::RngCore as _;
+use rand::Rng as _;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 

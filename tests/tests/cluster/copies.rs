@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_tests::node::signal_process;
 use bramble_tests::{Cluster, Node, Options, outcome, sh, wait_for};
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 

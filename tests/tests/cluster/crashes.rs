@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_tests::load::Worker;
 use bramble_tests::run::try_run;
 use bramble_tests::{Cluster, OwnCluster, Seed, assert_in_time, brief_or_full, wait_for, wait_for_ok};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 use rustix::io::{ReadWriteFlags, pwritev2};
 

@@ -9,7 +9,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, Seed, assert_in_time, figure, run, sh, try_run, wait_for,
 };
-use rand::RngCore as _;
+use rand::Rng as _;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

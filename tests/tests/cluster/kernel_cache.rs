@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::run::{run, try_run};
 use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 const FILES: usize = 12;
 /// A node may keep the kernel's answers for 4 s. A change that conflicts with them takes no longer.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Options, Seed, brief_or_full, sh, wait_for, wait_for_value};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::fs::{Mode, OFlags};
 
 /// The leader repeats an eviction that has failed after 16 s.

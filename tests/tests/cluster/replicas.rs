@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Options, Seed, assert_in_time, sh, wait_for_ok};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 pub(crate) fn log_index(cluster: &Cluster) -> u64 {
     cluster.node(cluster.leader()).status().applied_index()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::second;
 use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, figure, sh, wait_for, wait_for_ok};
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use crate::backups::{admin, expect, switch_on};
 use crate::compression::{offered_bytes, wait_for_compression};

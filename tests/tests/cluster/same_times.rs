@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{Cluster, Options, Seed, brief_or_full};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::fs::{Dir, SeekFrom};
 
 const NAMES: u32 = 5;

@@ -10,7 +10,7 @@ use bramble_tests::keepalived::ADDRESS;
 use bramble_tests::machine::{BootedMachine, Machine};
 use bramble_tests::net::Network;
 use bramble_tests::{Seed, assert_in_time, outcome, package, read_or_empty, wait_for, wait_for_ok};
-use rand::RngCore as _;
+use rand::Rng as _;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const OUTAGE_MAX: Duration = Duration::from_secs(20);

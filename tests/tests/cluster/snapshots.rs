@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, brief_or_full, figure, sh, wait_for};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 const DIR_FILES: usize = 500;

@@ -15,7 +15,7 @@ use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm
 use bramble_tests::images::MARIADB;
 use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, outcome, wait_for, wait_for_ok};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(120);

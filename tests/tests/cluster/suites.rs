@@ -5,7 +5,7 @@ use std::process::Command;
 
 use bramble_tests::run::{describe, sh, tool};
 use bramble_tests::{Cluster, Seed, SharedCluster, brief_or_full};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Cases of pjdfstest that are left out, with the reason.
 const SKIPPED: &[(&str, &str)] = &[(

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::rig::{PROGRESS, Rig};
 use crate::clock::{Clock as _, SystemClock};

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::clock::{Clock as _, SystemClock};
 use crate::layer::{Files, Open, OpenFile, read_all, write_all};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{SingleRow, SiteLab, random_bytes, synced_file, timed_ms};
 use crate::clock::{Clock as _, SystemClock};

@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bramble_base::human::parse;
-use rand::TryRngCore;
+use rand::TryRng;
 use sha2::{Digest, Sha256};
 
 /// This validity marks the token of a spare card. Its deadline saturates, so no node shortens or expires it.
@@ -32,9 +32,9 @@ pub struct TokenSyntax;
 
 impl JoinToken {
     /// Makes a token with a fresh secret from the operating system's random numbers.
-    pub fn generate(ca_fingerprint: [u8; 32]) -> Result<Self, rand::rand_core::OsError> {
+    pub fn generate(ca_fingerprint: [u8; 32]) -> Result<Self, rand::rngs::SysError> {
         let mut secret = [0; SECRET_BYTES];
-        rand::rngs::OsRng.try_fill_bytes(&mut secret)?;
+        rand::rngs::SysRng.try_fill_bytes(&mut secret)?;
         Ok(Self {
             ca_fingerprint,
             secret: hex(&secret),

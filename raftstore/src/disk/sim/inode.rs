@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::pages::SimContents;
 
@@ -21,7 +21,7 @@ pub(super) enum Survival {
 
 impl Survival {
     /// Picks `None` and `All` more often than chance would, so that tests cover them.
-    pub(super) fn pick(rng: &mut impl Rng) -> Self {
+    pub(super) fn pick(rng: &mut impl RngExt) -> Self {
         match rng.random_range(0..8_u32) {
             0 => Self::None,
             1 => Self::All,
@@ -29,7 +29,7 @@ impl Survival {
         }
     }
 
-    pub(super) fn keeps(self, rng: &mut impl Rng) -> bool {
+    pub(super) fn keeps(self, rng: &mut impl RngExt) -> bool {
         match self {
             Self::None => false,
             Self::All => true,
@@ -101,7 +101,7 @@ impl SimInode {
 
     /// Returns the file as a power cut may leave it. Each sector has its durable contents, or those after any
     /// later write. Adds the number of lost bytes to `lost_bytes`.
-    pub(super) fn crashed(&self, survival: Survival, rng: &mut impl Rng, lost_bytes: &mut u64) -> Self {
+    pub(super) fn crashed(&self, survival: Survival, rng: &mut impl RngExt, lost_bytes: &mut u64) -> Self {
         let mut durable = self.durable.clone();
         for change in &self.unsynced {
             match change {
@@ -125,7 +125,13 @@ impl SimInode {
 }
 
 /// Writes all, none or some sectors of `data`, and returns the number of bytes written.
-fn tear(target: &mut SimContents, data: &[u8], offset: u64, survival: Survival, rng: &mut impl Rng) -> usize {
+fn tear(
+    target: &mut SimContents,
+    data: &[u8],
+    offset: u64,
+    survival: Survival,
+    rng: &mut impl RngExt,
+) -> usize {
     if rng.random_bool(0.5) {
         if survival.keeps(rng) {
             target.write(data, offset);

@@ -1,7 +1,7 @@
 //! Power cuts, kills and failing syncs at every moment.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::model::Caller;
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::fs::{OFlags, RenameFlags};
 
 use super::Kernel;

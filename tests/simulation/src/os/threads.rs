@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::turns::Seat;
 use super::{CURRENT, Errno, HostId, Timer, TimerKey, World, with_world};

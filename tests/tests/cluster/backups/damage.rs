@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bramble_tests::run::{describe, try_sh};
 use bramble_tests::{Seed, brief_or_full, sh};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::{KEY, SavedVolume, admin, expect, listing};

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::images::DATABASES;
 use bramble_tests::{Seed, wait_for_ok};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use self::faults::{MachineFault, SwarmFault, TAKEOVER_S};

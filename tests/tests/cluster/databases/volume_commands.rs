@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, brief_or_full};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{DatabaseServer, MARIADB, PATIENCE, POSTGRESQL, longest_pause};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_tests::guest::{ARM64_4K, ARM64_16K, Guest, GuestModel, prepared};
 use bramble_tests::{Seed, brief_or_full, sh, wait_for};
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::plug_and_wait;
 use crate::machine_boot::START_TENANT;

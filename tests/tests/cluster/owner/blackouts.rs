@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::machine::BootedMachine;
 use bramble_tests::{Seed, assert_in_time, brief_or_full};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::home::{Home, Pi};
 use super::{example, on_all_at_once};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bramble_tests::{Cluster, Node, Options, Seed, brief_or_full, outcome, sh, wait_for, wait_for_ok};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use super::{Changes, PATIENCE, check_files, fill, volume};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bramble_data_dir::token::hex;
 use raftstore::meta::{CHANGED_IDS_LEVEL, WHOLE_TREE_LEVEL};
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 
 use super::catalog::BackupCatalog;
 use super::error::BackupError;
@@ -116,7 +116,7 @@ pub fn prepare_repository(
     }
     if settings.key.is_empty() {
         let mut key = [0; KEY_BYTES];
-        rand::rngs::OsRng.try_fill_bytes(&mut key).map_err(|error| {
+        rand::rngs::SysRng.try_fill_bytes(&mut key).map_err(|error| {
             BackupError::Refused(format!("the operating system has no random numbers: {error}"))
         })?;
         settings.key = hex(&key);

@@ -79,7 +79,7 @@ impl DeviceSpeed {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, RngCore, SeedableRng};
+    use rand::{Rng, RngExt, SeedableRng};
 
     const STICK: DeviceSpeed = DeviceSpeed {
         sync_latency: Duration::from_micros(33_300),

@@ -6,7 +6,7 @@ use bramble_backend::BackendError;
 use bytes::Bytes;
 use raftstore::meta::{AttrChange, Data, FEATURE_LEVEL, Ino, Op, ROOT_INO, Reply, VolumeOp, VolumeOptions};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::support::*;
 use crate::mover::RelocationError;

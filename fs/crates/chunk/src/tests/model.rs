@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftstore::disk::Disk;
 use raftstore::meta::{AttrChange, Ino, Op};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::support::*;
 

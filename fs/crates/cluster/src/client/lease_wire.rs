@@ -201,7 +201,7 @@ mod tests {
     use bramble_backend::lease::range_of;
     use prost::Message;
     use rand::rngs::StdRng;
-    use rand::{Rng, RngCore, SeedableRng};
+    use rand::{Rng, RngExt, SeedableRng};
 
     fn said(message: ToLeader, grants_seen: u64) -> FromHolder {
         FromHolder {

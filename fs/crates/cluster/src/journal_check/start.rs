@@ -2,7 +2,7 @@
 
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, StoreError, save_json};
-use rand::TryRngCore;
+use rand::TryRng;
 use serde::{Deserialize, Serialize};
 
 /// Identifies a start of this store. The random number distinguishes two copies that were started equally
@@ -34,10 +34,10 @@ impl StoreStart {
     }
 
     /// The start after this one.
-    pub(super) fn next(&self) -> Result<Self, rand::rand_core::OsError> {
+    pub(super) fn next(&self) -> Result<Self, rand::rngs::SysError> {
         Ok(Self {
             starts: self.starts + 1,
-            nonce: rand::rngs::OsRng.try_next_u64()?,
+            nonce: rand::rngs::SysRng.try_next_u64()?,
         })
     }
 }

@@ -22,7 +22,7 @@ use bramble_proto::{FinishJoinRequest, ForecastRequest, ForecastResponse, JoinRe
 use raftstore::disk::{Disk, Space};
 use raftstore::meta::{FEATURE_LEVEL, NodeId};
 use raftstore::raft::Member;
-use rand::TryRngCore;
+use rand::TryRng;
 
 /// Id of the first node. The state machine counts upwards from it.
 pub const FIRST_NODE: NodeId = 1;
@@ -321,7 +321,7 @@ fn room_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
 
 fn random_hex() -> Result<String, CreateError> {
     let mut bytes = [0; 16];
-    rand::rngs::OsRng
+    rand::rngs::SysRng
         .try_fill_bytes(&mut bytes)
         .map_err(|error| CreateError::Random(error.to_string()))?;
     Ok(hex(&bytes))

@@ -24,7 +24,7 @@ use raftstore::kv::EngineKind;
 use raftstore::meta::{Data, Ino, Op, ROOT_INO, RenameMode, Reply, Source, WriteAt};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 

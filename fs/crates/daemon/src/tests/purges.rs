@@ -2,7 +2,7 @@
 
 use raftstore::meta::{Data, WriteAt};
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 

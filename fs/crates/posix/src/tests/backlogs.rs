@@ -5,7 +5,7 @@ use std::time::Duration;
 use bramble_write_behind::WriteBehindOptions;
 use raftstore::meta::{COMPRESSION_LEVEL, Source};
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use super::leases::{LocalLeader, committed, leased_node, leased_vfs, opened};
 use super::*;

@@ -7,7 +7,7 @@ use bramble_write_behind::WriteBehindOptions;
 use parking_lot::Mutex;
 use raftstore::meta::{AttrChange, Event, Fallocate, MetaStore, Observer, Reader, RenameMode};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 
 use super::leases::{LocalLeader, committed, leased_node, leased_pair, opened};

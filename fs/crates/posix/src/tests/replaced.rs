@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftstore::meta::{Event, Ino, MetaStore, Observer, ROOT_INO, Reader, RenameMode};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::leases::{leased_pair, opened};
 use super::{LocalCluster, Vfs, read_all, write};

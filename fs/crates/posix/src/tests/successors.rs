@@ -10,7 +10,7 @@ use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::kv::KvError;
 use raftstore::meta::{AttrChange, Fallocate, LockKind, Observer, Op, RenameMode, Suspension, XattrMode};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
 use super::leases::{LocalLeader, leased_vfs};

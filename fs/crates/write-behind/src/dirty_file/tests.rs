@@ -6,7 +6,7 @@ use bramble_backend::index;
 use raftstore::clock::Timestamp;
 use raftstore::meta::PieceData;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

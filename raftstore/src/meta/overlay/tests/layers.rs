@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::layers::{Changes, Layers, Row};
 use crate::kv::{Batch, Engine, MemoryEngine, Pair, Read};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::twin::Twin;
 use crate::clock::Timestamp;

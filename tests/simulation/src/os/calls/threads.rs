@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bramble_daemon::embedded::{NOTIFY_COMMAND, serve_notifications};
 use libc::{clockid_t, pthread_t, timespec};
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::text;
 use crate::os::threads::{end_thread, futex_wait, futex_wake, join, sleep_until, yield_turn};

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use raftstore::disk::SimDisk;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::format::{BLOCK_BYTES, RecordSize};
 use super::*;

@@ -22,7 +22,7 @@ use raftstore::disk::{Disk, SimDisk};
 use raftstore::meta::*;
 use raftstore::raft::{Entry, LogId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::maintenance::Maintainer;
 use crate::mover::RelocationError;
