@@ -87,6 +87,11 @@ impl<'a> Txn<'a> {
         }
     }
 
+    /// Whether this transaction has put or deleted `key`.
+    pub(super) fn has_changed(&self, key: &[u8]) -> bool {
+        self.changes.contains_key(key)
+    }
+
     /// Whether any key starts with `prefix`. Reads the engine only if the transaction has put no such key.
     pub(crate) fn has_prefix(&self, prefix: &[u8]) -> Result<bool, KvError> {
         let own = self

@@ -190,9 +190,10 @@ impl Step<'_, '_> {
     /// Up to `extents_max` extents that `new` replaces, cuts or may join.
     fn affected_by(&mut self, ino: Ino, new: Extent, extents_max: usize) -> Result<Vec<Extent>, Fail> {
         let id = ChunkId::payload(self.context.log_index);
-        // No neighbour can continue an extent that has the whole payload.
-        if new.source == (Source::Chunk { id, offset: 0 })
-            && new.len == self.context.payload_len
+        // No neighbour can continue the first extent that the file gets from this entry's payload.
+        if matches!(new.source, Source::Chunk { id: source, .. } if source == id)
+            && !self.refs.has_change(id, ino)
+            && !self.txn.has_changed(&keys::chunk_ref(id, ino))
             && let Some(old) = tables::extent_ending_at(self.txn, ino, new.end())?
             && old.len >= new.len
         {

@@ -19,6 +19,10 @@ impl RefChanges {
         *delta = delta.saturating_add(bytes);
     }
 
+    pub(super) fn has_change(&self, id: ChunkId, ino: Ino) -> bool {
+        self.0.get(&id).is_some_and(|files| files.contains_key(&ino))
+    }
+
     /// Writes the changed counts. Sends events for chunks that got their first reference, or lost any.
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
