@@ -33,9 +33,9 @@ pub use checkpoint::{Checkpoint, Checkpoints, StateSum};
 const GROUP_ENTRIES_MAX: usize = 256;
 /// Maximum number of entries that are applied on the thread of their task.
 const QUICK_ENTRIES_MAX: usize = 8;
-/// Maximum number of changes, and bytes of data, in each of them.
+/// Maximum number of changes, and of written ranges, in each of them. `apply` never reads the bytes of a payload.
 const QUICK_ITEMS_MAX: usize = 32;
-const QUICK_BYTES_MAX: usize = 64 << 10;
+const QUICK_PIECES_MAX: usize = 32;
 /// Interval between attempts on a full device.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -161,13 +161,19 @@ impl StateMachine {
     }
 }
 
-/// Whether an entry has few changes of names, attributes and small writes.
+/// Whether an entry has few changes of names, attributes and ranges of files.
 fn is_small_batch(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return false;
     };
-    matches!(&proposal.op, Op::Batch { items } if items.len() <= QUICK_ITEMS_MAX)
-        && proposal.payload.len() <= QUICK_BYTES_MAX
+    let Op::Batch { items } = &proposal.op else {
+        return false;
+    };
+    let pieces = items.iter().map(|item| match &item.op {
+        Op::Flush { pieces, .. } => pieces.len(),
+        _ => 0,
+    });
+    items.len() <= QUICK_ITEMS_MAX && pieces.sum::<usize>() <= QUICK_PIECES_MAX
 }
 
 /// Why a call to the store failed.
